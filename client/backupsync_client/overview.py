@@ -25,8 +25,8 @@ from backupsync_client.relevance import is_about_a_machine
 
 _LONGEST_CAUSE: Final = 234
 """With its label, a cause fills at most three rows of 80 columns. `--all` has the whole message."""
-_LONGEST_WAIT: Final = 2 * _LONGEST_CAUSE + 80
-"""A waiting job has more to say: what it lacks, until when it backs off, and why it needs a new pod."""
+_LONGEST_WHY: Final = 2 * _LONGEST_CAUSE + 80
+"""For a warning with its remedy, and for a waiting job: what it lacks, its backoff and its last failure."""
 _SLOWER: Final = "is training more slowly than it could"
 _NOTABLE_SHARE: Final = 0.1
 """A cause that has cost a finished job less of its time is only listed, as runs vary by about that much."""
@@ -133,13 +133,14 @@ def _from_condition(how: str, condition: Condition) -> Answer:
 
 
 def _from_warnings(how: str, job: Job) -> Answer:
-    """Describe the first warning. Its message begins with the fact, so a long one loses its end."""
+    """Describe the first warning. Its message gives the fact and then the remedy, which a long one loses."""
+    how = f"{how}, with {format_count(len(job.remarks), 'warning')}"
     warning = job.remarks[0]
-    why = shorten(" ".join(warning.message.split()), _LONGEST_CAUSE)
-    covers = (warning,) if why == warning.message else ()
-    return Answer(
-        f"{how}, with {format_count(len(job.remarks), 'warning')}", why, _remedy(warning.reason), covers
-    )
+    message = " ".join(warning.message.split())
+    if len(message) > _LONGEST_WHY:
+        return Answer(how, shorten(message, _LONGEST_CAUSE), _remedy(warning.reason))
+    next_step = "follow the warning's advice; the job keeps training meanwhile"
+    return Answer(how, message, next_step, (warning,), _LONGEST_WHY)
 
 
 def _ended(details: JobDetails) -> Answer | None:
@@ -245,7 +246,7 @@ def _blocked(details: JobDetails) -> Answer | None:
         has_trained = job.progress is not None and job.progress.iteration > 0
         starting = "is resuming" if has_trained else "has not begun to train"
         answer = _from_condition(starting if job.state == "Pending" else "is not training", ready)
-    return _with_quorum_advice(answer._replace(longest_why=_LONGEST_WAIT), job, ready)
+    return _with_quorum_advice(answer._replace(longest_why=_LONGEST_WHY), job, ready)
 
 
 def _waiting_for_room(job: Job, ready: Condition) -> Answer:

@@ -7,6 +7,7 @@ from msgspec import structs
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, ChiefStatus
 from backupsync.formatting import format_count
 from backupsync.spec import Mode
@@ -47,7 +48,9 @@ def render_status(details: JobDetails, rows: int = MAX_ROWS) -> RenderableType:
     if details.unattended is None or local is None:  # the conditions of a killed run are out of date
         is_advancing = job.progress is not None and job.progress.iterations_per_second > 0
         all_train = is_advancing and job.workers.live == job.workers.desired
-        parts.append(ConditionLines(job.conditions, job.suspend, local is not None, all_train))
+        # The message of Completed lists the warnings again.
+        conditions = [c for c in job.conditions if not (job.remarks and c.reason == reasons.COMPLETED)]
+        parts.append(ConditionLines(conditions, job.suspend, local is not None, all_train))
     if details.unattended is not None:
         parts.append(Text("; ".join(details.unattended), style="yellow"))
     return Group(*parts)

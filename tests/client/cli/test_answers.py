@@ -10,7 +10,7 @@ from backupsync.status_fields import JobTime
 from backupsync_client.explain import explain
 from backupsync_client.job_types import Event, Remark
 
-from .test_overview import FINDING, PAST, SLOW, SUCCEEDED, facts_of, job
+from .test_overview import FINDING, PAST, SLOW, SUCCEEDED, facts_of, job, status_text
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 LOADING = {"cause": "data", "ratio": 0.6, "message": "all wait for data", "remedy": "set loader.workers: 3"}
@@ -155,6 +155,20 @@ def test_an_ended_job_gets_no_remedy_for_a_minor_cause(ratio, has_remedy):
 
 def test_a_success_is_stated_once():
     assert "\n".join(explained(job(SUCCEEDED, state="Succeeded"))).count(SUCCEEDED[3]) == 1
+
+
+LEFT_OUT = "1 mini-batch was left out of training"
+
+
+@pytest.mark.parametrize(
+    "conditions", [(), (("Succeeded", "True", "Completed", f"9 iterations; {LEFT_OUT}"),)]
+)
+def test_a_warning_and_its_remedy_are_stated_once(conditions):
+    message = f"{LEFT_OUT} ({'a long error, ' * 20}). Fix the dataset items"
+    remarks = [{"reason": "MiniBatchesLeftOut", "message": message}]
+    text = "\n".join(explained(job(*conditions, remarks=remarks)))
+    assert text.count(LEFT_OUT) == text.lower().count("fix the") == 1
+    assert " ".join(status_text(*conditions, remarks=remarks).split()).count(LEFT_OUT) == 1
 
 
 def waiting_job():

@@ -110,7 +110,7 @@ def test_the_answer_does_not_deny_a_slowdown_that_is_not_confirmed():
 
 @pytest.mark.parametrize(("conditions", "advice"), [((), "shuffle"), ((SUCCEEDED,), "get-model")])
 def test_a_warning_has_its_fact_and_a_next_step_in_the_answer(conditions, advice):
-    remark = {"reason": "MostPassesSkipped", "message": "worker 2 skipped 99% of its passes. " + "And " * 99}
+    remark = {"reason": "MostPassesSkipped", "message": "worker 2 skipped 99% of its passes. " + "And " * 199}
     how, why, next_step = answer(*conditions, remarks=[remark])
     assert "1 warning" in how
     assert mentions(why, "worker 2", "99%")

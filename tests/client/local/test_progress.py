@@ -402,6 +402,12 @@ def test_a_long_cause_of_several_crashes_is_shown_once(later, length, times_show
     assert out.getvalue().count(cause) == times_shown
 
 
+def test_the_success_is_left_to_the_summary():
+    out = io.StringIO()
+    PlainProgress(out).show_event(Event(at=0.0, kind="Normal", reason="Completed", message="9 iterations"))
+    assert not out.getvalue()
+
+
 def test_identical_error_output_is_shown_once():
     out = io.StringIO()
     progress = PlainProgress(out)

@@ -33,7 +33,8 @@ from backupsync_client.local.progress.status import render_live
 from backupsync_client.local.state_directory import JobDirectory
 
 _ANNOUNCED = frozenset({"Stopping", "Suspended"})
-_ROUTINE = frozenset({"Started", "Exited"})
+_ROUTINE = frozenset({"Started", "Exited", reasons.COMPLETED})
+"""The summary says what Completed says."""
 _STARTING_SECONDS = 15.0
 """The pause between two lines about a start, which takes about this long on a laptop."""
 _REPEAT_SECONDS = 60.0
