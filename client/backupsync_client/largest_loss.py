@@ -43,6 +43,12 @@ def largest_loss(details: JobDetails) -> Loss | None:
     return Loss(description)
 
 
+def recovery_remedy(details: JobDetails) -> str:
+    """Return what would help if restarts or repeated work lose the most. Other remedies are in findings."""
+    loss = largest_loss(details)
+    return "" if loss is None or loss.findings else loss.remedy.replace(" NAME`", "`")
+
+
 def redistribution_advice(job: Job) -> Changes:
     """Return the settings with which a job would train on without its missing workers, if it allows them."""
     program = {"ddp": job.ddp, "chief": job.has_chief}

@@ -15,6 +15,7 @@ from backupsync.status_fields import Chief, ChiefMetrics, Member, Shard, values_
 from backupsync_client.formatting import age, chief_wait, clock, count, seconds
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Job
+from backupsync_client.largest_loss import recovery_remedy
 from backupsync_client.status_view import (
     ConditionLines,
     ShardRow,
@@ -43,7 +44,7 @@ def render_status(details: JobDetails, rows: int = MAX_ROWS) -> RenderableType:
     local = details.local
     workers = local.aggregator.members if local is not None and local.aggregator else job.ranks
     parts = [render_progress(details, rows), *device_line(workers), *_server_pods(details), Text()]
-    parts += render_job_time(job.job_time, details.breakdown, job.straggler_rule)
+    parts += render_job_time(job.job_time, details.breakdown, job.straggler_rule, recovery_remedy(details))
     parts += [Text(f"{remark.reason}: {remark.message}", style="yellow") for remark in job.remarks]
     if details.unattended is None or local is None:  # the conditions of a killed run are out of date
         is_advancing = job.progress is not None and job.progress.iterations_per_second > 0

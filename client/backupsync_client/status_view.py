@@ -424,16 +424,16 @@ def hang_lines(status: AggregatorStatus, *, active: bool) -> list[Text]:
         return []
     if status.hang is None:
         return [Text(text)]
-    remedy = [Text(f"remedy: {status.hang.remedy}", "dim")] if status.hang.remedy else []
-    return [Text(text, "bold yellow"), *remedy]
+    return [Text(text, "bold yellow"), *_remedy_line(status.hang.remedy)]
 
 
 def render_job_time(
-    time: JobTime | None, breakdown: TimeBreakdown | None, rule: AppliedRule | None
+    time: JobTime | None, breakdown: TimeBreakdown | None, rule: AppliedRule | None, remedy: str = ""
 ) -> list[RenderableType]:
-    """Render where the time has gone, with the remedies that are known."""
+    """Render where the time has gone. `remedy` is for the largest loss, if no finding is about that."""
     if breakdown is None or not breakdown.findings:
-        return [Text(line) for line in job_time_lines(time, breakdown, rule)]
+        lines = [Text(line) for line in job_time_lines(time, breakdown, rule)]
+        return [lines[0], *_remedy_line(remedy), *lines[1:]] if lines else []
     table = Table.grid(padding=(0, 1, 0, 0))
     table.add_column(justify="right", width=5)
     table.add_column(overflow="fold", max_width=120)
@@ -448,7 +448,11 @@ def render_job_time(
         if finding.remedy:
             table.add_row("", Text(f"remedy: {finding.remedy}", "dim"))
     account = Text(describe_shares(breakdown.shares(*lost_ratios(time))))
-    return [account, table, *map(Text, missed_saving_lines(rule))]
+    return [account, *_remedy_line(remedy), table, *map(Text, missed_saving_lines(rule))]
+
+
+def _remedy_line(remedy: str) -> list[Text]:
+    return [Text(f"remedy: {remedy}", "dim")] if remedy else []
 
 
 class WrappedFields:

@@ -1,12 +1,15 @@
 """The answer of `explain` follows from the account of time, and states each fact once."""
 
+import io
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from message_facts import mentions
 from msgspec import structs
+from rich.console import Console
 
 from backupsync.status_fields import JobTime
+from backupsync_client.cli.cluster_status import render_job
 from backupsync_client.explain import explain
 from backupsync_client.job_types import Event, Remark
 
@@ -78,9 +81,13 @@ def test_a_slow_worker_that_loses_more_than_loading_comes_first():
 )
 @pytest.mark.parametrize("conditions", [(), (SUCCEEDED,)])
 def test_restarts_and_repeated_work_are_named(time, words, remedy, conditions):
-    _, why, next_step, *_ = explained(structs.replace(job(*conditions), job_time=time))
+    shown = structs.replace(job(*conditions), job_time=time)
+    _, why, next_step, *_ = explained(shown)
     assert words in why
     assert remedy in next_step
+    console = Console(width=400, file=io.StringIO())
+    console.print(render_job(shown))
+    assert mentions(console.file.getvalue(), "remedy", remedy)
 
 
 @pytest.mark.parametrize(("ratio", "is_stated"), [(0.2, False), (0.47, True)])

@@ -22,6 +22,7 @@ from backupsync.spec import BackupSyncJob
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.formatting import clock, count, format_metric, seconds
 from backupsync_client.job_types import Job
+from backupsync_client.largest_loss import recovery_remedy
 from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.details import stored_details
 from backupsync_client.local.state_directory import has_checkpoint, latest_checkpoint
@@ -55,7 +56,9 @@ class RunSummary(Struct, frozen=True, kw_only=True):
 def render_summary(summary: RunSummary) -> RenderableType:
     """Render the summary."""
     parts: list[RenderableType] = [_headline(summary)]
-    job = stored_details(summary.job, summary.status, pid=None, manifest="").job
+    details = stored_details(summary.job, summary.status, pid=None, manifest="")
+    job = details.job
+    remedy = recovery_remedy(details)
     rule = job.straggler_rule
     time = job.job_time
     if summary.report is not None and summary.report.iterations:
@@ -63,7 +66,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
         parts += _idle_workers(summary.report, summary.job.spec.aggregation.total)
         parts += _missing_workers(summary.report)
         breakdown = current_breakdown(summary.report.time_breakdown or None, job.ranks)
-        parts += render_job_time(time, breakdown and without_minor_remedies(breakdown), rule)
+        parts += render_job_time(time, breakdown and without_minor_remedies(breakdown), rule, remedy)
         backups = summary.report.final_backups
         balanced = any(worker.batch_size for worker in summary.report.workers)  # such a job skips no passes
         ddp = summary.report.ddp
@@ -71,8 +74,8 @@ def render_summary(summary: RunSummary) -> RenderableType:
             parts.append(Text(describe_saving(ddp.saved_seconds, ddp.seconds, backups, ddp.work_left_out)))
     else:
         measured = summary.status.progress.time_breakdown if summary.status.progress else None
-        parts += render_job_time(time, current_breakdown(measured, job.ranks), rule)
-    parts += _crashes(job)
+        parts += render_job_time(time, current_breakdown(measured, job.ranks), rule, remedy)
+    parts += _crashes(job, has_remedy=bool(remedy))
     parts += device_line(summary.status.progress.members if summary.status.progress else ())
     parts += [_labelled("note", remark.message, "yellow") for remark in _remarks(summary)]
     spec = summary.job.spec
@@ -223,7 +226,7 @@ def _missing_workers(report: Report) -> Iterator[Text]:
     )
 
 
-def _crashes(job: Job) -> Iterator[Text]:
+def _crashes(job: Job, *, has_remedy: bool) -> Iterator[Text]:
     """Count the crashes. Those before the first update are in no part of the job's time."""
     counts = []
     if crashes := {worker.rank: worker.crashes_total for worker in job.ranks if worker.crashes_total}:
@@ -231,7 +234,8 @@ def _crashes(job: Job) -> Iterator[Text]:
     if job.aggregator is not None and job.aggregator.crashes:
         counts.append(f"{format_count(job.aggregator.crashes, 'crash')} of the aggregator")
     if counts:
-        yield _labelled("crashes", f"{', '.join(counts)}; `backupsync events` has the causes")
+        hint = "" if has_remedy else "; `backupsync events` has the causes"  # the remedy says so too
+        yield _labelled("crashes", f"{', '.join(counts)}{hint}")
 
 
 def _labelled(name: str, message: str, style: str = "") -> Text:
