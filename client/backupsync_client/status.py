@@ -123,7 +123,7 @@ def _worker_rows(details: JobDetails, rows: int) -> list[WorkerRow]:
 
 
 def _process_rows(status: AggregatorStatus, stragglers: set[int]) -> list[WorkerRow]:
-    """Return the workers by rank. A replaced worker is shown until its successor has joined."""
+    """Return the workers by rank. A replaced worker is shown only if it has no successor yet."""
     slow_workers = status.time_breakdown.slow_workers if status.time_breakdown else ()
     slow_by_attempt = {(worker.rank, worker.attempt): worker for worker in slow_workers}
     rows = []
@@ -134,8 +134,26 @@ def _process_rows(status: AggregatorStatus, stragglers: set[int]) -> list[Worker
         rows.append(row)
     if status.skipped_ratio is not None:  # a DDP worker is fenced when its script ends
         return [structs.replace(row, state="Finished") if row.state == "Fenced" else row for row in rows]
-    current_ranks = {row.rank for row in rows if row.state != "Fenced"}
-    return [row for row in rows if row.state != "Fenced" or row.rank not in current_ranks]
+    return _with_replaced_workers_merged(rows)
+
+
+def _with_replaced_workers_merged(rows: list[WorkerRow]) -> list[WorkerRow]:
+    """Add the gradients of a replaced worker to the row of its successor, which follows it in `rows`."""
+    merged: list[WorkerRow] = []
+    for row in rows:
+        if not (merged and merged[-1].rank == row.rank and merged[-1].state == "Fenced"):
+            merged.append(row)
+            continue
+        replaced = merged[-1]
+        merged[-1] = structs.replace(
+            row,
+            accepted=replaced.accepted + row.accepted,
+            dropped=replaced.dropped + row.dropped,
+            refused=replaced.refused + row.refused,
+        )
+    # What remains beside another row of its worker is a replacement that was cancelled.
+    current_ranks = {row.rank for row in merged if row.state != "Fenced"}
+    return [row for row in merged if row.state != "Fenced" or row.rank not in current_ranks]
 
 
 def _shard_rows(details: JobDetails) -> list[ShardRow]:

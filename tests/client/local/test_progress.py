@@ -128,6 +128,12 @@ def test_a_worker_keeps_its_row_until_its_replacement_has_joined():
     assert re.search(r"1 +fenced .* 77 ", text)
 
 
+def test_a_replacement_shows_the_gradients_of_all_its_attempts():
+    replaced = member(1, state="Fenced", accepted=70, dropped=30)
+    text = drawn(snapshot(member(0), replaced, member(1, attempt=2, accepted=7, dropped=3)), 100)
+    assert re.search(r"1 +2 +live .* 77 .* 33 ", text)
+
+
 def test_replacements_take_the_rows_of_fenced_attempts():
     text = drawn(snapshot(member(0, state="Fenced"), member(0, attempt=2)), 80)
     assert "fenced" not in text
