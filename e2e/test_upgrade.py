@@ -9,7 +9,7 @@ from support.ddp import resumed_at, training_job
 from support.extended_resources import GPU, set_gpus
 from support.fault_injection import FaultInjector
 from support.job import Job, alive, attempt_of, uids
-from support.manifest import endless, merged, worker_template
+from support.manifest import endless, merged, on_node, pod_template, worker_template
 from support.namespace import Namespace
 from support.operator import Operator
 from support.previous_version import PreviousVersion
@@ -110,13 +110,17 @@ def test_moves_that_an_earlier_operator_has_begun_are_completed(
     leaving = faults.victim
     set_gpus(ns, leaving, 4)
     worker = {"template": worker_template({}, {"resources": {"limits": {GPU: 1}}})}
-    size = {"workers": 2, "backupWorkers": 0}
+    sections = {
+        "aggregation": {"workers": 2, "backupWorkers": 0},
+        "aggregator": {"template": pod_template("aggregator", on_node(staying))},
+        "worker": worker,
+    }
     try:
         operator.install(*values, chart=past.chart)
         operator.wait_until_ready()
-        program = ns.start("program", **merged(endless(), {"aggregation": size, "worker": worker}))
+        program = ns.start("program", **merged(endless(), sections))
         loop = {"module": "stopped_loop", "argv": [], "savesOnSigterm": True}
-        ddp = training_job(ns, "ddp", program=loop, aggregation=size, worker=worker)
+        ddp = training_job(ns, "ddp", program=loop, **sections)
         program.wait_until_live(2)
         with faults.tainted(leaving, "karpenter.sh/disrupted"):
             ddp.wait(lambda: [len(job.pods("worker")) for job in (program, ddp)] == [4, 4])
