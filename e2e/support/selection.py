@@ -23,6 +23,8 @@ EXCLUSIVE_FIXTURES: Final = frozenset({"faults", "operator"})
 """With these, a test can break a node or restart the operator, which every other test would notice."""
 CONTROLLER_FIXTURES: Final = frozenset({"jobset", "kueue"})
 """These build another project's controller, which takes longer than a commit's whole share of the tests."""
+LONGEST_SAMPLED_SECONDS: Final = 240.0
+"""A commit's share takes about this long. A single test that adds more could make CI exceed its time."""
 
 
 def runs_alone(item: pytest.Item) -> bool:
@@ -57,7 +59,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         recorded = read_durations(DURATIONS)
         full = {item: _added_seconds(item, recorded) for item in items if item.get_closest_marker("full")}
         if not is_shard_number(seed):
-            left_out = {item for item in full if CONTROLLER_FIXTURES & _fixtures_of(item)}
+            left_out = {item for item in full if _is_too_long_for_a_commit(item, full[item])}
         sampled = {item: seconds for item, seconds in full.items() if item not in left_out}
         left_out |= SAMPLING.outside_share(sampled, seed, E2E)
     if part := config.getoption("--only"):
@@ -70,3 +72,7 @@ def _added_seconds(item: pytest.Item, recorded: dict[str, float]) -> float:
     """Return how much longer a test makes the run."""
     seconds = recorded.get(item.nodeid, UNKNOWN_SECONDS)
     return seconds if runs_alone(item) else seconds / SIDE_BY_SIDE
+
+
+def _is_too_long_for_a_commit(item: pytest.Item, added_seconds: float) -> bool:
+    return added_seconds > LONGEST_SAMPLED_SECONDS or bool(CONTROLLER_FIXTURES & _fixtures_of(item))
