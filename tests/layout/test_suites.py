@@ -72,7 +72,7 @@ def test_tests_that_share_a_long_fixture_leave_the_fast_suite_together():
 
 
 @pytest.mark.parametrize("commit", ["a" * 40, "b" * 40, "c" * 40])
-def test_a_commit_runs_an_eighth_of_the_short_integration_tests_and_fewer_of_the_long_ones(request, commit):
+def test_a_commit_runs_a_sixteenth_of_the_short_integration_tests_and_fewer_of_the_long_ones(request, commit):
     def items(name, seconds):
         parent = request.node.parent
         tests = [
@@ -84,5 +84,5 @@ def test_a_commit_runs_an_eighth_of_the_short_integration_tests_and_fewer_of_the
     long = items("long", LONG_SECONDS + 1)
     durations = {item.nodeid: seconds for item, seconds in (short | long).items()}
     left_out = outside_share([*short, *long], durations, commit)
-    assert len(short) / 8 < len(short.keys() - left_out) < len(short) / 7
-    assert len(long) / 32 < len(long.keys() - left_out) < len(long) / 24
+    assert len(short) / 16 < len(short.keys() - left_out) < len(short) / 14
+    assert len(long) / 64 < len(long.keys() - left_out) < len(long) / 48

@@ -51,8 +51,8 @@ UNKNOWN_SECONDS = 5.0
 """The assumed duration of a sampled test that has not been recorded, which is about that of a small job."""
 LONG_SECONDS = 15.0
 """One in twenty integration tests takes longer, and together these take nearly half of the time."""
-SHORT_TESTS = Sampling(shards=8, extra_seconds=120)
-LONG_TESTS = Sampling(shards=32, extra_seconds=60)
+SHORT_TESTS = Sampling(shards=16, extra_seconds=120)
+LONG_TESTS = Sampling(shards=64, extra_seconds=60)
 """Also for the parity tests. With these shares, `.ci/run` fits its time on a slow machine with two cores."""
 
 
