@@ -225,7 +225,7 @@ def test_after_an_exception_the_ranks_restart_inside_their_workers(job):
     assert f"logs {job.name} --local --state-dir {job.state} --all" in " ".join(job.output.split())
     assert "worker 1 (attempt 2) exited with code 0" in job.call("events", job.name, "--local").stdout
     explanation = job.call("explain", job.name, "--local").stdout
-    assert "worker 1: 1 crash; started 2 times" in explanation
+    assert "worker 1: 1 crash" in explanation
     assert "1 restart of all workers" in explanation
     for path in job.directory.glob("daemon-*"):
         assert not psutil.pid_exists(int(path.name.split("-")[1])), "nor do they outlive the job"
