@@ -173,7 +173,7 @@ def test_a_program_cannot_exit_with_a_reserved_code(spawn, tmp_path, code):
         ("pass", Exit.BAD_INPUT, "spec.program.script = 'train.py': the script never", "ddp: true)"),
         ("raise SystemExit('no data')", Exit.CRASHED, "no data", "no data"),
         ("raise SystemExit(3)", 3, "the program exited with code 3", "3"),
-        ("raise MemoryError", Exit.OUT_OF_MEMORY, "out of memory\nTraceback", "\nout of memory"),
+        ("raise MemoryError", Exit.OUT_OF_MEMORY, "out of memory\nTraceback", "MemoryError\nout of memory"),
     ],
 )  # fmt: skip
 def test_the_termination_message_gives_the_cause(spawn_interpreter, tmp_path, text, code, beginning, end):

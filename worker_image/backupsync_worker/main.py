@@ -313,8 +313,8 @@ def _fail(code: int, message: str, cause: BaseException | None = None) -> int:
     if cause:
         cause = trim_traceback(cause)
     _log.error("%s", message, exc_info=cause)
-    traceback_lines = traceback.format_exception(cause) if cause else []
-    write_termination_message("\n".join([message, *traceback_lines]))
+    traceback_text = "".join(traceback.format_exception(cause)) if cause else ""
+    write_termination_message(f"{message}\n{traceback_text}")
     return code
 
 
