@@ -150,7 +150,7 @@ def _ready(draft: PlanBuilder) -> ConditionValue | None:
     if draft.script_finished:
         return "True", reasons.SCRIPT_RUNNING, "the job is waiting for the chief to exit"
     ready = draft.kind.readiness(draft)
-    if ready is None or not draft.kind.cannot_train(draft):
+    if ready is None or not (draft.kind.cannot_train(draft) or draft.awaits_chief):
         if all(map(draft.is_running, draft.needed())):  # the aggregator may not have noticed a loss yet
             draft.update(last_failure="")
         return ready
