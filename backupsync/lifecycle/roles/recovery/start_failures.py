@@ -61,7 +61,7 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
         draft.update_history(
             rank, crashes_total=history.crashes_total + 1, crash_node=replica.node, retry_at=retry_at
         )
-        consequence = "training continues, so this does not count against backoffLimit"
+        consequence = "enough other workers are running, so this does not count against backoffLimit"
     elif failures.record(draft, replica.id, f"{_WHAT} ({hint})", detail, "crash"):
         consequence = "too few other workers train, so this counts against backoffLimit"
     else:
