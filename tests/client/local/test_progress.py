@@ -12,6 +12,7 @@ from explanations import local_lines
 from message_facts import mentions
 from msgspec import structs
 from rich.console import Console, Group
+from simulated_chief import ChiefWorld
 
 from backupsync.control_api import AggregatorStatus, MemberStatus, ShardStatus
 from backupsync.lifecycle.types import JobCondition, JobStatus, MemberIntent, RankHistory
@@ -500,6 +501,20 @@ def test_the_summary_names_no_model_of_an_earlier_run(tmp_path, phase):
     console = Console(file=io.StringIO(), width=500, record=True)
     console.print(render_summary(ending))
     assert ("model.safetensors" in console.export_text()) == (phase == "Succeeded")
+
+
+def test_the_summary_counts_the_crashes_of_the_chief():
+    world = ChiefWorld().up()
+    world.save(world.chief)
+    world.exit(world.chief, 137)
+    world.settle()
+    ending = RunSummary(
+        job=world.job, status=world.status, report=None, checkpoints="out", trace="t", report_path=Path("r"),
+        logs="l", go_on="",
+    )  # fmt: skip
+    console = Console(file=io.StringIO(), width=120, record=True)
+    console.print(render_summary(ending))
+    assert "1 crash of the chief" in console.export_text()
 
 
 def test_the_summary_counts_the_aggregators_crashes():

@@ -233,6 +233,10 @@ def _crashes(job: Job, *, has_remedy: bool) -> Iterator[Text]:
         counts.append(f"{format_count(sum(crashes.values()), 'crash')} of {name_workers(crashes)}")
     if job.aggregator is not None and job.aggregator.crashes:
         counts.append(f"{format_count(job.aggregator.crashes, 'crash')} of the aggregator")
+    if job.chief is not None and job.chief.crashes_total:
+        counts.append(f"{format_count(job.chief.crashes_total, 'crash')} of the chief")
+    if shard_crashes := sum(shard.crashes_total for shard in job.shards):
+        counts.append(f"{format_count(shard_crashes, 'crash')} of shards")
     if counts:
         hint = "" if has_remedy else "; `backupsync events` has the causes"  # the remedy says so too
         yield _labelled("crashes", f"{', '.join(counts)}{hint}")
