@@ -9,7 +9,7 @@ from rich.text import Text
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, ChiefStatus
-from backupsync.formatting import format_count
+from backupsync.formatting import format_count, name_workers
 from backupsync.spec import Mode
 from backupsync.status_fields import Chief, ChiefMetrics, Member, Shard, values_of
 from backupsync_client.formatting import age, chief_wait, clock, count, seconds
@@ -78,6 +78,12 @@ def render_progress(details: JobDetails, rows: int = MAX_ROWS, width: int | None
     if workers:
         worker_rows = max(1, rows - shard_rows - _SHARD_TABLE_LINES) if shards else rows
         parts += [Text(), WorkerTable(workers, worker_rows, width, active=details.is_active)]
+    if (
+        workers
+        and local is not None
+        and (absent := {w.rank for w in details.job.ranks} - {row.rank for row in workers})
+    ):
+        parts.append(Text(f"not connected: {name_workers(absent)}", style="dim"))
     if shards:
         parts += [Text(), ShardTable(shards, shard_rows, width, active=details.is_active)]
     return Group(*parts)

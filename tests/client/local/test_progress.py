@@ -503,6 +503,20 @@ def test_the_summary_names_no_model_of_an_earlier_run(tmp_path, phase):
     assert ("model.safetensors" in console.export_text()) == (phase == "Succeeded")
 
 
+def test_a_worker_without_a_connection_is_named_and_hides_the_partial_total():
+    stored = JobStatus(
+        phase="Running",
+        members=tuple(MemberIntent(rank=rank, attempt=1) for rank in range(3)),
+        ranks=tuple(RankHistory(rank=rank) for rank in range(3)),
+    )
+    complete = snapshot(status=stored)
+    assert "dropped" in progress_line(complete)
+    assert "not connected" not in drawn(complete, 80)
+    partial = snapshot(member(0), status=stored)
+    assert "dropped" not in progress_line(partial)
+    assert "not connected: workers 1-2" in drawn(partial, 80)
+
+
 def test_the_summary_counts_the_crashes_of_the_chief():
     world = ChiefWorld().up()
     world.save(world.chief)

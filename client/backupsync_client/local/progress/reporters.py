@@ -217,6 +217,10 @@ def progress_line(snapshot: Snapshot) -> str:
     total = f"/{count(status.iterations_total)}" if status.iterations_total else ""
     live = sum(member.state == "Live" for member in status.members)
     dropped = sum(member.dropped for member in status.members)
+    # The aggregator lists no counts for a worker between its crash and its replacement.
+    lists_all = {member.rank for member in snapshot.status.members} <= {
+        member.rank for member in status.members
+    }
     refused = sum(member.refused for member in status.members)
     aggregation = snapshot.job.spec.aggregation
     total_workers = sum(aggregation.in_force(status.required, status.backups))
@@ -235,7 +239,7 @@ def progress_line(snapshot: Snapshot) -> str:
         f"N={status.required} b={status.backups}" if aggregation.chooses else "",
         live_workers_text(live, total_workers, status.required if is_redistributing else 0),
         skipping_text(status, status.backups),
-        f"{format_count(dropped, 'gradient')} dropped" if status.skipped_ratio is None else "",
+        f"{format_count(dropped, 'gradient')} dropped" if lists_all and status.skipped_ratio is None else "",
         f"{count(refused)} refused" if refused else "",
         chief_wait(status.chief),
         "the chief is lost" if status.chief is not None and status.chief.state == "Lost" else "",
