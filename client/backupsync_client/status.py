@@ -78,11 +78,8 @@ def render_progress(details: JobDetails, rows: int = MAX_ROWS, width: int | None
     if workers:
         worker_rows = max(1, rows - shard_rows - _SHARD_TABLE_LINES) if shards else rows
         parts += [Text(), WorkerTable(workers, worker_rows, width, active=details.is_active)]
-    if (
-        workers
-        and local is not None
-        and (absent := {w.rank for w in details.job.ranks} - {row.rank for row in workers})
-    ):
+    absent = {worker.rank for worker in details.job.ranks} - {row.rank for row in workers}
+    if local is not None and workers and absent:
         parts.append(Text(f"not connected: {name_workers(absent)}", style="dim"))
     if shards:
         parts += [Text(), ShardTable(shards, shard_rows, width, active=details.is_active)]

@@ -218,9 +218,8 @@ def progress_line(snapshot: Snapshot) -> str:
     live = sum(member.state == "Live" for member in status.members)
     dropped = sum(member.dropped for member in status.members)
     # The aggregator lists no counts for a worker between its crash and its replacement.
-    lists_all = {member.rank for member in snapshot.status.members} <= {
-        member.rank for member in status.members
-    }
+    listed_ranks = {member.rank for member in status.members}
+    lists_all = all(member.rank in listed_ranks for member in snapshot.status.members)
     refused = sum(member.refused for member in status.members)
     aggregation = snapshot.job.spec.aggregation
     total_workers = sum(aggregation.in_force(status.required, status.backups))
