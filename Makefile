@@ -3,12 +3,13 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 RELEASE_VENV := .venv-release
+SITE_VENV ?= out/site-env
 IN_SHARD := $(if $(SHARD),--shard=$(SHARD))
 PACKAGES_TO_COVER := backupsync client operator worker_image aggregator_image
 CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "BackupSync needs Python 3.11 or newer, this is %s: set PYTHON=/path/to/python3.11" % sys.version.split()[0])'
 .DEFAULT_GOAL := help
 .PHONY: help setup demo demo-stragglers test test-slow test-gpu explore parity chart-test test-all lint format images cluster cluster-down e2e e2e-full bench bench-full bench-cluster paper paper-quick docs site clean
-.PHONY: coverage mutate test-integration test-wheel lint-workflows dev-install release check-tag publish-images publish
+.PHONY: coverage mutate test-affected test-integration test-wheel lint-workflows dev-install release check-tag publish-images publish
 
 help: ## List the commands
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sort | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -37,13 +38,16 @@ demo-stragglers: $(DEMO_SETUP) ## Watch two slow workers being detected and repl
 
 test: SUITE := fast ## Run the fast tests, with one real job of each kind (under five minutes)
 test-slow: SUITE := slow ## Run the tests that take too long for make test, such as the property tests and simulated clusters
-test-integration: SUITE = integration $(IN_SHARD) ## Run the tests that need other processes, with the parity tests (SHARD=COMMIT runs a share)
+test-integration: SUITE = integration $(IN_SHARD) ## Run the tests that need other processes, with the parity tests (SHARD=0 to 63 runs a part)
 
 test test-integration test-slow: setup
 	@# Under PYTHONDONTWRITEBYTECODE hundreds of interpreters would each recompile the packages.
 	$(BIN)/python -m compileall -q backupsync client operator worker_image aggregator_image
 	@# One process more than cores, as many tests wait. Keep the file order: xdist's order runs the slowest last.
 	OMP_WAIT_POLICY=PASSIVE $(BIN)/python -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --maxprocesses 4 --dist loadfile --no-loadscope-reorder $(if $(MARKERS),-m '$(MARKERS)',--suite $(SUITE)) $(ARGS)
+
+test-affected: setup ## Run the tests that your uncommitted changes can break (BASE=COMMIT: all changes since then; ONLY= as CI prints it)
+	@$(BIN)/python -m testplan $(if $(BASE),--base='$(BASE)') $(if $(ONLY),--only='$(ONLY)') $(if $(CI_STARTED),--ci-started=$(CI_STARTED)) -- $(ARGS)
 
 test-gpu: setup ## Test the CUDA code on this machine's GPUs, or on a mock (needs g++) if it has none (PARITY=all adds large examples)
 	@OMP_WAIT_POLICY=PASSIVE $(BIN)/python tests/mock_cuda/run.py --unless-real pytest tests/gpu -n 2 $(or $(IN_SHARD),$(if $(filter all,$(PARITY)),,-m 'not parity')) $(ARGS)
@@ -108,7 +112,7 @@ cluster: ## Start a Kubernetes cluster on this machine (root, Go 1.26; prints KU
 cluster-down: ## Stop the cluster; keep only its binaries, images and logs in .cluster
 	@cd e2e && $(PYTHON) -m cluster down
 
-e2e: setup ## Test the acceptance path and common faults on Kubernetes (SHARD=COMMIT adds tests, KEEP=1 keeps the cluster)
+e2e: setup ## Test the acceptance path and common faults on Kubernetes (SHARD=0 to 63 adds tests, KEEP=1 keeps the cluster)
 	$(BIN)/python e2e/run.py $(IN_SHARD) $(if $(ARGS),-- $(ARGS))
 
 e2e-full: setup ## Run all end-to-end tests
@@ -143,10 +147,10 @@ docs: setup ## Regenerate the CRD, reference pages, dashboards and the programs 
 	cd dashboards && $(abspath $(BIN))/python -m backupsync_dashboards.metrics_page
 	$(BIN)/python examples/embed.py
 
-site: out/site-env/.ready ## Build the documentation site into out/site; a broken link fails it (needs npm; SITE_URL= is its address)
-	out/site-env/bin/python -m website.build
+site: $(SITE_VENV)/.ready ## Build the documentation site into out/site; a broken link fails it (needs npm; SITE_URL= is its address)
+	$(SITE_VENV)/bin/python -m website.build
 
-out/site-env/.ready: website/requirements.txt website/package-lock.json
+$(SITE_VENV)/.ready: website/requirements.txt website/package-lock.json
 	@command -v npm >/dev/null || { echo "make site needs npm, to download Mermaid: install it (Debian: apt-get install npm)"; exit 1; }
 	$(PYTHON) -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --requirement website/requirements.txt

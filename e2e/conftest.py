@@ -22,6 +22,7 @@ from support.namespace import Namespace, NodeLabel, name_for
 from support.operator import NAMESPACE, Operator
 from support.s3 import S3Server, moto_server
 from support.warning_events import unexpected
+from testplan.results import LEFT_OUT
 
 ROOT = Path(__file__).parents[1]
 OUT = Path(os.environ.get("E2E_OUT") or ROOT / "out" / "e2e")
@@ -58,7 +59,8 @@ def pytest_runtest_call(item: pytest.Function) -> Generator[None, None, None]:
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Save the report of a failure. On the project's own cluster, a skipped fault test is one."""
     report = yield
-    if report.skipped and os.environ.get("E2E_CLUSTER") and item.get_closest_marker(OWN):
+    is_skipped = report.skipped and LEFT_OUT not in item.user_properties
+    if is_skipped and os.environ.get("E2E_CLUSTER") and item.get_closest_marker(OWN):
         report.outcome = "failed"
         report.longrepr = f"this test must not be skipped on the project's own cluster: {report.longrepr}"
     if report.failed:

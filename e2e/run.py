@@ -22,11 +22,12 @@ from pytest import ExitCode
 from cluster import Cluster, ClusterError, tools
 from cluster.images import PROMETHEUS
 from cluster.stopwatch import Stopwatch
-from support.selection import SAMPLING, SIDE_BY_SIDE
+from support.selection import SIDE_BY_SIDE
+from support.shards import SHARDS, shard_index
 
 ROOT = Path(__file__).resolve().parents[1]
 E2E = ROOT / "e2e"
-OUT = ROOT / "out" / "e2e"
+OUT = Path(os.environ.get("E2E_OUT") or ROOT / "out" / "e2e")
 IMAGES = ("operator", "worker", "aggregator")
 PYTEST = (sys.executable, "-m", "pytest", "-c", str(E2E / "pytest.ini"), f"--rootdir={E2E}")
 CONTROLLER_TESTS = {"jobset": "test_observed_jobs.py", "kueue": "test_kueue.py"}
@@ -66,7 +67,7 @@ def _options() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--full", action="store_true", help="run every test")
-    parser.add_argument("--shard", metavar="COMMIT", help="also run this commit's share of the full tier")
+    parser.add_argument("--shard", metavar="NUMBER", help="also run this shard of the tests marked full")
     parser.add_argument("--minutes", help="ignored: a shard has a fixed size")
     parser.add_argument("pytest", nargs="*", help="arguments for pytest, after --")
     return parser.parse_args()
@@ -225,8 +226,7 @@ def _tier(options: argparse.Namespace) -> Sequence[str]:
     if options.full:
         return ()
     if options.shard:
-        index = SAMPLING.shard_index(options.shard)
-        print(f"Running the default tests and shard {index} of {SAMPLING.shards}", flush=True)
+        print(f"Running the default tests and shard {shard_index(options.shard)} of {SHARDS}", flush=True)
         return (f"--shard={options.shard}",)
     return ("-m", "not full")
 

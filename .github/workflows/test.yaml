@@ -8,7 +8,7 @@ on:
   workflow_call:
     inputs:
       full-e2e:
-        description: Run all end-to-end tests instead of the commit's share.
+        description: Run all end-to-end tests instead of one shard.
         type: boolean
         default: false
 

@@ -125,9 +125,9 @@ def install(settings: Settings, names: Sequence[str] = REQUIRED) -> None:
     """Fetch or build those of the binaries that are missing or outdated."""
     target = settings.bin
     with locked(target / ".lock"):
-        _fetch([name for name in names if name in CONDA and not _is_current(name, target)], target)
+        _fetch([name for name in names if name in CONDA and not is_current(name, target)], target)
         for name in names:
-            if not _is_current(name, target):
+            if not is_current(name, target):
                 _build(name, target)
 
 
@@ -137,7 +137,8 @@ def _key(name: str) -> str:
     return hashlib.sha256(repr([CONDA.get(name), files, flags(module.name)]).encode()).hexdigest()
 
 
-def _is_current(name: str, target: Path) -> bool:
+def is_current(name: str, target: Path) -> bool:
+    """Whether the folder `target` has a binary in its pinned version."""
     stamp = target / f".{name}"
     return (target / name).exists() and stamp.exists() and stamp.read_text() == _key(name)
 

@@ -1,11 +1,15 @@
-"""The recorded duration of each test, from which `shards` divides a suite."""
+"""The recorded duration of each test, from which shards and CI estimate their time."""
 
 import json
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
+from typing import Final
 
 import pytest
+
+ESTIMATED_SECONDS: Final = pytest.StashKey[float]()
+"""Where a collected test has its recorded duration, or an assumed one if it has not been recorded."""
 
 
 def read_durations(path: Path) -> dict[str, float]:

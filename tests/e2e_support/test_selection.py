@@ -5,13 +5,12 @@ import os
 import shutil
 import subprocess
 import sys
-from itertools import count
 
 import pytest
 import run as e2e_run
 
 from cluster.stopwatch import Stopwatch
-from support.selection import E2E, SAMPLING
+from support.selection import E2E
 
 EXAMPLES = """
 import pytest
@@ -61,25 +60,7 @@ def test_a_test_that_could_disturb_others_runs_alone(passed):
 
 
 def test_only_one_shard_pays_for_the_fixture_of_a_module(passed):
-    assert SAMPLING.shards > 1
     assert passed("--shard=0") - passed("--shard=1") == {f"queued[{case}]" for case in range(3)}
-
-
-def test_no_commit_pays_for_building_a_controller(passed, tmp_path):
-    recorded = {f"test_examples.py::test_queued[{case}]": 0.1 for case in range(3)}
-    (tmp_path / "durations.json").write_text(json.dumps(recorded))
-    assert passed("--shard=abcdef0") == passed("-m", "not full")
-
-
-@pytest.mark.parametrize(("seconds", "is_sampled"), [(240, True), (241, False)])
-def test_no_commit_pays_for_a_test_that_is_longer_than_a_share(passed, tmp_path, seconds, is_sampled):
-    (tmp_path / "test_long.py").write_text(
-        "import pytest\n@pytest.mark.full\ndef test_long(): ...\npytestmark = pytest.mark.exclusive\n"
-    )
-    (tmp_path / "durations.json").write_text(json.dumps({"test_long.py::test_long": seconds}))
-    commit = next(f"{number:07x}a" for number in count() if SAMPLING.shard_index(f"{number:07x}a") == 0)
-    assert ("long" in passed(f"--shard={commit}")) == is_sampled
-    assert "long" in passed("--shard=0")
 
 
 def test_the_durations_of_all_processes_are_added_to_the_file(passed, tmp_path):

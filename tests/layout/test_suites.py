@@ -1,5 +1,6 @@
-"""Every test is in one suite, and CI samples only those that need other processes."""
+"""Every test is in one suite, and the suites say which tests CI runs for every commit."""
 
+import re
 import subprocess
 import sys
 
@@ -8,15 +9,16 @@ from suites import (
     DECISION_LOGIC,
     DURATIONS,
     FOLDERS,
-    LONG_SECONDS,
-    SAMPLED_MARKERS,
+    PROCESS_MARKERS,
+    REPOSITORY_CHECKS,
     TARGETS,
     TESTS,
-    outside_share,
+    runs_for_every_commit,
     suite_of,
 )
 
 from support.durations import read_durations
+from testplan.groups import Runner
 
 
 def collect(*options, tests="client/cli/test_lazy_imports.py"):
@@ -25,17 +27,39 @@ def collect(*options, tests="client/cli/test_lazy_imports.py"):
     return [line for line in output.splitlines() if "::" in line]
 
 
-def test_the_suites_select_every_test_once_and_a_shard_keeps_all_that_are_not_sampled():
-    always = collect("--suite=fast") + collect("--suite=slow")
-    sampled = collect("--suite=integration")
-    assert sorted(always + sampled) == sorted(collect())
-    assert set(always) < set(collect("--shard=0")) < set(always + sampled)
+def test_the_suites_select_every_test_once_and_a_shard_divides_only_the_integration_tests():
+    whole = collect("--suite=fast") + collect("--suite=slow")
+    divided = collect("--suite=integration")
+    assert sorted(whole + divided) == sorted(collect())
+    assert set(whole) < set(collect("--shard=0")) < set(whole + divided)
 
 
 @pytest.mark.parametrize("folder", DECISION_LOGIC)
-def test_nothing_makes_ci_sample_the_decision_logic(folder):
+def test_the_decision_logic_runs_for_every_commit_whatever_it_needs(folder):
     path = TESTS / folder / "test_example.py"
-    assert suite_of(path, SAMPLED_MARKERS, {"jobs"}, is_fast=False) == "slow"
+    assert suite_of(path, PROCESS_MARKERS, {"jobs"}, is_fast=False) == "slow"
+    assert runs_for_every_commit(path, PROCESS_MARKERS, "slow")
+
+
+@pytest.mark.parametrize(
+    ("folder", "suite", "is_fixed"),
+    [
+        ("worker", "fast", True),
+        ("chart", "chart", True),
+        ("layout", "slow", True),
+        ("worker", "slow", False),
+        ("layout", "integration", False),
+        ("gpu", "gpu", False),
+    ],
+)
+def test_the_fixed_part(folder, suite, is_fixed):
+    assert runs_for_every_commit(TESTS / folder / "test_example.py", set(), suite) == is_fixed
+
+
+def test_each_kind_of_job_is_simulated_for_one_month_in_every_commit():
+    months = collect("-m", "every_commit", tests="backupsync/lifecycle/test_planner_month.py")
+    kinds = [re.search(r"\[(\w+)-", month)[1] for month in months]
+    assert sorted(kinds) == ["DDP", "Program", "Redistribute"]
 
 
 @pytest.mark.parametrize(
@@ -51,38 +75,23 @@ def test_nothing_makes_ci_sample_the_decision_logic(folder):
         ("gpu", {"parity"}, {"jobs"}, False, "gpu"),
     ],
 )
-def test_what_a_test_needs_decides_whether_it_is_sampled(folder, markers, fixtures, is_fast, suite):
+def test_what_a_test_needs_decides_its_suite(folder, markers, fixtures, is_fast, suite):
     assert suite_of(TESTS / folder / "test_example.py", markers, fixtures, is_fast=is_fast) == suite
 
 
 def test_the_listed_folders_exist():
-    assert [folder for folder in (*DECISION_LOGIC, *FOLDERS) if not (TESTS / folder).exists()] == []
+    listed = (*DECISION_LOGIC, *REPOSITORY_CHECKS, *FOLDERS)
+    assert [folder for folder in listed if not (TESTS / folder).exists()] == []
 
 
 def test_ci_runs_every_suite():
     script = (TESTS.parent / ".ci/run").read_text()
-    commands = " ".join(line for line in script.splitlines() if line.startswith("check "))
-    assert set(TARGETS.values()) <= set(commands.split())
+    fixed = set(re.findall(r"^check (\S+)", script, re.MULTILINE))
+    assert "check test-affected" in script
+    assert set(TARGETS.values()) <= fixed | set(Runner)
 
 
 def test_tests_that_share_a_long_fixture_leave_the_fast_suite_together():
     goals = "client/simulate/test_goals.py"
     recorded = {test for test in read_durations(DURATIONS) if goals in test}
     assert set(collect("--suite=slow", tests=goals)) > recorded
-
-
-@pytest.mark.parametrize("commit", ["a" * 40, "b" * 40, "c" * 40])
-def test_a_commit_runs_a_sixteenth_of_the_short_integration_tests_and_fewer_of_the_long_ones(request, commit):
-    def items(name, seconds):
-        parent = request.node.parent
-        tests = [
-            pytest.Function.from_parent(parent, name=f"{name}{n}", callobj=lambda: None) for n in range(1600)
-        ]
-        return dict.fromkeys(tests, seconds)
-
-    short = items("short", LONG_SECONDS)
-    long = items("long", LONG_SECONDS + 1)
-    durations = {item.nodeid: seconds for item, seconds in (short | long).items()}
-    left_out = outside_share([*short, *long], durations, commit)
-    assert len(short) / 16 < len(short.keys() - left_out) < len(short) / 14
-    assert len(long) / 64 < len(long.keys() - left_out) < len(long) / 48

@@ -3,7 +3,7 @@
 The rows are generated from `FACTORS`. To add a feature, add a factor with its manifest fields, and teach
 `combined_loop.py` what they mean. Pairs that a manifest refuses are left out by themselves.
 
-`make parity` runs all rows, of which CI runs a share.
+`make parity` runs all rows.
 `make parity PARITY_STRENGTH=3` covers every triple.
 """
 

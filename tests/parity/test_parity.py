@@ -3,7 +3,7 @@
 One row, one program: its architecture (a function in `parity_zoo`), its optimizer, and whatever else the
 manifest's `spec.training` says; `reference_loop.py` is the plain loop. Without `within` they agree exactly.
 
-CI samples the `quick` rows more often. `make parity` runs all, and `make parity ARGS='-k mamba'` some.
+The `quick` rows are ordinary integration tests. `make parity` runs all, and with `ARGS='-k mamba'` some.
 Features that meet each other are in `test_combinations.py`.
 """
 

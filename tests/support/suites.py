@@ -1,7 +1,7 @@
-"""A pytest plugin that puts every test into exactly one suite, and selects a suite and a commit's share.
+"""A pytest plugin that puts every test into exactly one suite, and selects a suite or one of its shards.
 
-What a test needs decides whether CI samples it: only tests that need other processes are sampled. Their
-recorded durations divide the others between the fast and the slow suite, which CI both runs in full.
+Tests that need other processes form the integration suite. Their recorded durations divide the others between
+the fast and the slow suite. The tests of CI's fixed part get the marker `every_commit`.
 """
 
 from collections import Counter
@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from support.durations import add_recording_option, read_durations, record_if_requested
-from support.shards import Sampling, group_of
+from support.durations import ESTIMATED_SECONDS, add_recording_option, read_durations, record_if_requested
+from support.shards import SHARDS, group_of, outside_shard, shard_index
 
 TESTS = Path(__file__).parents[1]
 DURATIONS = TESTS / "durations.json"
@@ -42,18 +42,15 @@ DECISION_LOGIC = (
     "client/simulate",
     "operator",
 )
-"""No marker and no fixture makes CI sample a test in these folders and files."""
+"""CI runs the tests in these folders and files for every commit, even if they need other processes."""
+REPOSITORY_CHECKS = ("docs", "layout", "versions")
+"""Any change can break the tests in these folders, so CI runs their slow tests for every commit too."""
 JOB_FIXTURES = {"jobs", "module_jobs"}
-SAMPLED_MARKERS = {"integration", "parity"}
+PROCESS_MARKERS = {"integration", "parity"}
 FAST_SECONDS = 0.2
 """With the tests up to this duration, `make test` leaves a third of its five minutes on a slow machine."""
-UNKNOWN_SECONDS = 5.0
-"""The assumed duration of a sampled test that has not been recorded, which is about that of a small job."""
-LONG_SECONDS = 15.0
-"""One in twenty integration tests takes longer, and together these take nearly half of the time."""
-SHORT_TESTS = Sampling(shards=16, extra_seconds=120)
-LONG_TESTS = Sampling(shards=64, extra_seconds=60)
-"""Also for the parity tests. With these shares, `.ci/run` fits its time on a slow machine with two cores."""
+UNKNOWN_SECONDS = {"fast": 0.02, "slow": 0.1, "gpu": 0.1, "chart": 0.1, "integration": 5.0, "parity": 15.0}
+"""The assumed duration of a test that has not been recorded. A small job takes about five seconds."""
 
 
 def is_in(path, folder):
@@ -69,7 +66,7 @@ def suite_of(path, markers, fixtures, *, is_fast):
         return by_folder
     if "smoke" in markers:
         return "fast"
-    needs_processes = by_folder == "integration" or markers & SAMPLED_MARKERS or fixtures & JOB_FIXTURES
+    needs_processes = by_folder == "integration" or markers & PROCESS_MARKERS or fixtures & JOB_FIXTURES
     if needs_processes and not any(is_in(path, folder) for folder in DECISION_LOGIC):
         return "integration"
     if needs_processes or by_folder or not is_fast:
@@ -77,11 +74,19 @@ def suite_of(path, markers, fixtures, *, is_fast):
     return "fast"
 
 
+def runs_for_every_commit(path, markers, suite):
+    """Whether a test belongs to CI's fixed part."""
+    if suite != "slow":
+        return suite in ("fast", "chart")
+    is_in_fixed_folder = any(is_in(path, folder) for folder in (*DECISION_LOGIC, *REPOSITORY_CHECKS))
+    return is_in_fixed_folder and "extra_seed" not in markers
+
+
 def pytest_addoption(parser):
     parser.addoption(
         "--suite", action="append", choices=list(TARGETS), help="run only this suite; may be repeated"
     )
-    parser.addoption("--shard", metavar="COMMIT", help="run a share of the integration and parity tests")
+    parser.addoption("--shard", metavar="NUMBER", help="run one shard of the integration and parity tests")
     parser.addoption(
         "--fast-seconds",
         type=float,
@@ -96,17 +101,13 @@ def pytest_configure(config):
 
 
 def needs_duration(report, seconds):
-    """The file lists the sampled tests and the slow ones. It would be several times larger with the rest."""
+    """The file lists the integration tests and the slow ones. The rest would make it much larger."""
     return seconds > FAST_SECONDS or "integration" in report.keywords
 
 
 def pytest_report_header(config):
-    if not (seed := config.getoption("--shard")):
-        return []
-    return [
-        f"SHARD={seed}: shard {sampling.shard_index(seed)} of {sampling.shards} of the {name} tests"
-        for name, sampling in (("short", SHORT_TESTS), ("long", LONG_TESTS))
-    ]
+    seed = config.getoption("--shard")
+    return [f"SHARD={seed}: shard {shard_index(seed)} of {SHARDS}"] if seed else []
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -120,7 +121,7 @@ def pytest_collection_modifyitems(config, items):
     fast_seconds = config.getoption("--fast-seconds")
     slow_groups = {group_of(item) for item in items if durations.get(item.nodeid, 0) > fast_seconds}
     selected = []
-    sampled = []
+    sharded = []
     for item in items:
         markers = {marker.name for marker in item.iter_markers()}
         is_fast = group_of(item) not in slow_groups
@@ -130,29 +131,19 @@ def pytest_collection_modifyitems(config, items):
         selected.append(item)
         if suite == "integration" or (suite == "gpu" and "parity" in markers):
             item.add_marker(pytest.mark.integration)
-            sampled.append(item)
+            sharded.append(item)
+        if runs_for_every_commit(item.path, markers, suite):
+            item.add_marker(pytest.mark.every_commit)
+        assumed_seconds = UNKNOWN_SECONDS["parity" if "parity" in markers else suite]
+        item.stash[ESTIMATED_SECONDS] = durations.get(item.nodeid, assumed_seconds)
     if seed := config.getoption("--shard"):
-        left_out = outside_share(sampled, durations, seed)
+        left_out = outside_shard(sharded, seed)
         selected = [item for item in selected if item not in left_out]
     is_xdist_worker = hasattr(config, "workerinput")
     if is_xdist_worker:
         selected = longest_files_first(selected, durations)
     config.hook.pytest_deselected(items=list(set(items) - set(selected)))
     items[:] = selected
-
-
-def outside_share(items, durations, seed):
-    short = {}
-    long = {}
-    for item in items:
-        if item.get_closest_marker("parity"):
-            long[item] = durations.get(item.nodeid, LONG_SECONDS)
-        else:
-            seconds = durations.get(item.nodeid, UNKNOWN_SECONDS)
-            tests = long if seconds > LONG_SECONDS else short
-            tests[item] = seconds
-    root = TESTS.parent
-    return SHORT_TESTS.outside_share(short, seed, root) | LONG_TESTS.outside_share(long, seed, root)
 
 
 def longest_files_first(items, durations):

@@ -78,7 +78,10 @@ def receive_mean(link: ChiefConnection, size: int) -> np.ndarray:
     return mean
 
 
-@pytest.mark.parametrize("seed", range(24))
+# The odd seeds compress their gradients, so the first two are different simulations.
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.extra_seed) for seed in range(2, 24))]
+)
 def test_every_step_gets_its_mean_while_machines_are_lost_and_return(seed):
     training = WithChief("BFloat16" if seed % 2 else None)
     with training.job as job:

@@ -6,7 +6,13 @@ import pytest
 from hypothesis import settings
 from simulated_month import KINDS
 
-CI_MONTHS = (("Program", 0), ("Program", 1), ("Redistribute", 1), ("DDP", 0), ("DDP", 1))
+CI_MONTHS = (
+    ("Program", 0),
+    pytest.param("Program", 1, marks=pytest.mark.extra_seed),
+    ("Redistribute", 1),
+    ("DDP", 0),
+    pytest.param("DDP", 1, marks=pytest.mark.extra_seed),
+)
 """The kind of job and the seed."""
 
 

@@ -1,0 +1,77 @@
+"""Decides which tests fit into CI's time. All times are seconds since the start of `.ci/run`."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from testplan.groups import Group, Runner
+
+LAST_START: Final = 75 * 60
+"""No test starts later."""
+LAST_END: Final = 80 * 60
+"""No test starts if its estimate says that it would end later."""
+STOP: Final = 85 * 60
+"""A test that still runs is stopped. That leaves time to clean up and report within CI's 90 minutes."""
+OVERDUE_FACTOR: Final = 3
+"""A stopped test has failed after this many times its estimate, which a busy machine does not explain."""
+BATCH_SECONDS: Final = 7 * 60
+"""Within a batch, the tests of each runner run together, whatever their ranks.
+
+Shorter batches would follow the list more closely, but spend much of their time on starting the runners.
+"""
+START_SECONDS: Final = {Runner.LOCAL: 20, Runner.GPU: 30, Runner.CLUSTER: 90}
+"""How long a runner takes before its first test and after its last: for imports, or for the cluster."""
+BUILD_SECONDS: Final = {"jobset": 300, "kueue": 480}
+"""How long Go takes to build a controller on two cores."""
+
+
+@dataclass
+class Schedule:
+    """Estimates durations on this machine, and chooses the next tests of a ranked list."""
+
+    slowdown: float = 1.0
+    """How much longer tests take here than their recorded durations."""
+    built: set[str] = field(default_factory=set)
+    """The controllers that earlier batches have built."""
+
+    def estimate(self, group: Group) -> float:
+        """Return how long a group's tests take on this machine."""
+        return group.seconds * self.slowdown
+
+    def latest_start(self, group: Group) -> float:
+        """Return the time after which a group's tests may no longer start."""
+        return min(LAST_START, LAST_END - self.estimate(group))
+
+    def is_overdue(self, group: Group, elapsed_seconds: float) -> bool:
+        """Whether a test of the group has failed, if it is stopped after this time."""
+        return elapsed_seconds >= OVERDUE_FACTOR * self.estimate(group)
+
+    def next_batch(self, ranked: Sequence[Group], now: float | None) -> dict[Runner, list[Group]]:
+        """Return the first tests that fit, by runner. If `now` is None, there is no deadline."""
+        batch: dict[Runner, list[Group]] = {}
+        built = set(self.built)
+        batch_seconds = 0.0
+        for group in ranked:
+            if batch_seconds >= BATCH_SECONDS:
+                break
+            preparation_seconds = sum(BUILD_SECONDS[name] for name in set(group.missing_builds) - built)
+            if group.runner not in batch:
+                preparation_seconds += START_SECONDS[group.runner]
+            start_in_batch = batch_seconds + preparation_seconds * self.slowdown
+            if now is not None and now + start_in_batch > self.latest_start(group):
+                continue
+            batch.setdefault(group.runner, []).append(group)
+            built.update(group.missing_builds)
+            batch_seconds = start_in_batch + group.added_seconds * self.slowdown
+        return batch
+
+
+def measure_slowdown(groups: Iterable[Group], passed_seconds: Mapping[str, float]) -> float:
+    """Compare the durations of the tests that have passed with the recorded ones.
+
+    The result is at least 1, because many tests wait for timers, and are no shorter on a fast machine.
+    """
+    passed = [group for group in groups if all(test in passed_seconds for test in group.tests)]
+    recorded = sum(group.seconds for group in passed)
+    measured = sum(passed_seconds[test] for group in passed for test in group.tests)
+    return max(1.0, measured / recorded) if recorded else 1.0
