@@ -11,7 +11,7 @@ from msgspec import structs
 from backupsync.spec.stragglers import FULL_BATCH_SHARE
 from backupsync.stragglers import MemberView, Samples, StragglerHistory, assess, unusable_samples
 from backupsync.stragglers.remediation_history import MAX_NODES
-from backupsync_aggregator.round.tickets import runs_to_the_end
+from backupsync_aggregator.round.data.tickets import runs_to_the_end
 
 from .simulated_job import NODES, SimulatedJob
 

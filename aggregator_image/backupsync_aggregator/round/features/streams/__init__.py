@@ -1,0 +1,1 @@
+"""Streams: their saved states, and the workers that catch up with them."""

@@ -1,0 +1,126 @@
+"""The round keeps a stream's states for later workers, and does not count on a worker that catches up."""
+
+import json
+
+import msgspec
+
+from backupsync.trace import Membership
+from backupsync.wire.messages import SKIPPED_BATCH
+from backupsync_aggregator.round import Origin, events
+from backupsync_aggregator.round.effects import AssignTicket
+from backupsync_aggregator.round.features.streams.stream_states import (
+    MAX_WAITING_STATES,
+    SavedState,
+    SavedStream,
+    StreamStart,
+    StreamStates,
+)
+from backupsync_aggregator.status import catching_up_note
+
+from ...round_dsl import Job, member
+
+REDISTRIBUTE = {"belowQuorum": {"policy": "Redistribute"}}
+
+
+def stream_job(workers=2, backups=0, **how) -> Job:
+    return Job(workers, backups, dataset_length=None, **how).start()
+
+
+def send_state(job, rank, first, *, is_shard=False):
+    job.on(events.StreamStateTaken(member(rank), first, b"%d" % first, is_shard))
+
+
+def catch_up(job, rank, position=0):
+    return job.on(events.CatchingUp(member(rank), position, 1000))
+
+
+def test_a_joining_worker_gets_the_latest_state_before_every_unfinished_ticket_until_it_has_computed():
+    job = stream_job()
+    for _ in range(3):
+        job.push(0, 1)
+    assert min(job.round.returned) == 6
+    for first in (2, 6, 7):
+        send_state(job, 0, first)
+    job.leave(1)
+    job.enter(1)
+    assert job.assignments[member(1)].stream == StreamStart(b"6")
+    assert job.round.stream == SavedStream(SavedState(6, b"6"))
+    job.push(0, 1)
+    assert job.assignments[member(1)].stream is None
+    assert job.round.stream == SavedStream(SavedState(7, b"7"))
+
+
+def test_a_checkpoint_has_a_state_before_the_skipped_mini_batches_that_a_resume_tries_again():
+    job = stream_job(1)
+    job.push(0)
+    job.on(events.BatchAbandoned(member(0), 1, 1, unreadable=SKIPPED_BATCH))
+    for first in (1, 2):
+        send_state(job, 0, first)
+    assert job.round.given_up.declined == (1,)
+    assert job.round.stream == SavedStream(SavedState(1, b"1"))
+
+
+def test_states_that_wait_for_an_unfinished_ticket_are_limited():
+    states = StreamStates(SavedStream())
+    for first in range(100):
+        states.add_shared(SavedState(first, b""), first_unfinished=3)
+    assert states.saved(3).shared.first == 3
+    assert states.saved(100).shared.first == 3 + MAX_WAITING_STATES
+
+
+def test_a_shard_continues_after_its_last_applied_gradient_also_after_a_resume():
+    job = stream_job()
+    send_state(job, 1, 10, is_shard=True)
+    send_state(job, 1, 12, is_shard=True)
+    job.on(events.ShardRead(member(1), job.assignments[member(1)].ticket, 11))
+    job.push(0, 1)
+    job.on(events.ShardRead(member(1), job.assignments[member(1)].ticket, 12))
+    job.push(1)
+    stored = json.loads(json.dumps(msgspec.to_builtins(job.round.stream, str_keys=True)))
+    resumed = stream_job(origin=Origin(stream=msgspec.convert(stored, SavedStream, str_keys=True)))
+    assert resumed.assignments[member(1)].stream == StreamStart(b"10", shard_position=11)
+    assert resumed.assignments[member(0)].stream is None
+
+
+def test_the_status_says_how_far_a_worker_is_until_it_answers():
+    job = stream_job(2, 1)
+    assert [line.event for line in catch_up(job, 2).lines(Membership)] == ["catching-up"]
+    assert catch_up(job, 2, position=400).lines(Membership) == []
+    assert catching_up_note(job.round.members) == (
+        "worker 2 is catching up with the stream: at mini-batch 400 of 1,000"
+    )
+    catch_up(job, 1, position=30)
+    assert "2 workers" in catching_up_note(job.round.members)
+    assert "30 of 1,000" in catching_up_note(job.round.members)
+    job.leave(1)
+    job.push(2)
+    assert catching_up_note(job.round.members) is None
+
+
+def test_a_worker_that_catches_up_is_no_spare_for_an_evaluation():
+    job = stream_job(2, 1, training={"evaluation": {"everyIterations": 1}})
+    with_spare = job.fork()
+    assert with_spare.push(0, 1).evaluating
+    catch_up(job, 2)
+    assert not job.push(0, 1).evaluating
+
+
+def test_the_others_compute_the_mini_batches_of_a_worker_that_catches_up():
+    job = stream_job(aggregation=REDISTRIBUTE)
+    catch_up(job, 1)
+    while job.round.iteration < 3:
+        assert {one.member for one in job.push(0).all(AssignTicket)} == {member(0)}
+    assert [sorted(update.tickets) for update in job.emitted.updates] == [[0, 1], [2, 3], [4, 5]]
+    job.abandon(1)
+    job.ready(1)
+    job.push(0)
+    assert job.assignments[member(1)].iteration == job.round.iteration
+
+
+def test_workers_that_all_catch_up_keep_their_mini_batches():
+    job = stream_job(aggregation=REDISTRIBUTE)
+    catch_up(job, 0)
+    catch_up(job, 1)
+    job.commit(0)
+    job.commit(1)
+    assert [sorted(update.tickets) for update in job.emitted.updates] == [[0, 1]]
