@@ -1,5 +1,7 @@
 """Handles what workers report about a stream: its states, and that they are catching up with it."""
 
+from itertools import chain
+
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.features.streams.stream_states import SavedState, StreamStart
 from backupsync_aggregator.round.state import State
@@ -25,7 +27,7 @@ def on_shard_read(state: State, event: events.ShardRead) -> None:
 
 def first_unfinished(state: State) -> int:
     """Return the lowest ticket that this aggregator, or one that resumes from it, may still assign."""
-    given_up = (*state.skipped_tickets, *state.non_finite_tickets, *state.declined_tickets)
+    given_up = chain.from_iterable(state.current.given_up)
     return min((state.tickets.next, *state.unfinished_tickets(), *given_up))
 
 
