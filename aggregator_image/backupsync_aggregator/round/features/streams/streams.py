@@ -14,15 +14,15 @@ def on_state(state: State, event: events.StreamStateTaken) -> None:
         return
     saved = SavedState(event.first, event.data)
     if event.is_shard:
-        state.stream_states.add_shard(event.member.rank, saved)
+        state.streams.states.add_shard(event.member.rank, saved)
     else:
-        state.stream_states.add_shared(saved, first_unfinished(state))
+        state.streams.states.add_shared(saved, first_unfinished(state))
 
 
 def on_shard_read(state: State, event: events.ShardRead) -> None:
     """Note a worker's position in its shard."""
     if state.roster.get(event.member) is not None:
-        state.stream_states.note_read(event.member.rank, event.ticket, event.position)
+        state.streams.states.note_read(event.member.rank, event.ticket, event.position)
 
 
 def first_unfinished(state: State) -> int:
@@ -35,7 +35,7 @@ def start_for(state: State, worker: WorkerState) -> StreamStart | None:
     """Return where a worker continues the stream, until it has computed a gradient since it joined."""
     if not state.batching.streamed or worker.has_computed:
         return None
-    return state.stream_states.start_of(worker.member.rank, first_unfinished(state))
+    return state.streams.states.start_of(worker.member.rank, first_unfinished(state))
 
 
 def on_catching_up(state: State, event: events.CatchingUp) -> None:
@@ -43,16 +43,16 @@ def on_catching_up(state: State, event: events.CatchingUp) -> None:
     worker = state.roster.get(event.member)
     if worker is None or worker.assignment is None:
         return
-    if event.member not in state.catching_up:
+    if event.member not in state.streams.catching_up:
         # This also keeps the step from counting as a wait for data.
         detail = f"the worker reads its stream from mini-batch {event.position} up to {event.target}"
         state.note_member(worker, "catching-up", detail)
         state.needs_check = True
-    state.catching_up[event.member] = (event.position, event.target)
+    state.streams.catching_up[event.member] = (event.position, event.target)
 
 
 def end_catching_up(state: State, member: events.MemberId) -> None:
     """Note that a worker has answered its ticket, or has left."""
-    if state.catching_up.pop(member, None) is not None:
+    if state.streams.catching_up.pop(member, None) is not None:
         state.needs_check = True
         state.needs_assignment = True
