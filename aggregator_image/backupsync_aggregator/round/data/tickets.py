@@ -194,19 +194,16 @@ class TicketAllocator:
             tried.clear()
         return self.record_loss(ticket, requeued=requeued)
 
-    def dropped(self, ticket: int, rank: int, ranks: int = 0, *, by_slow_worker: bool = False) -> None:
-        """Requeue or discard the ticket of a gradient that `rank`, one of `ranks`, delivered late."""
-        if self.requeues:
-            late = self._late.get(ticket, set()) | {rank}
-            # A costly mini-batch is late on every rank, and must not wait for the end of the data.
-            was_late_everywhere = 0 < ranks <= len(late)
-            self._late[ticket] = {rank} if was_late_everywhere else late
-            self.drops.setdefault(ticket, 0)
-            if not by_slow_worker:
-                self.drops[ticket] += 1
-            self.give_back(ticket)
-        else:
-            self.done(ticket)
+    def requeue(self, ticket: int, rank: int, ranks: int = 0, *, by_slow_worker: bool = False) -> None:
+        """Requeue a ticket that `rank`, one of `ranks`, was late with. Other ranks get it first."""
+        late = self._late.get(ticket, set()) | {rank}
+        # A costly mini-batch is late on every rank, and must not wait for the end of the data.
+        was_late_everywhere = 0 < ranks <= len(late)
+        self._late[ticket] = {rank} if was_late_everywhere else late
+        self.drops.setdefault(ticket, 0)
+        if not by_slow_worker:
+            self.drops[ticket] += 1
+        self.give_back(ticket)
 
     def done(self, ticket: int) -> None:
         """Forget a ticket that will not be requeued."""

@@ -61,7 +61,7 @@ def test_with_requeue_no_lateness_loses_a_mini_batch():
     tickets = TicketAllocator(0, [], max_requeues=1, requeues=True)
     ticket = tickets.take(0)
     for late in range(9):
-        tickets.dropped(ticket, late)
+        tickets.requeue(ticket, late)
         assert tickets.take(late + 1) == ticket
 
 
@@ -117,7 +117,7 @@ def test_a_late_batch_returns_to_its_worker_when_nothing_else_is_left():
     tickets = TicketAllocator(0, [], max_requeues=3, requeues=True)
     tickets.end_at(1)
     assert tickets.take(0) == 0
-    tickets.dropped(0, 0)
+    tickets.requeue(0, 0)
     assert tickets.take(0) == 0
 
 
