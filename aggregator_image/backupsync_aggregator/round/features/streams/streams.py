@@ -56,3 +56,9 @@ def end_catching_up(state: State, member: events.MemberId) -> None:
     if state.streams.catching_up.pop(member, None) is not None:
         state.needs_check = True
         state.needs_assignment = True
+
+
+def note_applied(state: State) -> None:
+    """Advance the shards whose gradients are in the current iteration's update."""
+    applied = ((part.member.rank, part.ticket) for part in state.current.contributions)
+    state.streams.states.note_applied(applied)
