@@ -1,0 +1,106 @@
+"""What becomes of a mini-batch without an applied gradient: every cause, under every policy."""
+
+from itertools import chain
+
+import pytest
+
+from backupsync.wire.messages import SKIPPED_BATCH
+from backupsync_aggregator.round import Round, events
+
+from .round_dsl import Job, member
+
+REQUEUED = "requeued"
+DISCARDED = "discarded"
+LEFT_OUT = "left out"
+BELOW_QUORUM = ("Wait", "Shrink", "Redistribute")
+
+
+def abandon(job, rank, **why):
+    own = job.assignments[member(rank)]
+    job.on(events.BatchAbandoned(member(rank), own.iteration, own.ticket, **why))
+
+
+def others_complete_the_iteration(job):
+    job.commit(1)
+    job.commit(2)
+
+
+def late(job):
+    others_complete_the_iteration(job)
+    job.commit(0)
+
+
+def late_and_abandoned(job):
+    others_complete_the_iteration(job)
+    job.abandon(0)
+
+
+def late_and_not_finite(job):
+    others_complete_the_iteration(job)
+    job.commit(0, finite=False)
+
+
+def late_after_the_end(job):
+    others_complete_the_iteration(job)
+    job.finished(1)
+    job.commit(0)
+
+
+def committed_after_the_end(job):
+    job.finished(1)
+    job.commit(0)
+
+
+def abandoned_after_the_end(job):
+    job.finished(1)
+    job.abandon(0)
+
+
+def incomplete_after_a_failover(job):
+    job.round = Round(job.spec, job.origin, job.desired, job.now, prepares=True)
+    job.ledger.check = lambda *_: None  # it expects an acceptance to be final
+    job.start()
+    job.commit(0)
+    job.commit(1)
+    job.on(events.Prepared(frozenset({member(0)})))
+
+
+CAUSES = {
+    # What happens to worker 0: what becomes of its mini-batch under Discard, and under Requeue.
+    "late": (late, DISCARDED, REQUEUED),
+    "late, and abandoned": (late_and_abandoned, DISCARDED, REQUEUED),
+    "late, and not finite": (late_and_not_finite, DISCARDED, REQUEUED),
+    "late after the end": (late_after_the_end, DISCARDED, REQUEUED),
+    "committed after the end": (committed_after_the_end, DISCARDED, REQUEUED),
+    "abandoned after the end": (abandoned_after_the_end, REQUEUED, REQUEUED),
+    "still computed at a stop": (lambda job: job.ask(stop=True), REQUEUED, REQUEUED),
+    "abandoned in time": (lambda job: job.abandon(0), REQUEUED, REQUEUED),
+    "to be repeated": (lambda job: abandon(job, 0, repeat=True), REQUEUED, REQUEUED),
+    "incomplete": (lambda job: job.commit(0, whole=False), DISCARDED, REQUEUED),
+    "incomplete after a failover": (incomplete_after_a_failover, REQUEUED, REQUEUED),
+    "not finite": (lambda job: job.commit(0, finite=False), LEFT_OUT, LEFT_OUT),
+    "malformed": (lambda job: job.commit(0, examples=0), DISCARDED, DISCARDED),
+    "loss is None": (lambda job: abandon(job, 0, unreadable=SKIPPED_BATCH), LEFT_OUT, LEFT_OUT),
+    "unreadable": (lambda job: abandon(job, 0, unreadable="OSError: truncated"), REQUEUED, REQUEUED),
+    "worker lost": (lambda job: job.leave(0), REQUEUED, REQUEUED),
+    "worker dismissed": (lambda job: job.scale(2, 0, members=[1, 2]), REQUEUED, REQUEUED),
+    "no more data": (lambda job: job.exhaust(0), REQUEUED, REQUEUED),
+}
+
+
+def fate_of(job, ticket):
+    if ticket in job.round.returned:
+        return REQUEUED
+    return LEFT_OUT if ticket in chain.from_iterable(job.round.given_up) else DISCARDED
+
+
+@pytest.mark.parametrize("below_quorum", BELOW_QUORUM)
+@pytest.mark.parametrize("dropped_batches", ["Discard", "Requeue"])
+@pytest.mark.parametrize("cause", CAUSES)
+def test_the_fate_of_a_mini_batch(cause, dropped_batches, below_quorum):
+    happen, under_discard, under_requeue = CAUSES[cause]
+    aggregation = {"droppedBatches": dropped_batches, "belowQuorum": {"policy": below_quorum}}
+    job = Job(workers=2, backups=1, aggregation=aggregation, dataset_length=400).start()
+    ticket = job.assignments[member(0)].ticket
+    happen(job)
+    assert fate_of(job, ticket) == (under_discard if dropped_batches == "Discard" else under_requeue)
