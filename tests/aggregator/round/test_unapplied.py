@@ -76,7 +76,7 @@ CAUSES = {
     "still computed at a stop": (lambda job: job.ask(stop=True), REQUEUED, REQUEUED),
     "abandoned in time": (lambda job: job.abandon(0), REQUEUED, REQUEUED),
     "to be repeated": (lambda job: abandon(job, 0, repeat=True), REQUEUED, REQUEUED),
-    "incomplete": (lambda job: job.commit(0, whole=False), DISCARDED, REQUEUED),
+    "incomplete": (lambda job: job.commit(0, whole=False), REQUEUED, REQUEUED),
     "incomplete after a failover": (incomplete_after_a_failover, REQUEUED, REQUEUED),
     "not finite": (lambda job: job.commit(0, finite=False), LEFT_OUT, LEFT_OUT),
     "malformed": (lambda job: job.commit(0, examples=0), DISCARDED, DISCARDED),
@@ -104,3 +104,12 @@ def test_the_fate_of_a_mini_batch(cause, dropped_batches, below_quorum):
     ticket = job.assignments[member(0)].ticket
     happen(job)
     assert fate_of(job, ticket) == (under_discard if dropped_batches == "Discard" else under_requeue)
+
+
+def test_no_number_of_incomplete_gradients_costs_a_mini_batch():
+    job = Job(workers=1, training={"epochs": 1})
+    job.on(events.DataLength(1))
+    job.start()
+    for _ in range(20):
+        job.commit(0, whole=False)
+    assert [update.tickets for update in job.push(0).updates] == [(0,)]
