@@ -71,7 +71,7 @@ CAUSES = {
     "late, and abandoned": (late_and_abandoned, DISCARDED, REQUEUED),
     "late, and not finite": (late_and_not_finite, DISCARDED, REQUEUED),
     "late after the end": (late_after_the_end, DISCARDED, REQUEUED),
-    "committed after the end": (committed_after_the_end, DISCARDED, REQUEUED),
+    "committed after the end": (committed_after_the_end, REQUEUED, REQUEUED),
     "abandoned after the end": (abandoned_after_the_end, REQUEUED, REQUEUED),
     "still computed at a stop": (lambda job: job.ask(stop=True), REQUEUED, REQUEUED),
     "abandoned in time": (lambda job: job.abandon(0), REQUEUED, REQUEUED),
