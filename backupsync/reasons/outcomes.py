@@ -122,8 +122,9 @@ NO_CHECKPOINT = groups.FAILED.declare(
 NOTHING_TRAINED = groups.FAILED.declare(
     "NothingTrained",
     "The data ended before the first update: every mini-batch was lost with its worker, or skipped. "
-    "Or the loss was None for the first ten mini-batches, or 100 in a row were skipped or unreadable, or a "
-    "script with a chief skipped 100 whole steps in a row.",
+    "Or the loss was None for the first ten mini-batches. Or 100 in a row were skipped, were unreadable, "
+    "crashed their workers or gave malformed gradients. Or a script with a chief skipped 100 whole steps in "
+    "a row.",
     remedy="Check that `loss` has a `return`, and that the dataset can be read. "
     "`backupsync logs NAME --rank R` shows a worker's errors.",
 )

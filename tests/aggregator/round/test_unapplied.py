@@ -3,9 +3,12 @@
 from itertools import chain
 
 import pytest
+from message_facts import mentions
 
+from backupsync.trace import LeftOut
 from backupsync.wire.messages import SKIPPED_BATCH
 from backupsync_aggregator.round import Round, events
+from backupsync_aggregator.round.data.left_out import MAX_IN_A_ROW
 
 from .round_dsl import Job, member
 
@@ -79,7 +82,7 @@ CAUSES = {
     "incomplete": (lambda job: job.commit(0, whole=False), REQUEUED, REQUEUED),
     "incomplete after a failover": (incomplete_after_a_failover, REQUEUED, REQUEUED),
     "not finite": (lambda job: job.commit(0, finite=False), LEFT_OUT, LEFT_OUT),
-    "malformed": (lambda job: job.commit(0, examples=0), DISCARDED, DISCARDED),
+    "malformed": (lambda job: job.commit(0, examples=0), LEFT_OUT, LEFT_OUT),
     "loss is None": (lambda job: abandon(job, 0, unreadable=SKIPPED_BATCH), LEFT_OUT, LEFT_OUT),
     "unreadable": (lambda job: abandon(job, 0, unreadable="OSError: truncated"), REQUEUED, REQUEUED),
     "worker lost": (lambda job: job.leave(0), REQUEUED, REQUEUED),
@@ -113,3 +116,41 @@ def test_no_number_of_incomplete_gradients_costs_a_mini_batch():
     for _ in range(20):
         job.commit(0, whole=False)
     assert [update.tickets for update in job.push(0).updates] == [(0,)]
+
+
+def crash(job):
+    job.leave(0)
+    job.enter(0)
+
+
+def unreadable(job, why="OSError: truncated"):
+    abandon(job, 0, unreadable=why)
+    job.ready(0)
+
+
+FAILURES = {
+    "not finite": lambda job: job.commit(0, finite=False),
+    "malformed": lambda job: job.commit(0, examples=0),
+    "loss is None": lambda job: unreadable(job, SKIPPED_BATCH),
+    "unreadable": unreadable,
+    "crash": crash,
+}
+"""The ways in which the only worker of a job can fail with a mini-batch, and then get another ticket."""
+
+
+@pytest.mark.parametrize("below_quorum", BELOW_QUORUM)
+@pytest.mark.parametrize(
+    ("failure", "cause"),
+    [("malformed", "malformed"), ("loss is None", "None"), ("unreadable", "truncated"), ("crash", "lost")],
+)
+def test_a_job_fails_instead_of_leaving_out_all_its_data(failure, cause, below_quorum):
+    job = Job(workers=1, aggregation={"belowQuorum": {"policy": below_quorum}}, training={"epochs": 1})
+    job.on(events.DataLength(3 * MAX_IN_A_ROW))
+    job.start().push(0)
+    while job.round.phase == "Training":
+        FAILURES[failure](job)
+    assert job.emitted.finish == ("Failed", "NothingTrained")
+    assert mentions(job.round.message, str(MAX_IN_A_ROW), cause)
+    left_out = [line.ticket for line in job.emitted.lines(LeftOut)]
+    assert len(left_out) == MAX_IN_A_ROW
+    assert list(chain.from_iterable(job.round.given_up)) == left_out, "a resumed job tries them again"

@@ -27,7 +27,7 @@ class GivenUp(NamedTuple):
     """Tickets that are not assigned again, although their gradients were never applied."""
 
     skipped: tuple[int, ...] = ()
-    """Those that no worker could finish within `maxRequeues` retries."""
+    """Those that no worker could finish within `maxRequeues` retries, or whose gradients were malformed."""
     not_finite: tuple[int, ...] = ()
     declined: tuple[int, ...] = ()
     """Those for which the program's loss was None."""
