@@ -121,7 +121,7 @@ NO_CHECKPOINT = groups.FAILED.declare(
 )
 NOTHING_TRAINED = groups.FAILED.declare(
     "NothingTrained",
-    "The data ended before the first update: every mini-batch was lost with its worker, or skipped. "
+    "The data ended before the first update: it was empty, or every mini-batch failed or was skipped. "
     "Or the loss was None for the first ten mini-batches. Or 100 in a row were skipped, were unreadable, "
     "crashed their workers or gave malformed gradients. Or a script with a chief skipped 100 whole steps in "
     "a row.",

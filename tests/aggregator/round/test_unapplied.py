@@ -154,3 +154,26 @@ def test_a_job_fails_instead_of_leaving_out_all_its_data(failure, cause, below_q
     left_out = [line.ticket for line in job.emitted.lines(LeftOut)]
     assert len(left_out) == MAX_IN_A_ROW
     assert list(chain.from_iterable(job.round.given_up)) == left_out, "a resumed job tries them again"
+
+
+@pytest.mark.parametrize("length", ["iterations", "examples", "epochs"])
+@pytest.mark.parametrize("failure", FAILURES)
+def test_a_job_that_has_never_trained_does_not_succeed(failure, length):
+    job = Job(workers=1, training={length: 1}, dataset_length=None)
+    job.on(events.DataLength(None))
+    job.start()
+    while job.round.phase == "Training":
+        if job.assignments[member(0)].ticket < 5:
+            FAILURES[failure](job)
+        else:
+            job.exhaust(0)
+    assert job.emitted.finish == ("Failed", "NothingTrained")
+    named = {"not finite": "NaN", "loss is None": "None"}.get(failure, "left out")
+    assert mentions(job.round.message, named)
+
+
+@pytest.mark.parametrize("length", ["iterations", "examples", "epochs"])
+def test_a_job_with_an_empty_stream_does_not_succeed(length):
+    job = Job(workers=1, training={length: 1}, dataset_length=None).start()
+    job.exhaust(0)
+    assert job.emitted.finish == ("Failed", "NothingTrained")

@@ -221,11 +221,11 @@ def test_an_exhausted_worker_that_leaves_is_not_waited_for():
     assert job.emitted.finish == ("Succeeded", "EndOfData")
 
 
-def test_data_without_a_batch_ends_at_once():
+def test_data_without_a_batch_fails_the_job_at_once():
     job = Job(workers=1, training={"epochs": 1})
     job.on(events.DataLength(0))
     job.start()
-    assert finish_without_evaluation(job) == ("Succeeded", "Completed")
+    assert job.emitted.finish == ("Failed", "NothingTrained")
 
 
 def test_data_of_which_nothing_was_ever_applied_is_no_success():
