@@ -8,10 +8,15 @@ from msgspec import UNSET, UnsetType
 from backupsync import reasons
 from backupsync.control_api import DesiredMember
 from backupsync.control_api import MemberId as MemberId  # noqa: PLC0414 -- most events name one
-from backupsync.wire.messages import Commit, Timing
+from backupsync.wire.messages import Commit, Timing, is_exception_reason
 
 DISCONNECTED: Final = "disconnected: "
 """Starts the detail of `MemberLeft` if the worker said goodbye. Its own reason follows."""
+
+
+def is_exception(detail: str) -> bool:
+    """Whether the `detail` of a `MemberLeft` says that the worker's program has raised an exception."""
+    return detail.startswith(DISCONNECTED) and is_exception_reason(detail.removeprefix(DISCONNECTED))
 
 
 @dataclass(frozen=True, slots=True)

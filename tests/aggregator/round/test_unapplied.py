@@ -177,3 +177,54 @@ def test_a_job_with_an_empty_stream_does_not_succeed(length):
     job = Job(workers=1, training={length: 1}, dataset_length=None).start()
     job.exhaust(0)
     assert job.emitted.finish == ("Failed", "NothingTrained")
+
+
+def job_with_one_mini_batch_left(below_quorum):
+    """Eight workers have applied eight of nine mini-batches, and one of them computes the last."""
+    aggregation = {"belowQuorum": {"policy": below_quorum}}
+    job = Job(workers=8, aggregation=aggregation, training={"epochs": 1}, dataset_length=36)
+    job.on(events.DataLength(9))
+    job.start().push(*range(8))
+    return job
+
+
+def computing(job):
+    return [who for who, view in job.round.members.items() if view.assignment]
+
+
+@pytest.mark.parametrize("below_quorum", BELOW_QUORUM)
+def test_workers_that_die_together_cost_no_mini_batch(below_quorum):
+    job = job_with_one_mini_batch_left(below_quorum)
+    for _ in range(5):
+        job.after(0.15).leave(computing(job)[0])
+    while busy := computing(job):
+        job.push(busy[0])
+    assert job.round.reason == "Completed"
+    assert 8 in job.emitted.updates[-1].tickets
+
+
+@pytest.mark.parametrize(
+    ("seconds", "detail"),
+    [(1.0, "connection lost"), (0.0, events.DISCONNECTED + "ValueError: no")],
+    ids=["a heartbeat apart", "with an exception"],
+)
+def test_a_mini_batch_that_crashes_idle_workers_in_turn_is_left_out(seconds, detail):
+    job = job_with_one_mini_batch_left("Wait")
+    for _ in range(job.spec.aggregation.max_requeues + 1):
+        job.after(seconds).on(events.MemberLeft(computing(job)[0], detail))
+    assert [line.ticket for line in job.emitted.lines(LeftOut)] == [8]
+
+
+def test_a_mini_batch_that_kills_workers_within_a_heartbeat_is_left_out_if_they_were_alive_in_between():
+    job = Job(workers=2, backups=6, aggregation={"droppedBatches": "Requeue"}).start()
+    deadly = job.assignments[member(0)].ticket
+    lost = 0
+    while not job.emitted.lines(LeftOut):
+        assert computing(job)
+        for who in computing(job):
+            if job.assignments[who].ticket == deadly:
+                job.leave(who)
+                lost += 1
+            else:
+                job.push(who)
+    assert lost == job.spec.aggregation.max_requeues + 1
