@@ -81,6 +81,8 @@ class StepRunner:
         self._restore_random_state: Callable[[], None] | None = None
         """In a short mini-batch, returns the random generators to the beginning of the step."""
 
+    # ---- One step
+
     def begin_step(self) -> Iteration | None:
         """Wait for the next micro-batch, load its parameters and enter autocast; None once the job ends."""
         task = self._task if self._ticket_continues else self._next_task()
@@ -101,40 +103,10 @@ class StepRunner:
         self.step = Iteration(task.assign.iteration, index, task.pushed, task.data_epoch)
         return self.step
 
-    def current_iteration(self) -> Iteration | None:
-        """Return what is being computed or evaluated; None at other times, and while data is read."""
-        if self._loop.evaluated_iteration is not None:
-            return Iteration(self._loop.evaluated_iteration, ticket=-1, epoch=None)
-        if self.step is None or self._task is None or self._is_reading:
-            return None
-        return Iteration(*self.step, epoch=self._task.data_epoch)  # `batch` may have read a dataset since
-
-    def end_if_late(self) -> bool:
-        """End the step that has begun if its gradient would be late by now; return whether it has ended."""
-        task = self.current_task("end_if_late")
-        if task.is_needed():
-            return False
-        self._send_ready(custom_loop=False)
-        self._release(task)
-        return True
-
     def batch(self, dataset: Any = None) -> Any:
         """Return the data of the current step."""
         self.batches(dataset)
         return self.current_task("batch").take()
-
-    def batches(self, dataset: Any = None) -> list[MicroBatch]:
-        """Return all micro-batches of the current ticket."""
-        task = self.current_task("batch")
-        self._is_reading = True
-        try:
-            self._loop.fetch(task, dataset)
-        except EndOfData as error:
-            raise ProgramError("batch(): the dataset is empty; check the source that it reads") from error
-        finally:
-            self._is_reading = False
-        assert task.batches is not None
-        return task.batches
 
     def backward(
         self, loss: Tensor | Skip, weight: float | Tensor | None = None, output: bytes | None = None
@@ -166,6 +138,145 @@ class StepRunner:
         elif task.has_ended:
             self._send_ready(custom_loop=self._changes.custom_loop)
 
+    def end_step(self) -> None:
+        """End the step. Raises ProgramError if it had no backward, or changed the model afterwards."""
+        task = self.current_task("end_step")
+        assert self.step is not None
+        self.leave_step()
+        try:
+            if task.phase is TaskPhase.FAILED:
+                assert task.error is not None
+                raise task.error
+            if task.has_ended:
+                self._changes.check_after_push()
+            elif task.pushed > self.step.micro_batch:
+                self._ticket_continues = True
+            elif self._loop.finishing:
+                self._abandon()
+            else:
+                raise ProgramError(
+                    "an iteration of the training loop ended without session.push(loss); call it once in "
+                    "every iteration"
+                )
+        finally:
+            self.step = None
+            if not self._ticket_continues:
+                self._release(task)
+
+    # ---- The parts of a step
+
+    def _next_task(self) -> GradientTask | None:
+        """Resume a ticket that was interrupted halfway, or wait for a new one."""
+        self.leave_step()
+        if not self._loop.finishing:
+            self._changes.check_after_push()  # catches writes between two loops
+            if self._task is not None and not self._task.has_ended and self._task.has_pushed:
+                self._task.resume()
+                return self._task
+        self._abandon()
+        return self._loop.next()
+
+    def batches(self, dataset: Any = None) -> list[MicroBatch]:
+        """Return all micro-batches of the current ticket."""
+        task = self.current_task("batch")
+        self._is_reading = True
+        try:
+            self._loop.fetch(task, dataset)
+        except EndOfData as error:
+            raise ProgramError("batch(): the dataset is empty; check the source that it reads") from error
+        finally:
+            self._is_reading = False
+        assert task.batches is not None
+        return task.batches
+
+    def _check_weight(self, weight: float | Tensor | None) -> float | None:
+        has_weight = weight is not None
+        if self._passes_weights is None:
+            self._passes_weights = has_weight
+            if has_weight and self._member.protocol < WEIGHTS and self._spec.aggregation.workers > 1:
+                _log.warning(
+                    "this job's aggregator runs an older version: it weights gradients by their number of "
+                    "examples and ignores the weights that the program passes with its losses"
+                )
+        if self._passes_weights is not has_weight:
+            raise ProgramError(
+                "push(): some losses come with a weight and others without; pass one with every loss or none"
+            )
+        return None if weight is None else self._weight_validator.take(weight)
+
+    def _send_ready(self, *, custom_loop: bool) -> None:
+        if self._member.joined:
+            try:
+                self._member.ready_after_abandon(custom_loop=custom_loop)
+            except ConnectionLost as error:
+                self._member.lose(error)
+
+    def _release(self, task: GradientTask) -> None:
+        self.leave_step()
+        self._logged.end_pass()
+        self.step = None
+        task.leave()
+
+    def current_task(self, call: str) -> GradientTask:
+        """Return the current step's task. Outside a step, raise a ProgramError that names `call`."""
+        if self.step is None or self._task is None:
+            raise outside_loop_error(call)
+        return self._task
+
+    def current_iteration(self) -> Iteration | None:
+        """Return what is being computed or evaluated; None at other times, and while data is read."""
+        if self._loop.evaluated_iteration is not None:
+            return Iteration(self._loop.evaluated_iteration, ticket=-1, epoch=None)
+        if self.step is None or self._task is None or self._is_reading:
+            return None
+        return Iteration(*self.step, epoch=self._task.data_epoch)  # `batch` may have read a dataset since
+
+    def exit_autocast(self) -> None:
+        """Leave the step's autocast context, if it is still active."""
+        self._autocast.close()
+
+    def leave_step(self) -> None:
+        """Leave all contexts of the step. The model then has all its parameters."""
+        self.exit_autocast()
+        self._overlap_guard.close()
+
+    # ---- Leaving a step early
+
+    def end_if_late(self) -> bool:
+        """End the step that has begun if its gradient would be late by now; return whether it has ended."""
+        task = self.current_task("end_if_late")
+        if task.is_needed():
+            return False
+        self._send_ready(custom_loop=False)
+        self._release(task)
+        return True
+
+    def interrupt(self) -> None:
+        """Leave the current step without ending it, as `break` does.
+
+        The next `begin_step` resumes a partly pushed ticket, and returns an untouched one to the aggregator.
+        """
+        task = self.current_task("interrupt")
+        self._release(task)
+        if task.has_ended or self._loop.finishing:  # otherwise the step raised, or the ticket is incomplete
+            self._loop.report_loop_exit()
+
+    def wait_for_end(self) -> None:
+        """Abandon any unfinished ticket, and wait for the job to end unless it has more work."""
+        self.leave_step()
+        self._abandon()
+        with suppress(LeftEarly):
+            self._loop.wait_for_end()
+
+    def _abandon(self) -> None:
+        self._ticket_continues = False
+        if self._task is not None and not self._task.has_ended:
+            self._task.abandon()
+            self._member.inbox.allow_reassignment()
+            self._send_ready(custom_loop=False)
+
+    # ---- Recovery from errors
+
     @property
     def may_have_read_early(self) -> bool:
         """Whether the newest ticket's forward pass began on incomplete parameters, and has not ended."""
@@ -180,20 +291,6 @@ class StepRunner:
         self.current_task("repeat").repeat()
         self._send_ready(custom_loop=False)
 
-    @property
-    def batch_shapes(self) -> str:
-        """The shapes of the micro-batch that was being computed last; empty if the job has not loaded it."""
-        task = self._task
-        if task is None or task.phase not in (TaskPhase.COMPUTING, TaskPhase.FAILED):
-            return ""
-        return describe_shapes(task.latest_data)
-
-    @property
-    def in_short_batch(self) -> bool:
-        """Whether the newest ticket has an epoch's short last mini-batch, and is unfinished or has failed."""
-        task = self._task
-        return task is not None and task.is_short and task.phase in (TaskPhase.COMPUTING, TaskPhase.FAILED)
-
     def give_up_share(self, error: Exception) -> bool:
         """Give up the ticket if it is a share, whose form may have caused `error`; return whether it is."""
         task = self.current_task("give_up_share")
@@ -206,6 +303,12 @@ class StepRunner:
         self._logged.pushed(None)
         self._send_ready(custom_loop=False)
         return True
+
+    @property
+    def in_short_batch(self) -> bool:
+        """Whether the newest ticket has an epoch's short last mini-batch, and is unfinished or has failed."""
+        task = self._task
+        return task is not None and task.is_short and task.phase in (TaskPhase.COMPUTING, TaskPhase.FAILED)
 
     def leave_out_if_too_short(self, error: Exception, loss_of: Callable[[Any], Any]) -> bool:
         """Give up the ticket if the size of its mini-batch has caused `error`; return whether it has."""
@@ -241,108 +344,13 @@ class StepRunner:
             trained = [parameter for parameter in self._flat.trainable if parameter.requires_grad]
             torch.autograd.grad(loss, trained, allow_unused=True)
 
-    def end_step(self) -> None:
-        """End the step. Raises ProgramError if it had no backward, or changed the model afterwards."""
-        task = self.current_task("end_step")
-        assert self.step is not None
-        self.leave_step()
-        try:
-            if task.phase is TaskPhase.FAILED:
-                assert task.error is not None
-                raise task.error
-            if task.has_ended:
-                self._changes.check_after_push()
-            elif task.pushed > self.step.micro_batch:
-                self._ticket_continues = True
-            elif self._loop.finishing:
-                self._abandon()
-            else:
-                raise ProgramError(
-                    "an iteration of the training loop ended without session.push(loss); call it once in "
-                    "every iteration"
-                )
-        finally:
-            self.step = None
-            if not self._ticket_continues:
-                self._release(task)
-
-    def interrupt(self) -> None:
-        """Leave the current step without ending it, as `break` does.
-
-        The next `begin_step` resumes a partly pushed ticket, and returns an untouched one to the aggregator.
-        """
-        task = self.current_task("interrupt")
-        self._release(task)
-        if task.has_ended or self._loop.finishing:  # otherwise the step raised, or the ticket is incomplete
-            self._loop.report_loop_exit()
-
-    def wait_for_end(self) -> None:
-        """Abandon any unfinished ticket, and wait for the job to end unless it has more work."""
-        self.leave_step()
-        self._abandon()
-        with suppress(LeftEarly):
-            self._loop.wait_for_end()
-
-    def current_task(self, call: str) -> GradientTask:
-        """Return the current step's task. Outside a step, raise a ProgramError that names `call`."""
-        if self.step is None or self._task is None:
-            raise outside_loop_error(call)
-        return self._task
-
-    def exit_autocast(self) -> None:
-        """Leave the step's autocast context, if it is still active."""
-        self._autocast.close()
-
-    def leave_step(self) -> None:
-        """Leave all contexts of the step. The model then has all its parameters."""
-        self.exit_autocast()
-        self._overlap_guard.close()
-
-    def _next_task(self) -> GradientTask | None:
-        """Resume a ticket that was interrupted halfway, or wait for a new one."""
-        self.leave_step()
-        if not self._loop.finishing:
-            self._changes.check_after_push()  # catches writes between two loops
-            if self._task is not None and not self._task.has_ended and self._task.has_pushed:
-                self._task.resume()
-                return self._task
-        self._abandon()
-        return self._loop.next()
-
-    def _release(self, task: GradientTask) -> None:
-        self.leave_step()
-        self._logged.end_pass()
-        self.step = None
-        task.leave()
-
-    def _check_weight(self, weight: float | Tensor | None) -> float | None:
-        has_weight = weight is not None
-        if self._passes_weights is None:
-            self._passes_weights = has_weight
-            if has_weight and self._member.protocol < WEIGHTS and self._spec.aggregation.workers > 1:
-                _log.warning(
-                    "this job's aggregator runs an older version: it weights gradients by their number of "
-                    "examples and ignores the weights that the program passes with its losses"
-                )
-        if self._passes_weights is not has_weight:
-            raise ProgramError(
-                "push(): some losses come with a weight and others without; pass one with every loss or none"
-            )
-        return None if weight is None else self._weight_validator.take(weight)
-
-    def _abandon(self) -> None:
-        self._ticket_continues = False
-        if self._task is not None and not self._task.has_ended:
-            self._task.abandon()
-            self._member.inbox.allow_reassignment()
-            self._send_ready(custom_loop=False)
-
-    def _send_ready(self, *, custom_loop: bool) -> None:
-        if self._member.joined:
-            try:
-                self._member.ready_after_abandon(custom_loop=custom_loop)
-            except ConnectionLost as error:
-                self._member.lose(error)
+    @property
+    def batch_shapes(self) -> str:
+        """The shapes of the micro-batch that was being computed last; empty if the job has not loaded it."""
+        task = self._task
+        if task is None or task.phase not in (TaskPhase.COMPUTING, TaskPhase.FAILED):
+            return ""
+        return describe_shapes(task.latest_data)
 
 
 def outside_loop_error(call: str) -> ProgramError:
