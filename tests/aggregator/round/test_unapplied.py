@@ -215,6 +215,16 @@ def test_a_mini_batch_that_crashes_idle_workers_in_turn_is_left_out(seconds, det
     assert [line.ticket for line in job.emitted.lines(LeftOut)] == [8]
 
 
+def test_a_mini_batch_that_kills_all_idle_workers_at_once_is_left_out_when_it_kills_again():
+    job = job_with_one_mini_batch_left("Wait")
+    for _ in range(8):
+        job.after(0.1).leave(computing(job)[0])
+    job.enter(0)
+    assert not job.emitted.lines(LeftOut)
+    job.leave(0)
+    assert [line.ticket for line in job.emitted.lines(LeftOut)] == [8]
+
+
 def test_a_mini_batch_that_kills_workers_within_a_heartbeat_is_left_out_if_they_were_alive_in_between():
     job = Job(workers=2, backups=6, aggregation={"droppedBatches": "Requeue"}).start()
     deadly = job.assignments[member(0)].ticket
