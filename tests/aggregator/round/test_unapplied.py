@@ -252,3 +252,18 @@ def test_a_share_of_the_last_mini_batch_is_late_once_that_has_been_left_out():
         job.commit(substitute, finite=False)
     assert job.commit(silent).outcomes == [(silent.rank, "late")]
     assert (job.round.reason, job.round.examples) == ("Completed", 8)
+
+
+def test_a_job_waits_for_a_worker_that_is_lost_with_the_last_mini_batch_of_its_stream():
+    job = Job(workers=1, training={"epochs": 1}, dataset_length=None)
+    job.on(events.DataLength(None))
+    job.start().push(0)
+    job.commit(0, whole=False)
+    job.on(events.DataExhausted(member(0), 1, 2))
+    job.leave(0)
+    assert job.round.phase == "Training"
+
+    job.join(0, start=1)
+    job.ready(0)
+    job.on(events.DataExhausted(member(0), 1, 2))
+    assert [update.tickets for update in job.push(0).updates] == [(1,)]
