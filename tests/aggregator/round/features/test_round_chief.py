@@ -137,3 +137,10 @@ def test_a_job_fails_once_it_has_skipped_100_steps_in_a_row():
         assert job.push(0, **({} if step == 59 else {"skipped": "it was empty"})).updates
         job.publish()
     assert "NothingTrained" in repr(job.push(0, skipped="it was empty").effects)
+
+
+def test_a_job_whose_data_ends_after_only_skipped_steps_does_not_succeed():
+    job = training(workers=1, backups=0)
+    job.push(0, finite=False)
+    job.publish()
+    assert job.exhaust(0).finish == ("Failed", "NothingTrained")
