@@ -19,8 +19,8 @@ class Group:
     tests: tuple[str, ...]
     """pytest's node IDs, relative to the repository."""
     runner: Runner
-    seconds: float
-    """The sum of the tests' recorded durations."""
+    durations: tuple[float, ...]
+    """The recorded seconds of each test. The first includes the time of the shared fixture."""
     side_by_side: int = 1
     """How many tests of this kind run at once."""
     missing_builds: tuple[str, ...] = ()
@@ -32,6 +32,11 @@ class Group:
     def file(self) -> str:
         """The tests' file, relative to the repository."""
         return file_of(self.tests[0])
+
+    @property
+    def seconds(self) -> float:
+        """The recorded duration of all tests."""
+        return sum(self.durations)
 
     @property
     def added_seconds(self) -> float:

@@ -72,7 +72,7 @@ def _describe(items: list[pytest.Item]) -> Group:
     return Group(
         tests=tuple(_test_id(item.config, item.nodeid) for item in items),
         runner=runner,
-        seconds=sum(item.stash[ESTIMATED_SECONDS] for item in items),
+        durations=tuple(item.stash[ESTIMATED_SECONDS] for item in items),
         side_by_side=side_by_side,
         missing_builds=missing_builds,
         every_commit=_runs_for_every_commit(first),
@@ -91,11 +91,12 @@ def _test_id(config: pytest.Config, nodeid: str) -> str:
 
 
 class _Batch:
-    """Collects only the tests of a batch, and skips each one whose latest start has passed."""
+    """Collects only the tests of a batch, and skips the rest of a group once a latest start has passed."""
 
     def __init__(self, config: pytest.Config, file: Path) -> None:
         self._config = config
         self._latest_starts: dict[str, float | None] = json.loads(file.read_text(encoding="utf-8"))
+        self._left_out_groups: set[str] = set()
         files = {config.rootpath / file_of(test) for test in self._nodeids()}
         self._paths = files.union(*(file.parents for file in files))
 
@@ -115,6 +116,8 @@ class _Batch:
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
         latest_start = self._latest_starts[_test_id(self._config, item.nodeid)]
         if latest_start is not None and time.time() > latest_start:
+            self._left_out_groups.add(group_of(item))
+        if group_of(item) in self._left_out_groups:
             item.user_properties.append(LEFT_OUT)
             pytest.skip("there is not enough time left")
 

@@ -2,21 +2,23 @@
 
 import json
 import os
+import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import psutil
+from pytest import ExitCode
 
-from testplan import results
+from testplan import report, results
 from testplan.groups import Group, Runner
 from testplan.paths import ROOT
-from testplan.results import Outcome
+from testplan.results import Outcome, Result
 from testplan.schedule import STOP, Schedule, measure_slowdown
 
 OUT: Final = Path("out/testplan")
@@ -50,11 +52,12 @@ def _collect_folder(folder: str, files: Collection[str]) -> list[Group]:
     listing = OUT / f"{folder}.json"
     command = [sys.executable, "-m", "pytest", "--collect-only", "-qq", *PLUGIN, f"--list-to={listing}"]
     done = subprocess.run([*command, *inside], cwd=ROOT, capture_output=True, text=True, check=False)
-    if done.returncode:
+    if done.returncode not in (ExitCode.OK, ExitCode.NO_TESTS_COLLECTED):
         raise CollectionError(done.stdout + done.stderr)
     groups = []
     for fields in json.loads((ROOT / listing).read_text(encoding="utf-8")):
         fields["tests"] = tuple(fields["tests"])
+        fields["durations"] = tuple(fields["durations"])
         fields["runner"] = Runner(fields["runner"])
         fields["missing_builds"] = tuple(fields["missing_builds"])
         groups.append(Group(**fields))
@@ -108,39 +111,53 @@ class Run:
     def _run_groups(self, runner: Runner, groups: Sequence[Group]) -> None:
         self._commands_started += 1
         name = f"{self._commands_started}-{runner}"
-        latest_starts = {test: self._latest_start(group) for group in groups for test in group.tests}
+        latest_starts = {
+            test: self._latest_start(group, index)
+            for group in groups
+            for index, test in enumerate(group.tests)
+        }
         batch_file = OUT / f"{name}.json"
         (ROOT / batch_file).write_text(json.dumps(latest_starts, indent=1), encoding="utf-8")
         options = [*PLUGIN, f"--batch={batch_file}", f"--results={RESULTS}"]
         options += [*_PYTEST_OPTIONS[runner], *self._pytest_options]
         minute = "" if (now := self._now()) is None else f"minute {now / 60:.1f}: "
-        print(f"\n{minute}make {runner} runs the {len(latest_starts)} tests in {batch_file}", flush=True)
+        print(f"\n{minute}running {report.describe_size(groups)}, listed in {batch_file}", flush=True)
 
+        began = time.time()
         exit_code = self._make(runner, options, diagnostics=ROOT / OUT / name)
-        self.schedule.built.update(build for group in groups for build in group.missing_builds)
         logged = results.read(ROOT / RESULTS)
-        has_failed_test = any(
-            logged[test].outcome is Outcome.FAILED for test in latest_starts.keys() & logged
-        )
+        logged = {test: logged[test] for test in latest_starts if test in logged}
+        outcomes = {result.outcome for result in logged.values()}
         if exit_code is None:
-            self._judge_stopped_tests(groups)
+            print(f"\nminute {STOP // 60}: make {runner} was stopped", flush=True)
+            self._judge_stopped_tests(groups, logged)
+            silent_seconds = time.time() - max([began, *(result.logged_at for result in logged.values())])
+            is_overdue = self.schedule.is_overdue(
+                self.schedule.preparation_seconds(runner, groups), silent_seconds
+            )
+            if is_overdue and Outcome.UNFINISHED not in outcomes:
+                self.errors.append(f"make {runner}, which ran no test for {silent_seconds:.0f} s")
             if runner is Runner.CLUSTER:
-                subprocess.run(["make", "--no-print-directory", "cluster-down"], cwd=ROOT, check=False)
-        elif exit_code and not has_failed_test:
+                subprocess.run(["make", "--silent", "cluster-down"], cwd=ROOT, check=False)
+        elif exit_code and Outcome.FAILED not in outcomes:
             self.errors.append(f"make {runner}, for the tests in {batch_file}")
+        self.schedule.built.update(build for group in groups for build in group.missing_builds)
 
-    def _latest_start(self, group: Group) -> float | None:
-        return None if self._ci_started is None else self._ci_started + self.schedule.latest_start(group)
+    def _latest_start(self, group: Group, index: int) -> float | None:
+        return (
+            None if self._ci_started is None else self._ci_started + self.schedule.latest_start(group, index)
+        )
 
     def _make(self, runner: Runner, options: Sequence[str], diagnostics: Path) -> int | None:
         """Run a make target, and return its exit code, or None if it had to be stopped."""
+        arguments = shlex.join(options).replace("$", "$$")  # make and then the shell expand them
         command = [
             "make",
-            "--no-print-directory",
+            "--silent",
             runner,
             "PARITY=all",
             "SHARD=",
-            f"ARGS={' '.join(options)}",
+            f"ARGS={arguments}",
         ]
         with subprocess.Popen(command, cwd=ROOT, env=os.environ | {"E2E_OUT": str(diagnostics)}) as make:
             try:
@@ -153,19 +170,22 @@ class Run:
             _kill_with_descendants(make.pid)
             return None
 
-    def _judge_stopped_tests(self, groups: Sequence[Group]) -> None:
+    def _judge_stopped_tests(self, groups: Sequence[Group], logged: Mapping[str, Result]) -> None:
         """Fail the stopped tests that are overdue, and print the failures, which pytest had no time to do."""
-        logged = results.read(ROOT / RESULTS)
-        for group in groups:
-            for test in logged.keys() & group.tests:
-                result = logged[test]
-                elapsed = time.time() - result.logged_at
-                if result.outcome is Outcome.UNFINISHED and self.schedule.is_overdue(group, elapsed):
-                    results.append(ROOT / RESULTS, test, Outcome.FAILED, elapsed)
-                    estimate = self.schedule.estimate(group)
-                    print(f"\n{test} was stopped after {elapsed:.0f} s, but should take {estimate:.0f} s")
-                elif result.outcome is Outcome.FAILED:
-                    print(f"\n{test} has failed:\n{result.failure}")
+        recorded = {
+            test: seconds
+            for group in groups
+            for test, seconds in zip(group.tests, group.durations, strict=True)
+        }
+        for test, result in logged.items():
+            elapsed = time.time() - result.logged_at
+            if result.outcome is Outcome.UNFINISHED and self.schedule.is_overdue(recorded[test], elapsed):
+                results.append(ROOT / RESULTS, test, Outcome.FAILED, elapsed)
+                print(
+                    f"\n{test} was stopped after {elapsed:.0f} s, but is recorded at {recorded[test]:.0f} s"
+                )
+            elif result.outcome is Outcome.FAILED:
+                print(f"\n{test} has failed:\n{result.failure}")
 
 
 def _kill_with_descendants(pid: int) -> None:

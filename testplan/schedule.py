@@ -34,17 +34,18 @@ class Schedule:
     built: set[str] = field(default_factory=set)
     """The controllers that earlier batches have built."""
 
-    def estimate(self, group: Group) -> float:
-        """Return how long a group's tests take on this machine."""
-        return group.seconds * self.slowdown
+    def latest_start(self, group: Group, index: int = 0) -> float:
+        """Return the time after which a test may not start, as it and the rest of its group end too late."""
+        return min(LAST_START, LAST_END - sum(group.durations[index:]) * self.slowdown)
 
-    def latest_start(self, group: Group) -> float:
-        """Return the time after which a group's tests may no longer start."""
-        return min(LAST_START, LAST_END - self.estimate(group))
+    def is_overdue(self, recorded_seconds: float, elapsed_seconds: float) -> bool:
+        """Whether something with this recorded duration has failed, if it is stopped after this time."""
+        return elapsed_seconds >= OVERDUE_FACTOR * recorded_seconds * self.slowdown
 
-    def is_overdue(self, group: Group, elapsed_seconds: float) -> bool:
-        """Whether a test of the group has failed, if it is stopped after this time."""
-        return elapsed_seconds >= OVERDUE_FACTOR * self.estimate(group)
+    def preparation_seconds(self, runner: Runner, groups: Iterable[Group]) -> float:
+        """Return the recorded time that a runner needs for these groups, apart from their tests."""
+        builds = {name for group in groups for name in group.missing_builds} - self.built
+        return START_SECONDS[runner] + sum(BUILD_SECONDS[name] for name in builds)
 
     def next_batch(self, ranked: Sequence[Group], now: float | None) -> dict[Runner, list[Group]]:
         """Return the first tests that fit, by runner. If `now` is None, there is no deadline."""

@@ -11,7 +11,9 @@ DATA = "worker_image/backupsync_worker/data/order.py"
 
 
 def groups_in(file, *seconds, side_by_side=1):
-    return [Group((f"{file}::test_{n}",), Runner.LOCAL, one, side_by_side) for n, one in enumerate(seconds)]
+    return [
+        Group((f"{file}::test_{n}",), Runner.LOCAL, (one,), side_by_side) for n, one in enumerate(seconds)
+    ]
 
 
 def rank(groups, *changed):

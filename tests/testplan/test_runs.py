@@ -127,7 +127,7 @@ def test_before_a_commit_all_affected_tests_run_and_no_others(repository):
     assert "BASE=" in output
 
     repository.write(CHIEF_SOURCE, "")
-    code, output, ran = repository.run("make", "test-affected")
+    code, output, ran = repository.run("make", "test-affected", "ARGS=-k 'job or fast'")
     assert (code, ran) == (0, {"chief", "fast chief"})
     assert output.endswith("2 passed, 0 failed, 0 skipped\n")
 
@@ -171,6 +171,14 @@ def test_a_test_is_stopped_at_minute_85_and_fails_only_if_it_is_overdue(reposito
     assert f"\n{verdict} {FILES['chief']}::test_job\n" in output
     pid = int((repository.root / "pid").read_text())
     assert not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+
+
+def test_a_runner_that_hangs_outside_a_test_fails_the_run(repository):
+    hang = "if session.config.getoption('--batch'): pathlib.Path('jump').touch(); time.sleep(600)"
+    repository.write("conftest.py", f"import pathlib, time\ndef pytest_sessionstart(session):\n    {hang}\n")
+    code, output, _ = repository.run_ci(minute=0)
+    assert code == 1
+    assert "FAILED make test-integration" in output
 
 
 def test_pytest_does_not_begin_a_test_whose_latest_start_has_passed(repository):

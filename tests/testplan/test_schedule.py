@@ -10,7 +10,7 @@ LOCAL_START = START_SECONDS[Runner.LOCAL]
 
 
 def group(name, seconds, runner=Runner.LOCAL, **fields):
-    return Group((f"test_{name}.py::test",), runner, seconds, **fields)
+    return Group((f"test_{name}.py::test",), runner, (seconds,), **fields)
 
 
 def starts(schedule, one, now):
@@ -28,6 +28,11 @@ def test_no_test_starts_that_would_end_after_minute_80_on_this_machine(slowdown)
     last_moment = 80 * MINUTE - slowdown * (10 * MINUTE + LOCAL_START)
     assert starts(Schedule(slowdown), long, last_moment)
     assert not starts(Schedule(slowdown), long, last_moment + 1)
+
+
+def test_a_group_that_has_begun_needs_time_only_for_its_remaining_tests():
+    shared = Group(("test_a.py::long", "test_a.py::short"), Runner.CLUSTER, (9 * MINUTE, MINUTE))
+    assert [Schedule().latest_start(shared, index) for index in (0, 1)] == [70 * MINUTE, 75 * MINUTE]
 
 
 def test_a_build_counts_until_it_is_done():
@@ -61,8 +66,8 @@ def test_without_a_deadline_every_test_starts():
 
 
 def test_a_stopped_test_has_failed_after_three_times_its_estimate():
-    assert Schedule(2).is_overdue(group("stuck", 100), 600)
-    assert not Schedule(2).is_overdue(group("stuck", 100), 599)
+    assert Schedule(2).is_overdue(100, 600)
+    assert not Schedule(2).is_overdue(100, 599)
 
 
 @pytest.mark.parametrize(
