@@ -60,6 +60,8 @@ def _run(options: argparse.Namespace) -> int:
     else:
         affected = rank_affected(groups, change)
     print(f"Affected by the changes since {base}: {report.describe_size(affected)}", flush=True)
+    if unmapped := change.files_without_tests:
+        print(f"testplan/paths.py names no tests for {', '.join(unmapped)}", flush=True)
     if not affected and not is_ci:
         print("To include changes that are committed, name the commit before them, as in BASE=origin/main.")
         return 0
@@ -107,8 +109,8 @@ def _at_positions(ranked: Sequence[Group], text: str) -> list[Group]:
         raise UsageError(f"ONLY is {text!r}: give positions as CI prints them, as in ONLY=3,7-9") from None
     if min(positions) < 1 or max(positions) > len(ranked):
         raise UsageError(
-            f"ONLY is {text!r}, but the list has {len(ranked)} positions: check out the commit that CI "
-            "tested, and pass the BASE that it printed"
+            f"ONLY is {text!r}, but the list of affected tests outside CI's fixed part has {len(ranked)} "
+            "positions: check out the commit that CI tested, and pass the BASE that it printed"
         )
     return [ranked[position - 1] for position in sorted(positions)]
 

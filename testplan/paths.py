@@ -18,6 +18,9 @@ _STRAGGLER_TESTS: Final = (
     "e2e/test_straggler* e2e/test_break_even.py e2e/test_slow_* e2e/test_suspected_nodes.py"
 )
 TESTS_BY_PATH: Final = {
+    "README.md": "tests/docs/",
+    "constraints.txt": "tests/versions/ tests/parity/ tests/worker/integrations/ e2e/test_containers.py",
+    "pyproject.toml": "tests/versions/ tests/release/ tests/layout/",
     "aggregator_image/": "tests/aggregator/ tests/acceptance/ e2e/test_aggregator_pod.py",
     f"{_AGGREGATOR}/checkpoints/": (
         "tests/aggregator/test_* tests/aggregator/tensors/ tests/stores/ tests/*checkpoint* tests/*resum* "
@@ -54,7 +57,8 @@ TESTS_BY_PATH: Final = {
     "e2e/images/": "tests/e2e_images/ e2e/test_containers.py e2e/test_own_image.py",
     "examples/": "tests/*example* e2e/test_quickstart.py e2e/test_tutorial.py e2e/test_finetune.py",
     "operator/": (
-        "tests/operator/ e2e/test_operator_* e2e/test_api_server_* e2e/test_platform_* e2e/test_upgrade.py"
+        "tests/operator/ e2e/test_job_lifecycle.py e2e/test_operator_* e2e/test_api_server_* "
+        "e2e/test_platform_* e2e/test_upgrade.py"
     ),
     f"{_OPERATOR}/controller/": (
         "tests/operator/ e2e/test_job_lifecycle.py e2e/test_missing_objects.py e2e/test_checkpoint_pvc.py "
@@ -80,7 +84,7 @@ TESTS_BY_PATH: Final = {
     f"{_WORKER}/ddp/": _DDP_TESTS,
     f"{_WORKER}/integrations/": "tests/worker/integrations/ tests/*/test_trainer.py tests/*existing_loops*",
 }
-"""The tests of each folder, as patterns for the beginning of their paths. The innermost folder applies."""
+"""The tests of each folder or file, as patterns for the beginning of their paths. The innermost applies."""
 
 
 def is_test_file(path: str) -> bool:

@@ -40,6 +40,12 @@ class Change:
         return cls(changed.intersection(test_files), folders)
 
     @property
+    def files_without_tests(self) -> list[str]:
+        """The changed files in folders that affect no test."""
+        untested = [folder for folder in self.folders.values() if not folder.test_files]
+        return sorted(file for folder in untested for file in folder.changed_files)
+
+    @property
     def affected_files(self) -> set[str]:
         """All test files that the change affects."""
         return self.test_files.union(*(folder.test_files for folder in self.folders.values()))

@@ -13,7 +13,7 @@ PACKAGES = ("aggregator_image", "backupsync", "client", "operator", "worker_imag
 
 @pytest.mark.parametrize("folder", TESTS_BY_PATH)
 def test_a_row_names_a_folder_and_tests_that_exist(folder):
-    assert (ROOT / folder).is_dir()
+    assert (ROOT / folder).exists()
     for pattern in TESTS_BY_PATH[folder].split():
         assert any(fnmatch(file, f"{pattern}*") for file in TEST_FILES), pattern
 
