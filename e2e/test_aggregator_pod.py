@@ -14,6 +14,7 @@ from support.warning_events import LOST_AGGREGATOR
 
 
 @pytest.mark.allow_warnings(*LOST_AGGREGATOR)
+@pytest.mark.acceptance
 def test_a_deleted_aggregator_resumes_from_its_checkpoint(ns: Namespace) -> None:
     job = ns.start_durable("resuming", **endless(), checkpoint={"everyIterations": 5})
     job.wait_for_iteration(12)

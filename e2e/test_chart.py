@@ -57,6 +57,7 @@ def namespaces(api: Api) -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize("which", VALUES)
+@pytest.mark.acceptance
 def test_the_api_server_accepts_every_object(api: Api, namespaces: list[str], which: str) -> None:
     text = helm(api, "template", RELEASE, str(CHART), "--namespace", namespaces[0], *VALUES[which])
     text = text.replace(" team-a", f" {namespaces[0]}").replace(" team-b", f" {namespaces[1]}")
@@ -95,6 +96,7 @@ def test_kubeconform_accepts_every_object(api: Api, tmp_path: Path, which: str) 
 # ---- RBAC
 
 
+@pytest.mark.acceptance
 def test_the_operator_has_only_the_permissions_that_it_needs(api: Api, operator: Operator) -> None:
     account = operator.deployment()["spec"]["template"]["spec"]["serviceAccountName"]
     who = f"system:serviceaccount:{NAMESPACE}:{account}"

@@ -36,6 +36,7 @@ def readers(ns: Namespace) -> list[Object]:
     return ns.api.list("pod", ns.name, "app.kubernetes.io/component=get-model")
 
 
+@pytest.mark.acceptance
 def test_a_job_is_submitted_with_its_program_followed_and_its_model_fetched(ns: Namespace, run: Cli) -> None:
     shutil.copy(SOURCES / "linear.py", run.folder)
     claim = {"everyIterations": 5, "volumeClaimTemplate": ns.volumes.template("packed")}

@@ -32,6 +32,7 @@ def get_model(ns: Namespace, out: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.acceptance
 def test_the_first_example_succeeds(ns: Namespace, tmp_path: Path) -> None:
     ns.api.kubectl("--namespace", ns.name, "apply", "-f", str(EXAMPLE))
     job = ns.job("digits")

@@ -54,6 +54,7 @@ def run_commands(ns: Namespace, page: str, folder: Path, environment: dict[str, 
 @pytest.mark.exclusive
 @pytest.mark.timeout(1200)
 @pytest.mark.allow_warnings(*LOST_WORKER)
+@pytest.mark.acceptance
 def test_the_slow_pod_of_the_example_is_replaced(ns: Namespace, tmp_path: Path) -> None:
     ns.api.kubectl("--namespace", ns.name, "apply", "-f", str(ROOT / "examples" / "slow-pod.yaml"))
     job = ns.job("slow-pod")

@@ -18,6 +18,7 @@ from support.warning_events import CRASHED_WORKER, LOST_WORKER
 
 
 @pytest.mark.allow_warnings(*LOST_WORKER)
+@pytest.mark.acceptance
 def test_a_deleted_worker_is_replaced_while_training_continues(ns: Namespace) -> None:
     job = ns.start("deleted", **endless(), aggregation={"workers": 2, "backupWorkers": 1})
     job.wait_until_live(3)

@@ -58,12 +58,12 @@ TESTS_BY_PATH: Final = {
     "examples/": "tests/*example* e2e/test_quickstart.py e2e/test_tutorial.py e2e/test_finetune.py",
     "operator/": (
         "tests/operator/ e2e/test_job_lifecycle.py e2e/test_operator_* e2e/test_api_server_* "
-        "e2e/test_platform_* e2e/test_upgrade.py"
+        "e2e/test_platform_* e2e/test_worker_pods.py e2e/test_upgrade.py"
     ),
     f"{_OPERATOR}/controller/": (
         "tests/operator/ e2e/test_job_lifecycle.py e2e/test_missing_objects.py e2e/test_checkpoint_pvc.py "
         "e2e/test_resource_quotas.py e2e/test_resume.py e2e/test_backup_restore.py e2e/test_project.py "
-        "e2e/test_suspected_nodes.py e2e/test_operator_*"
+        "e2e/test_suspected_nodes.py e2e/test_operator_* e2e/test_invalid_*"
     ),
     f"{_OPERATOR}/kueue/": "tests/operator/kueue/ e2e/test_kueue.py",
     f"{_OPERATOR}/prometheus/": "tests/operator/prometheus/ e2e/test_prometheus.py e2e/test_straggler*",

@@ -80,9 +80,8 @@ def _describe(items: list[pytest.Item]) -> Group:
 
 
 def _runs_for_every_commit(item: pytest.Item) -> bool:
-    if item.config.rootpath == E2E:
-        return not item.get_closest_marker("full")
-    return bool(item.get_closest_marker("every_commit"))
+    marker = "acceptance" if item.config.rootpath == E2E else "every_commit"
+    return bool(item.get_closest_marker(marker))
 
 
 def _test_id(config: pytest.Config, nodeid: str) -> str:
