@@ -49,7 +49,7 @@ JOB_FIXTURES = {"jobs", "module_jobs"}
 PROCESS_MARKERS = {"integration", "parity"}
 FAST_SECONDS = 0.2
 """With the tests up to this duration, `make test` leaves a third of its five minutes on a slow machine."""
-UNKNOWN_SECONDS = {"fast": 0.02, "slow": 0.1, "gpu": 0.1, "chart": 0.1, "integration": 5.0, "parity": 15.0}
+UNKNOWN_SECONDS = {"fast": 0.02, "slow": 0.1, "gpu": 3.0, "chart": 0.1, "integration": 5.0, "parity": 15.0}
 """The assumed duration of a test that has not been recorded. A small job takes about five seconds."""
 
 
@@ -101,8 +101,8 @@ def pytest_configure(config):
 
 
 def needs_duration(report, seconds):
-    """The file lists the integration tests and the slow ones. The rest would make it much larger."""
-    return seconds > FAST_SECONDS or "integration" in report.keywords
+    """The file lists the integration, GPU and slow tests. The rest would make it much larger."""
+    return seconds > FAST_SECONDS or "integration" in report.keywords or "gpu" in report.keywords
 
 
 def pytest_report_header(config):
