@@ -21,8 +21,8 @@ Shorter batches would follow the list more closely, but spend much of their time
 """
 START_SECONDS: Final = {Runner.LOCAL: 20, Runner.GPU: 30, Runner.CLUSTER: 90}
 """How long a runner takes before its first test and after its last: for imports, or for the cluster."""
-BUILD_SECONDS: Final = {"jobset": 300, "kueue": 480}
-"""How long Go takes to build a controller on two cores."""
+BUILD_SECONDS: Final = {"jobset": 400, "kueue": 400}
+"""How long Go takes to build a controller on two cores. Kueue needs 750 s of CPU time, and is the larger."""
 
 
 @dataclass
