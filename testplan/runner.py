@@ -83,7 +83,20 @@ class Run:
         """The commands that have failed without a failed test, as when the cluster does not start."""
 
     def run(self, ranked: Sequence[Group]) -> None:
-        """Run the tests until none is left that fits into the time."""
+        """Run the tests until none is left that fits into the time.
+
+        All batches share one cluster, because starting and removing it takes minutes. It is removed at the
+        end, unless it was running before or KEEP is set.
+        """
+        kubeconfig = Path(os.environ.get("CLUSTER_HOME") or ROOT / ".cluster") / "kubeconfig"
+        keeps_cluster = kubeconfig.exists() or os.environ.get("KEEP")
+        try:
+            self._run_batches(ranked)
+        finally:
+            if kubeconfig.exists() and not keeps_cluster:
+                subprocess.run(["make", "--silent", "cluster-down"], cwd=ROOT, check=False)
+
+    def _run_batches(self, ranked: Sequence[Group]) -> None:
         pending = list(ranked)
         self._measure_speed()
         while batch := self.schedule.next_batch(pending, self._now()):
@@ -137,8 +150,6 @@ class Run:
             )
             if is_overdue and Outcome.UNFINISHED not in outcomes:
                 self.errors.append(f"make {runner}, which ran no test for {silent_seconds:.0f} s")
-            if runner is Runner.CLUSTER:
-                subprocess.run(["make", "--silent", "cluster-down"], cwd=ROOT, check=False)
         elif exit_code and Outcome.FAILED not in outcomes:
             self.errors.append(f"make {runner}, for the tests in {batch_file}")
         self.schedule.built.update(build for group in groups for build in group.missing_builds)
@@ -159,13 +170,14 @@ class Run:
             "SHARD=",
             f"ARGS={arguments}",
         ]
-        with subprocess.Popen(command, cwd=ROOT, env=os.environ | {"E2E_OUT": str(diagnostics)}) as make:
+        environment = os.environ | {"E2E_OUT": str(diagnostics), "KEEP": "1"}
+        with subprocess.Popen(command, cwd=ROOT, env=environment) as make:
             try:
                 while (now := self._now()) is None or now < STOP:
                     with suppress(subprocess.TimeoutExpired):
                         return make.wait(timeout=1)
             except KeyboardInterrupt:
-                make.wait()  # it got the same signal, and takes the cluster down
+                make.wait()  # it got the same signal, and lets the running test clean up
                 raise
             _kill_with_descendants(make.pid)
             return None
