@@ -22,8 +22,8 @@ from testplan.paths import ROOT
 from testplan.results import LEFT_OUT, Outcome
 from testplan.schedule import BUILD_SECONDS
 
-LOCAL_SIDE_BY_SIDE: Final = 3
-"""The processes of `make test-integration` on two cores."""
+LOCAL_SIDE_BY_SIDE: Final = 2
+"""`make test-integration` has three processes on two cores, but a short batch does not keep them all busy."""
 GPU_SIDE_BY_SIDE: Final = 2
 """The processes of `make test-gpu`."""
 

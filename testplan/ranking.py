@@ -76,12 +76,16 @@ def _words_in_name(file: str) -> set[str]:
 
 
 def _files_in_turn(groups: Sequence[Group], files: set[str]) -> list[Group]:
-    """Take the files in turn, and begin each with its shortest tests."""
+    """Take the files in turn, and begin each with its shortest tests.
+
+    Every file gets one test before any gets its second, because most tests of a file find the same faults.
+    """
     by_file = defaultdict(list)
-    for group in sorted(groups, key=lambda group: (group.seconds, group.tests)):
+    for group in sorted(groups, key=lambda group: (group.seconds / len(group.tests), group.tests)):
         if group.file in files:
             by_file[group.file].append(group)
-    return _in_turn(by_file.values())
+    firsts = [queue[0] for queue in by_file.values()]
+    return list(dict.fromkeys([*firsts, *_in_turn(by_file.values())]))
 
 
 def _in_turn(queues: Iterable[Sequence[Group]]) -> list[Group]:

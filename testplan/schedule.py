@@ -20,7 +20,7 @@ BATCH_SECONDS: Final = 7 * 60
 Shorter batches would follow the list more closely, but spend much of their time on starting the runners.
 """
 START_SECONDS: Final = {Runner.LOCAL: 20, Runner.GPU: 30, Runner.CLUSTER: 90}
-"""How long a runner takes before its first test and after its last: for imports, or for the cluster."""
+"""How long a runner takes before its first test and after its last: for imports, or to check the cluster."""
 BUILD_SECONDS: Final = {"jobset": 400, "kueue": 400}
 """How long Go takes to build a controller on two cores. Kueue needs 750 s of CPU time, and is the larger."""
 
@@ -50,19 +50,18 @@ class Schedule:
     def next_batch(self, ranked: Sequence[Group], now: float | None) -> dict[Runner, list[Group]]:
         """Return the first tests that fit, by runner. If `now` is None, there is no deadline."""
         batch: dict[Runner, list[Group]] = {}
-        built = set(self.built)
         batch_seconds = 0.0
         for group in ranked:
             if batch_seconds >= BATCH_SECONDS:
                 break
-            preparation_seconds = sum(BUILD_SECONDS[name] for name in set(group.missing_builds) - built)
-            if group.runner not in batch:
-                preparation_seconds += START_SECONDS[group.runner]
+            chosen = batch.get(group.runner, [])
+            preparation_seconds = self.preparation_seconds(group.runner, [*chosen, group])
+            if chosen:
+                preparation_seconds -= self.preparation_seconds(group.runner, chosen)
             start_in_batch = batch_seconds + preparation_seconds * self.slowdown
             if now is not None and now + start_in_batch > self.latest_start(group):
                 continue
             batch.setdefault(group.runner, []).append(group)
-            built.update(group.missing_builds)
             batch_seconds = start_in_batch + group.added_seconds * self.slowdown
         return batch
 

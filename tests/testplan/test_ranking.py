@@ -57,6 +57,19 @@ def test_a_folder_takes_its_files_in_turn_and_begins_with_their_short_tests():
     assert [group.seconds for group in rank(first + second, f"{CHIEF}/store.py")] == [1, 2, 5, 9]
 
 
+def test_every_file_gets_a_test_before_any_gets_its_second():
+    short = groups_in("tests/worker/chief/test_a.py", 1, 2, 3)
+    long = groups_in("tests/worker/chief/test_b.py", 40, 50)
+    assert [group.seconds for group in rank(short + long, f"{CHIEF}/store.py")] == [1, 40, 2, 3, 50]
+
+
+def test_tests_that_share_a_fixture_are_ranked_by_their_mean_duration():
+    file = "tests/worker/chief/test_a.py"
+    [single] = groups_in(file, 30)
+    shared = Group(tuple(f"{file}::test_shared_{n}" for n in range(3)), Runner.LOCAL, (60, 4, 5))
+    assert rank([single, shared], f"{CHIEF}/store.py") == [shared, single]
+
+
 def test_a_file_that_is_named_like_the_changed_one_comes_first():
     other = groups_in("tests/worker/chief/test_a.py", 1)
     similar = groups_in("tests/worker/chief/test_stalls.py", 30)
