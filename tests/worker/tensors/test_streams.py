@@ -246,3 +246,39 @@ def test_tables_of_hugging_face_give_batches_by_column(hugging):
     micro = [batches.get(ticket)[0].data for ticket in range(3)]
     assert sorted(row[0] for data in micro for row in data["x"].tolist()) == list(range(10))
     assert sorted(name for data in micro for name in data["name"]) == list("abcdefghij")
+
+
+# ---- iterators that are no generators --------------------------------------------------------------------
+
+
+class OwnIterator(Counting):
+    """Like litdata's streams, it starts over at `iter()`. It also starts over after its end."""
+
+    passes = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        self.passes += 1
+        self.position = 0
+        return self
+
+    def __next__(self) -> int:
+        self.position = (self.position + 1) % (self.end + 1)
+        if not self.position:
+            raise StopIteration
+        return self.position - 1
+
+    def shard(self, rank: int, total: int) -> "OwnIterator":
+        return self
+
+
+@pytest.mark.parametrize("reading", ["all", "first"], ids=["shared", "sharded"])
+def test_iter_is_called_once_per_pass_and_the_first_stop_iteration_ends_it(reading):
+    stream = OwnIterator(5)
+    assert until_the_end(Batches(stream, 3, seed=1, passes=2, reading=reading)) == [[0, 1, 2], [3, 4]] * 2
+    assert stream.passes == 2
+
+
+def test_going_back_does_not_disturb_a_stream_that_has_one_position(monkeypatch):
+    monkeypatch.setattr(stream_cache, "CACHE_BYTES", 0)
+    batches = Batches(OwnIterator(20), 2, seed=1, reading="all")
+    assert [read(batches, ticket) for ticket in (5, 1, 6)] == [[10, 11], [2, 3], [12, 13]]

@@ -71,7 +71,7 @@ class Cursor:
             set_epoch(self.epoch)  # the convention of torch's samplers and Hugging Face's streams
 
     def _begin_pass(self) -> Iterator[Any]:
-        iterator: Iterator[Any] = iter(self.dataset)
+        iterator = _one_pass(iter(self.dataset))
         if self.batching.rank is None:
             return iterator
         first = list(islice(iterator, 1))
@@ -95,3 +95,16 @@ class Cursor:
             self.read_seconds = 0.0
             self._iterator = None
         return examples
+
+
+def _one_pass(iterator: Iterator[Any]) -> Iterator[Any]:
+    """Yield examples as a DataLoader reads them: with `next()` alone, up to the first StopIteration.
+
+    A stream that is its own iterator may start over at another `iter()`, or at a `next()` after its end.
+    """
+    while True:
+        try:
+            example = next(iterator)
+        except StopIteration:
+            return
+        yield example

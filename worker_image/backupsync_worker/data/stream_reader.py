@@ -73,7 +73,8 @@ class StreamReader:
         self._epoch_starts = [0]
         """The first mini-batch of each epoch, as far as the original stream has been read."""
         self._end: int | None = None
-        self._cursors: list[Cursor] = []
+        self._cursor: Cursor | None = None
+        """There is only one, because the iterators of a stream may share their position."""
         self._position = 0
         self._cache = BatchCache()
         self._awaited: dict[int, StreamExamples | None] = {}
@@ -123,24 +124,17 @@ class StreamReader:
         return []
 
     def _cursor_before(self, number: int) -> Cursor:
-        """Return the nearest cursor at or before `number`, opening a second one to catch up if needed."""
-        behind = [cursor for cursor in self._cursors if cursor.number <= number]
-        if behind:
-            return max(behind, key=lambda cursor: cursor.number)
+        """Return a cursor at or before `number`, which is a new one if the reader has to go back."""
+        if self._cursor is not None and self._cursor.number <= number:
+            return self._cursor
         epoch = bisect_right(self._epoch_starts, number) - 1
         start = self._epoch_starts[epoch]
         restored = self._restored(start, number)
-        if self.uses_state or self._has_one_position:  # the state describes only one of a stream's iterators
-            self._cursors = []
-        elif self._cursors:
-            furthest = max(self._cursors, key=lambda cursor: cursor.number)
-            self._cursors = [furthest]
         self._taker = SnapshotTaker() if self.uses_state else None
         if restored is None and self._has_one_position:
             self._rewind()
-        cursor = restored or Cursor(self._dataset, self.batching, epoch, start)
-        self._cursors.append(cursor)
-        return cursor
+        self._cursor = restored or Cursor(self._dataset, self.batching, epoch, start)
+        return self._cursor
 
     def _rewind(self) -> None:
         """Make the original stream's next pass begin at its start, although the last one was left halfway."""
@@ -180,7 +174,7 @@ class StreamReader:
                 examples = self._read_with_snapshots(cursor)
         except UnusableStateError as error:
             self._stop_using_state(error)
-            self._cursors.remove(cursor)
+            self._cursor = None
             return StreamExamples()
         if examples:
             return examples
