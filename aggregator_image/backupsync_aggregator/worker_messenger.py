@@ -29,8 +29,10 @@ class Messenger:
         spec: WireSpec,
         epoch: int,
         order: Callable[[], OrderKind | UnsetType],
+        has_legacy_data: Callable[[], bool],
     ) -> None:
         self._order = order
+        self._has_legacy_data = has_legacy_data
         self._peers = peers
         self._sender = sender
         self._spec = spec
@@ -79,6 +81,7 @@ class Messenger:
         reads_state = peer.hello.protocol >= wire.CHIEF_STATE
         stream = effect.stream if peer.hello.protocol >= wire.STREAM_STATES else None
         shard_position = None if stream is None else stream.shard_position
+        legacy_data = peer.hello.protocol >= wire.DATA_LOADING and self._has_legacy_data()
         assign = wire.Assign(
             self._epoch,
             effect.iteration,
@@ -97,6 +100,7 @@ class Messenger:
             order=self._order(),
             stream_state=UNSET if stream is None else stream.state,
             shard_position=UNSET if shard_position is None else shard_position,
+            legacy_data=legacy_data or UNSET,
         )
         self._sender.send(peer, assign)
         if sends_parameters and peer.order is not None:  # it starts to compute while they arrive

@@ -50,7 +50,8 @@ class Header(_Line, tag="header", frozen=True, kw_only=True):
     batches_per_epoch: int | None = None
     """Mini-batches per epoch; None if the dataset has no length."""
     versions: dict[str, str] = {}
-    """Versions of backupsync, Python, torch and numpy, and the CPU capability, for bit-exact replay."""
+    """Versions of backupsync, Python, torch and numpy, and the CPU capability, for bit-exact replay.
+    `data_loading` is the version of the rules by which workers read their data; it is 1 if omitted."""
     threads: int
     """Intra-op threads of every worker."""
     aggregator_threads: int = 1

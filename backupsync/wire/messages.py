@@ -14,9 +14,9 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from backupsync.batch_ranges import OrderKind
 from backupsync.busy_threads import ThreadLoad
 
-PROTOCOL: Final = 14
+PROTOCOL: Final = 15
 """The preferred protocol version."""
-SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, PROTOCOL)
+SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, PROTOCOL)
 """All supported versions, oldest first. HELLO carries the one that a worker has chosen."""
 WEIGHTS: Final = 3
 """First version in which a program can set a gradient's weight."""
@@ -69,6 +69,8 @@ KEYED_ORDER: Final = 14
 """First version in which a worker can shuffle with a keyed permutation."""
 STREAM_STATES: Final = 14
 """First version in which a worker reports its place in a stream, and can continue from another's."""
+DATA_LOADING: Final = 15
+"""First version in which a worker reads its data as a DataLoader does, and sends fingerprints of it."""
 
 MAX_STREAM_STATE_BYTES: Final = 1 << 20
 MAX_THREADS: Final = 16
@@ -627,6 +629,8 @@ class Assign(Message, tag="assign", frozen=True):
     14."""
     shard_position: Index | UnsetType = UNSET
     """With the state of a shard, its first mini-batch that is in no update. Since version 14."""
+    legacy_data: bool | UnsetType = UNSET
+    """The job began before version 15, and keeps reading its data as it did then. Since version 15."""
 
 
 class Verdict(Message, tag="verdict", frozen=True):

@@ -103,11 +103,13 @@ class Batches:
         balanced: bool = False,
         send: Callable[[StreamMessage], None] = lambda _: None,
         saves_state: bool = False,
+        legacy: bool = False,
     ) -> None:
         """A ticket has `steps` mini-batches, and this process gets `micro_batches` parts of each.
 
         With `balanced`, tickets are those of a job with `minBatchSize`. `send` tells the job about a
-        stream, and with `saves_state` also sends its `state_dict`.
+        stream, and with `saves_state` also sends its `state_dict`. `legacy` is for a job that began before
+        wire version 15, whose tickets must keep their examples and random numbers.
         """
         self._balanced = balanced
         self._step_size = batch_size
@@ -142,6 +144,7 @@ class Batches:
                 steps=steps,
                 shards=1 if self._shard is None else total,
                 saves_state=saves_state and reading != "all",
+                legacy=legacy,
             )
             if shard is not None and reading == "again" and not reader.uses_state:
                 notice(*APPROXIMATE_RESUME)

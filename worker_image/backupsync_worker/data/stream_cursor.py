@@ -22,6 +22,8 @@ class StreamBatching(Struct, frozen=True):
     rank: int | None
     """Set if the stream is that worker's shard."""
     shards: int
+    keeps_seeds: bool = False
+    """Whether a seed that the stream gives a global generator lasts. Older checkpoints lack this field."""
 
 
 class Cursor:

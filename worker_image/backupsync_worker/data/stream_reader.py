@@ -58,11 +58,11 @@ class StreamReader:
         steps: int = 1,
         shards: int = 1,
         saves_state: bool = False,
+        legacy: bool = False,
     ) -> None:
         """`rank` is set if `dataset` is one of `shards` shards. `batch_size` covers all local `steps`."""
-        self.batching = StreamBatching(
-            seed, batch_size, batch_size // steps if drop_last else 1, rank, shards
-        )
+        unit = batch_size // steps if drop_last else 1
+        self.batching = StreamBatching(seed, batch_size, unit, rank, shards, keeps_seeds=not legacy)
         self.uses_state = saves_state and has_state(dataset)
         self._dataset = dataset
         self._has_one_position = starts_where_it_stopped(dataset)

@@ -8,7 +8,7 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, structs
 
 from backupsync import reasons
 from backupsync.batch_ranges import batch_index
@@ -18,6 +18,7 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import JobSpec, suggestions
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import (
+    DATA_LOADING,
     FINISHING,
     LOCAL_PARAMETERS,
     OVERLAP,
@@ -142,6 +143,9 @@ class WorkerLoop:
         """The ticket and the size of the mini-batch that was read last."""
         self._dataset: Any = None
         self._batches: Batches | None = None
+        self._create_batches: Callable[..., Batches] | None = None
+        self._legacy_data = False
+        """Whether the job reads its data as versions before `DATA_LOADING` did. A ticket says that."""
         self._frozen_key: tuple[int, bytes] | None = None
         """The connection and layout whose frozen parameters are loaded."""
         self._seen_iteration = 0
@@ -204,7 +208,9 @@ class WorkerLoop:
         """Replace the source of the mini-batches with a new one for this process."""
         self.close()
         launch = self._launch
-        self._batches = create(
+        self._create_batches = partial(create, **settings)
+        self._batches = self._create_batches(
+            legacy=self._legacy_data,
             seed=self._spec.training.seed,
             device=self.setup.batch_device,
             rank=launch.rank,
@@ -217,7 +223,6 @@ class WorkerLoop:
             pin_for=self._flat.device,
             send=self._report_stream,
             saves_state=not self._spec.has_chief,  # a chief's script keeps its own position
-            **settings,
         )
 
     def _stream_reading(self) -> Reading:
@@ -244,6 +249,7 @@ class WorkerLoop:
         if self._batches is None:
             raise ProgramError("batch(): there is no dataset; pass one to attach() or to batch()")
         self._member.enter("data")
+        self._follow_data_loading(task.assign)
         if task.is_first_batch:
             self._note_unapplied(self._batches)
             if self._batches.stream is not None:
@@ -260,6 +266,14 @@ class WorkerLoop:
         ):  # a stream's mini-batches are requeued
             self._last_batch = task.assign.ticket, 0 if task.is_share else task.size
         self._member.enter("compute")
+
+    def _follow_data_loading(self, assign: Assign) -> None:
+        """Open the data again if the job reads it by other rules than this worker has assumed."""
+        assert self._create_batches is not None
+        legacy_data = assign.legacy_data is True
+        if legacy_data != self._legacy_data:
+            self._legacy_data = legacy_data
+            self.open(self._create_batches)
 
     def _note_unapplied(self, batches: Batches) -> None:
         """Learn which of this worker's gradients were not applied."""
@@ -349,10 +363,14 @@ class WorkerLoop:
         elif inbox.assign is not None and self._prepare(inbox.assign):
             self._member.waited(inbox.assign.iteration, time.monotonic() - began)
             SHOWN_OUTPUT.begin_step()
-            return self._begin(inbox.begin())
+            return self._begin(self._with_defaults(inbox.begin()))
         else:
             self._member.wait(1.0)
         return None
+
+    def _with_defaults(self, assign: Assign) -> Assign:
+        """Add what an older aggregator cannot say. It may have resumed a job, so the data must not change."""
+        return assign if self._member.protocol >= DATA_LOADING else structs.replace(assign, legacy_data=True)
 
     def _prepare(self, assign: Assign) -> bool:
         """Load a ticket's parameters. Returns False if they are incomplete."""
