@@ -26,6 +26,7 @@ class Patch(Enum):
     DEBUG_TRACEBACK = "sys.excepthook"
     SEEDING = "DataLoader.__iter__ bit_generator.randbits"
     KEPT_GENERATORS = "Random.seed Random.__reduce__"
+    STREAM_SEEDS = "torch.manual_seed"
     SHARED_GENERATORS = "randperm shuffle permutation seed manual_seed manual_seed_all"
     MISSING_JOIN = "autograd.backward register_optimizer_step_post_hook"
     MODEL_CHANGES = """register_module_parameter_registration_hook register_module_buffer_registration_hook

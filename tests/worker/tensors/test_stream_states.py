@@ -439,3 +439,68 @@ def test_a_shuffled_shard_of_hugging_face_loses_at_most_its_buffer():
     assert len(set(rows)) >= LENGTH // 2 - 2 * 40
     assert len(rows) - len(set(rows)) <= 40
     assert [reason for reason, *_ in second.warnings] == ["ShareTakenOver"]
+
+
+# ---- streams that seed a global generator ----------------------------------------------------------------
+
+GENERATORS = {
+    "python": (random.seed, random.random),
+    "numpy": (np.random.seed, np.random.rand),
+    "torch": (lambda seed: torch.manual_seed(seed), lambda: torch.rand(()).item()),
+}
+
+
+class HoldsOut(Rows):
+    """Holds out a fifth of its rows, and jumps to its position after it has set its seed."""
+
+    def __init__(self, generator: str) -> None:
+        self.generator = generator
+
+    def __iter__(self):
+        seed, draw = GENERATORS[self.generator]
+        seed(0)
+        return self.rows(draw)
+
+    def rows(self, draw):
+        return (row for row in Rows.__iter__(self) if draw() < 0.8)
+
+
+class ShufflesAndAugments(HoldsOut):
+    def rows(self, draw):
+        order = sorted(range(LENGTH), key=lambda _: draw())
+        return (1000 * order[row] + int(1000 * draw()) for row in Rows.__iter__(self))
+
+
+@pytest.mark.parametrize("generator", GENERATORS)
+@pytest.mark.parametrize("stream", [HoldsOut, ShufflesAndAugments])
+def test_the_seed_of_a_stream_lasts_for_its_pass_and_through_a_restore(stream, generator):
+    plain = [batch.tolist() for batch in torch.utils.data.DataLoader(stream(generator), BATCH)] * 2
+    first = Worker(stream(generator))
+    assert first.read(0) == plain
+    READ.clear()
+    second = Worker(stream(generator)).after(first, 30)
+    assert second.read(30, 31) == plain[30:31]
+    assert len(READ) < 25 * BATCH, "it should not read from the start"
+    assert second.read(31) == plain[31:]
+    assert second.warnings == first.warnings == []
+
+
+@pytest.mark.parametrize("legacy", [False, True])
+def test_a_stream_that_puts_the_random_state_back_is_seeded_as_any_other(legacy):
+    class Careful(Augmented):
+        def order(self):
+            states = random.getstate(), np.random.get_state()
+            with torch.random.fork_rng(devices=[]):
+                for seed, _ in GENERATORS.values():
+                    seed(0)
+            random.setstate(states[0])
+            np.random.set_state(states[1])
+            return super().order()
+
+        def example(self, row):
+            return row + sum(draw() for _, draw in GENERATORS.values())
+
+    class Plain(Careful):
+        order = Rows.order
+
+    assert Worker(Careful(), legacy=legacy).read(0) == Worker(Plain(), legacy=True).read(0)

@@ -2,12 +2,14 @@
 
 import time
 from collections.abc import Iterator
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 
 from msgspec import Struct
 
 from backupsync_worker.data.stream_cache import StreamExamples
+from backupsync_worker.data.stream_seeds import StreamSeeds
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import seed_everything, seed_kept_generators
 
@@ -40,6 +42,7 @@ class Cursor:
         """How long it has taken to read this epoch so far."""
         self.restored_state: bytes | None = None
         """If the latest pass began at a loaded state, the state one mini-batch later."""
+        self.seeds = StreamSeeds(lasts=batching.keeps_seeds)
         self._iterator: Iterator[Any] | None = None
         self._stream = ("stream",) if batching.rank is None else ("stream", batching.rank)
 
@@ -50,20 +53,27 @@ class Cursor:
 
     def read(self) -> StreamExamples:
         """Read one mini-batch. At the end of an epoch, return no examples and move to the next epoch."""
-        seed_everything(self.batching.seed, *self._stream, self.number)
-        if self._iterator is None:
-            self._set_epoch()
-            self._iterator = self._begin_pass()
-        return self._take()
+        with self.seeds.reading(partial(self._seed, self.number)):
+            if self._iterator is None:
+                self._set_epoch()
+                self._iterator = self._begin_pass()
+            examples = self._take()
+        return self._advance(examples)
 
-    def read_from(self, state: Any, number: int, seeded_as: int) -> StreamExamples:
+    def read_from(
+        self, state: Any, number: int, seeded_as: int, *, ignores_seeds: bool = False
+    ) -> StreamExamples:
         """Load the state before mini-batch `number`, and read it with the random numbers of `seeded_as`."""
         self.number = number
-        seed_everything(self.batching.seed, *self._stream, seeded_as)
-        self._set_epoch()
-        self.dataset.load_state_dict(state)
-        self._iterator = self._begin_pass()
-        return self._take()
+        with self.seeds.reading(partial(self._seed, seeded_as), ignores_seeds=ignores_seeds):
+            self._set_epoch()
+            self.dataset.load_state_dict(state)
+            self._iterator = self._begin_pass()
+            examples = self._take()
+        return self._advance(examples)
+
+    def _seed(self, number: int) -> None:
+        seed_everything(self.batching.seed, *self._stream, number)
 
     def _set_epoch(self) -> None:
         """Until a shard's first example, all workers' kept generators agree: they may divide the data."""
@@ -89,6 +99,9 @@ class Cursor:
         self.read_seconds += time.monotonic() - began
         KEPT_GENERATORS.forget_seeded()  # a seed that `__iter__` sets must last for the whole pass
         del examples[len(examples) - len(examples) % self.batching.unit :]
+        return examples
+
+    def _advance(self, examples: StreamExamples) -> StreamExamples:
         if examples:
             self.number += 1
         else:
@@ -96,6 +109,7 @@ class Cursor:
             self.epoch_start = self.number
             self.read_seconds = 0.0
             self._iterator = None
+            self.seeds.states = {}
         return examples
 
 

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from types import BuiltinFunctionType, FunctionType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -40,18 +40,31 @@ class InexactRestoreError(UnusableStateError):
     """The stream has loaded its state, but continues with other examples."""
 
 
+class _Attempt(NamedTuple):
+    """A way to seed the generators for the first mini-batch after a restore."""
+
+    seeded_as: int
+    ignores_seeds: bool = False
+
+
 def restore(dataset: Any, snapshot: Snapshot, *, must_be_exact: bool) -> tuple[Cursor, bool]:
     """Return a cursor at the snapshot's `end`, and whether it is exact. Raises UnusableStateError."""
     drops_buffer = _has_shuffle_buffer(getattr(dataset, "_ex_iterable", None))
     if drops_buffer and must_be_exact:  # a rare source's buffer may not show in the checked examples
         raise InexactRestoreError("it leaves out the shuffle buffer, so the order would differ")
     # A stream may draw random numbers for each example, or draw its whole order when a pass begins.
-    for seeded_as in (snapshot.number,) if drops_buffer else (snapshot.number, snapshot.epoch_start):
+    attempts = [_Attempt(snapshot.number)]
+    if not drops_buffer:
+        attempts.append(_Attempt(snapshot.epoch_start))
+    if snapshot.seeds_before and not drops_buffer:
+        attempts.append(_Attempt(snapshot.number, ignores_seeds=True))
+    for attempt in attempts:
         with _errors_of_stream():
             cursor = Cursor(_copy_of(dataset), snapshot.batching, snapshot.epoch, snapshot.epoch_start)
-            if _reads_the_same(cursor, snapshot, seeded_as):
+            if _reads_the_same(cursor, snapshot, attempt):
                 return cursor, not drops_buffer
-    if must_be_exact:
+    # The numbers after a stream's own seed may decide which examples it holds out.
+    if must_be_exact or (snapshot.seeds_before and not drops_buffer):
         raise InexactRestoreError("the stream continues with other examples after load_state_dict()")
     return cursor, False
 
@@ -90,8 +103,15 @@ def starts_where_it_stopped(dataset: Any) -> bool:
     return has_state(dataset) and not hasattr(dataset, "_ex_iterable")
 
 
-def _reads_the_same(cursor: Cursor, snapshot: Snapshot, seeded_as: int) -> bool:
-    examples = cursor.read_from(decode_state(snapshot.state), snapshot.number, seeded_as)
+def _reads_the_same(cursor: Cursor, snapshot: Snapshot, attempt: _Attempt) -> bool:
+    if snapshot.seeds_before:
+        cursor.seeds.states = decode_state(snapshot.seeds_before)
+    state = decode_state(snapshot.state)
+    examples = cursor.read_from(
+        state, snapshot.number, attempt.seeded_as, ignores_seeds=attempt.ignores_seeds
+    )
+    if snapshot.seeds_after and examples:
+        cursor.seeds.states = decode_state(snapshot.seeds_after)
     cursor.restored_state = encode_state(cursor.dataset.state_dict())
     cursor.read_seconds = snapshot.read_seconds
     digest = hashlib.sha256()

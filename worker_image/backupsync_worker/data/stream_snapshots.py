@@ -22,7 +22,9 @@ MAX_HASH_SECONDS: Final = 0.1
 _ALL_SHARDS_BYTES: Final = 16 << 20
 """The limit for the states of all shards together, which every checkpoint holds."""
 _HEADER_BYTES: Final = 1024
-"""Room for the other fields of a snapshot."""
+"""Room for the other fields of a snapshot, apart from its random states."""
+_RANDOM_STATE_BYTES: Final = 6 << 10
+"""Room for the state of one global generator. The largest is torch's, with 5,056 bytes."""
 
 
 class UnusableStateError(Exception):
@@ -43,6 +45,10 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     """The mini-batches from `number` up to this one are read only to check a restore."""
     digest: bytes = b""
     """The hash of those after the first, which a restore may read with other random numbers."""
+    seeds_before: bytes = b""
+    """The encoded states of the global generators that the stream has seeded, before mini-batch `number`."""
+    seeds_after: bytes = b""
+    """The same after that mini-batch."""
 
     def encode(self) -> bytes:
         """Return the bytes that the aggregator keeps."""
@@ -76,6 +82,7 @@ class SnapshotTaker:
             number=cursor.number,
             state=_state_of(cursor),
             read_seconds=cursor.read_seconds,
+            seeds_before=_seeds_of(cursor),
         )
         self._hash = hashlib.sha256()
         self._hashed_examples = 0
@@ -87,7 +94,9 @@ class SnapshotTaker:
         pending = self._pending
         if pending is None:
             return None
-        if examples and cursor.number > pending.number + 1:
+        if examples and cursor.number == pending.number + 1:
+            self._pending = structs.replace(pending, seeds_after=_seeds_of(cursor))
+        elif examples:
             self._add(examples)
         if examples and not self._has_hashed_enough():
             return None
@@ -115,6 +124,10 @@ class SnapshotTaker:
         )
 
 
+def _seeds_of(cursor: Cursor) -> bytes:
+    return encode_state(cursor.seeds.states) if cursor.seeds.states else b""
+
+
 def _state_of(cursor: Cursor) -> bytes:
     try:
         state = cursor.dataset.state_dict()
@@ -125,6 +138,7 @@ def _state_of(cursor: Cursor) -> bytes:
     except Exception as error:  # also from a tensor that has no plain bytes
         raise UnusableStateError(f"it cannot be encoded: {error}") from error
     limit = min(MAX_STREAM_STATE_BYTES, _ALL_SHARDS_BYTES // cursor.batching.shards) - _HEADER_BYTES
+    limit -= 2 * len(cursor.seeds.states) * _RANDOM_STATE_BYTES
     if len(data) > limit:
         raise UnusableStateError(f"it has {len(data):,} bytes, and the limit is {limit:,}")
     return data

@@ -73,19 +73,19 @@ def _draw_entropy(bits: int) -> Entropy:
 def fork_rng() -> Iterator[None]:
     """Restore the global and the kept generators on exit, like `torch.random.fork_rng`."""
     python = random.getstate()
-    numpy = _numpy_generator()
+    numpy = numpy_generator()
     cpu = torch.get_rng_state()
     cuda = torch.cuda.get_rng_state_all() if _cuda_in_use() else []
     restore_kept = KEPT_GENERATORS.save()
     # Swapping NumPy's generator is ten times faster than saving and restoring its state.
     scratch = _scratch.pop() if _scratch else np.random.MT19937(0)
-    _set_numpy_generator(scratch)
+    set_numpy_generator(scratch)
     try:
         yield
     finally:
         restore_kept()
         random.setstate(python)
-        _set_numpy_generator(numpy)
+        set_numpy_generator(numpy)
         _scratch.append(scratch)
         torch.set_rng_state(cpu)
         if cuda:
@@ -130,9 +130,11 @@ def _cuda_in_use() -> bool:
     return _cuda_available() and bool(torch.cuda.is_initialized())  # type: ignore[no-untyped-call]
 
 
-def _numpy_generator() -> Any:
+def numpy_generator() -> Any:
+    """Return the bit generator behind NumPy's global functions."""
     return np.random.get_bit_generator()  # type: ignore[attr-defined]
 
 
-def _set_numpy_generator(generator: Any) -> None:
+def set_numpy_generator(generator: Any) -> None:
+    """Replace the bit generator behind NumPy's global functions."""
     np.random.set_bit_generator(generator)  # type: ignore[attr-defined]

@@ -1,0 +1,151 @@
+"""Makes a seed that a stream gives a global generator last for the stream's pass, as under a DataLoader.
+
+The global generators are seeded again for every mini-batch, so that a restore needs no random state. A stream
+that calls `random.seed(0)` relies on the numbers that follow, for example to hold out validation examples.
+Such a generator therefore continues from one mini-batch to the next.
+
+A stream may have imported `seed` by name, so replacing that function would miss its calls. Instead, the
+objects behind the functions of Python and NumPy note a seed while a stream is read.
+"""
+
+import _random
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from backupsync.runtime.patches import Patch
+from backupsync_worker.tensors.seeding import numpy_generator, set_numpy_generator
+
+RandomStates = dict[str, Any]
+"""The states of global generators, by the name of their module."""
+
+_PYTHON: Final = "random"
+_NUMPY: Final = "numpy.random"
+_TORCH: Final = "torch"
+_PYTHON_GENERATOR: Final = vars(random)["_inst"]
+_GET_STATE: Final[dict[str, Callable[[], Any]]] = {
+    _PYTHON: random.getstate,
+    _NUMPY: np.random.get_state,
+    _TORCH: torch.get_rng_state,
+}
+_SET_STATE: Final[dict[str, Callable[[Any], None]]] = {
+    _PYTHON: random.setstate,
+    _NUMPY: np.random.set_state,
+    _TORCH: torch.set_rng_state,
+}
+
+
+@dataclass
+class _SeedCalls:
+    """What the stream has done in the current read."""
+
+    seeded: set[str] = field(default_factory=set)
+    """The generators that it has seeded, unless it has put their earlier state back."""
+    are_ignored: bool = False
+
+
+_calls: Final = _SeedCalls()
+
+
+class _NotingBase(_random.Random):
+    """Comes after `random.Random` in the method resolution order, so its calls of `super()` arrive here."""
+
+    def seed(self, value: Any = None) -> None:
+        if self is _PYTHON_GENERATOR and value is not None:
+            _calls.seeded.add(_PYTHON)
+        if not _calls.are_ignored or self is not _PYTHON_GENERATOR:
+            super().seed(value)
+
+    def setstate(self, state: Any) -> None:
+        if self is _PYTHON_GENERATOR:
+            _calls.seeded.discard(_PYTHON)
+        super().setstate(state)
+
+
+class _NotingRandom(random.Random, _NotingBase):
+    """The class of Python's global generator while a stream is read."""
+
+
+class MT19937(np.random.MT19937):
+    """NumPy's global generator while a stream is read. NumPy recognizes a state by the name of the class."""
+
+    def _legacy_seeding(self, seed: Any) -> None:
+        if self is _NUMPY_GENERATOR and seed is not None:
+            _calls.seeded.add(_NUMPY)
+        if not _calls.are_ignored or self is not _NUMPY_GENERATOR:
+            super()._legacy_seeding(seed)
+
+    @property
+    def state(self) -> Any:
+        """The generator's state. Assigning one undoes a seed."""
+        return super().state
+
+    @state.setter
+    def state(self, value: Any) -> None:
+        if self is _NUMPY_GENERATOR:
+            _calls.seeded.discard(_NUMPY)
+        vars(np.random.MT19937)["state"].__set__(self, value)
+
+
+_NUMPY_GENERATOR: Final = MT19937(0)
+
+
+class StreamSeeds:
+    """The global generators that a stream has seeded in its current pass."""
+
+    def __init__(self, *, lasts: bool) -> None:
+        """Without `lasts`, a seed is only noted."""
+        self._lasts = lasts
+        self.states: RandomStates = {}
+        """Their states after the last read."""
+        self.overwritten: set[str] = set()
+        """Those whose seed does not last."""
+
+    @contextmanager
+    def reading(self, seed: Callable[[], None], *, ignores_seeds: bool = False) -> Iterator[None]:
+        """Surround one read. `seed` seeds all generators, after which the stream's own continue.
+
+        `ignores_seeds` is for a restored stream that would seed them again, although it is in mid-pass.
+        """
+        with _noting_generators():
+            seed()
+            for name, state in self.states.items():
+                _SET_STATE[name](state)
+            torch_seed = torch.initial_seed()
+            _calls.seeded.clear()
+            with _ignored_seeds() if ignores_seeds else nullcontext():
+                yield
+            if torch.initial_seed() != torch_seed:
+                _calls.seeded.add(_TORCH)
+            if self._lasts:
+                self.states = {name: _GET_STATE[name]() for name in sorted({*self.states, *_calls.seeded})}
+            else:
+                self.overwritten |= _calls.seeded
+
+
+@contextmanager
+def _noting_generators() -> Iterator[None]:
+    numpy_before = numpy_generator()
+    class_before = type(_PYTHON_GENERATOR)
+    set_numpy_generator(_NUMPY_GENERATOR)
+    _PYTHON_GENERATOR.__class__ = _NotingRandom
+    try:
+        yield
+    finally:
+        _PYTHON_GENERATOR.__class__ = class_before
+        set_numpy_generator(numpy_before)
+
+
+@contextmanager
+def _ignored_seeds() -> Iterator[None]:
+    _calls.are_ignored = True
+    try:
+        with Patch.STREAM_SEEDS.replace(torch, "manual_seed", lambda _: torch.default_generator):
+            yield
+    finally:
+        _calls.are_ignored = False
