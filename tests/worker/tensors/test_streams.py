@@ -240,6 +240,36 @@ def test_a_stream_that_the_program_has_split_by_node_is_not_divided_once_more(hu
     assert sorted(flat(seen)) == list(range(24))
 
 
+class Wrapper(IterableDataset):
+    def __init__(self, stream):
+        self.stream = stream
+
+    def __iter__(self):
+        return iter(self.stream)
+
+    def set_epoch(self, epoch):
+        self.stream.set_epoch(epoch)
+
+
+HOLD_OUT = {
+    "skip": lambda stream: stream.shuffle(seed=42, buffer_size=100).skip(20),
+    "take": lambda stream: stream.shuffle(seed=42, buffer_size=100).take(80).map(dict),
+    "filter": lambda stream: stream.filter(lambda _, index: index >= 20, with_indices=True),
+    "wrapped": lambda stream: Wrapper(stream.shuffle(seed=42, buffer_size=100).skip(20)),
+    "shuffled afterwards": lambda stream: stream.skip(20).shuffle(seed=42, buffer_size=100),
+}
+
+
+@pytest.mark.parametrize("name", HOLD_OUT)
+def test_later_epochs_have_no_example_that_the_first_has_held_out(hugging, name):
+    stream = HOLD_OUT[name](hugging.Dataset.from_dict({"row": range(100)}).to_iterable_dataset(num_shards=4))
+    plain = [example["row"] for example in stream]
+    batches = Batches(stream, 80, seed=1, passes=3)
+    epochs = [batches.get(ticket)[0].data["row"].tolist() for ticket in range(3)]
+    assert list(map(sorted, epochs)) == [sorted(plain)] * 3
+    assert (epochs[1] != epochs[0]) == (name == "shuffled afterwards")
+
+
 def test_tables_of_hugging_face_give_batches_by_column(hugging):
     table = hugging.Dataset.from_dict({"x": [[n, n + 1] for n in range(10)], "name": list("abcdefghij")})
     batches = Batches(table.with_format("torch"), 4, seed=1)

@@ -26,6 +26,8 @@ class StreamBatching(Struct, frozen=True):
     shards: int
     keeps_seeds: bool = False
     """Whether a seed that the stream gives a global generator lasts. Older checkpoints lack this field."""
+    freezes_epoch: bool = False
+    """Whether `set_epoch` always gets 0, because another epoch would have other examples."""
 
 
 class Cursor:
@@ -80,7 +82,8 @@ class Cursor:
         if self.batching.rank is not None:
             seed_kept_generators(self.batching.seed, "pass", self.epoch)
         if callable(set_epoch := getattr(self.dataset, "set_epoch", None)):
-            set_epoch(self.epoch)  # the convention of torch's samplers and Hugging Face's streams
+            # This is the convention of torch's samplers and Hugging Face's streams.
+            set_epoch(0 if self.batching.freezes_epoch else self.epoch)
 
     def _begin_pass(self) -> Iterator[Any]:
         iterator = _one_pass(iter(self.dataset))

@@ -12,6 +12,7 @@ from collections import deque
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from backupsync_worker.data.hugging_face import epoch_changes_examples
 from backupsync_worker.data.stream_cache import BatchCache, StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
 from backupsync_worker.data.stream_restore import begin_next_pass, restore, starts_where_it_stopped
@@ -62,7 +63,8 @@ class StreamReader:
     ) -> None:
         """`rank` is set if `dataset` is one of `shards` shards. `batch_size` covers all local `steps`."""
         unit = batch_size // steps if drop_last else 1
-        self.batching = StreamBatching(seed, batch_size, unit, rank, shards, keeps_seeds=not legacy)
+        freezes_epoch = not legacy and epoch_changes_examples(dataset)
+        self.batching = StreamBatching(seed, batch_size, unit, rank, shards, not legacy, freezes_epoch)
         self.uses_state = saves_state and has_state(dataset)
         self._dataset = dataset
         self._has_one_position = starts_where_it_stopped(dataset)

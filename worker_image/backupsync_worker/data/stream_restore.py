@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import torch
 
+from backupsync_worker.data.hugging_face import has_shuffle_buffer
 from backupsync_worker.data.state_encoding import decode_state, encode_state, example_bytes, values_in
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor
@@ -49,7 +50,7 @@ class _Attempt(NamedTuple):
 
 def restore(dataset: Any, snapshot: Snapshot, *, must_be_exact: bool) -> tuple[Cursor, bool]:
     """Return a cursor at the snapshot's `end`, and whether it is exact. Raises UnusableStateError."""
-    drops_buffer = _has_shuffle_buffer(getattr(dataset, "_ex_iterable", None))
+    drops_buffer = has_shuffle_buffer(dataset)
     if drops_buffer and must_be_exact:  # a rare source's buffer may not show in the checked examples
         raise InexactRestoreError("it leaves out the shuffle buffer, so the order would differ")
     # A stream may draw random numbers for each example, or draw its whole order when a pass begins.
@@ -127,16 +128,6 @@ def _errors_of_stream() -> Iterator[None]:
         yield
     except Exception as error:
         raise UnusableStateError(f"restoring it raised {type(error).__name__}: {error}") from error
-
-
-def _has_shuffle_buffer(step: Any) -> bool:
-    """Whether this step of a Hugging Face stream, or one before it, shuffles examples."""
-    if step is None:
-        return False
-    if "Shuffled" in type(step).__name__ and getattr(step, "buffer_size", 1) > 1:
-        return True
-    sources = [getattr(step, "ex_iterable", None), *getattr(step, "ex_iterables", ())]
-    return any(map(_has_shuffle_buffer, sources))
 
 
 def _copy_of(dataset: Any) -> Any:
