@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch.utils.data import ChainDataset, IterableDataset
 
+from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data import stream_cache, stream_reader
 from backupsync_worker.data.batches import Batches, EndOfData
@@ -238,6 +239,32 @@ def test_a_stream_that_the_program_has_split_by_node_is_not_divided_once_more(hu
     workers = [Batches(part, 3, seed=1, rank=rank, total=2) for rank, part in enumerate(parts)]
     seen = [workers[t % 2].get(t)[0].data["row"].tolist() for t in range(8)]
     assert sorted(flat(seen)) == list(range(24))
+
+
+def split_stream(hugging, rank, world_size):
+    from datasets.distributed import split_dataset_by_node
+
+    whole = hugging.Dataset.from_dict({"row": range(24)}).to_iterable_dataset(num_shards=4)
+    return split_dataset_by_node(whole, rank, world_size)
+
+
+def test_a_stream_that_was_split_for_one_node_is_shared(hugging):
+    workers = [Batches(split_stream(hugging, 0, 1), 3, seed=1, rank=rank, total=2) for rank in range(2)]
+    for worker in workers:
+        worker.check_split(job_has_trained=False)
+    assert flat([workers[t % 2].get(t)[0].data["row"].tolist() for t in range(8)]) == list(range(24))
+    assert Batches(split_stream(hugging, 0, 1), 3, seed=1, total=2, legacy=True).reads_own_shard
+
+
+@pytest.mark.parametrize(("rank", "world_size"), [(0, 3), (1, 2), (1, 4)])
+def test_a_split_for_other_workers_is_refused_by_a_new_job_and_warned_of_later(hugging, rank, world_size):
+    warnings = []
+    stream = split_stream(hugging, rank, world_size)
+    batches = Batches(stream, 3, seed=1, rank=1, total=3, notice=lambda *warning: warnings.append(warning))
+    with pytest.raises(ProgramError, match=rf"world_size={world_size}.*worker 1 of 3.*shard\("):
+        batches.check_split(job_has_trained=False)
+    batches.check_split(job_has_trained=True)
+    assert warnings[-1][0] == "DataDiffers"
 
 
 class Wrapper(IterableDataset):

@@ -35,6 +35,7 @@ from backupsync_worker.data.readers import (
     Task,
     length_of,
     own_shard,
+    wrong_split,
 )
 from backupsync_worker.data.short_batch import ShortBatch
 from backupsync_worker.data.stream_progress import APPROXIMATE_RESUME, StreamMessage, StreamProgress
@@ -127,10 +128,14 @@ class Batches:
         self._length = None if isinstance(dataset, IterableDataset) else length_of(dataset)
         KEPT_GENERATORS.collect(dataset=dataset, collate=custom)
         self._shard: ShardPosition | None = None
+        self._wrong_split: reasons.Remark | None = None
+        self._is_legacy = legacy
         self.stream: StreamProgress | None = None
         self._read: Callable[[Any], list[Any] | None]
         if self._length is None:
-            shard = own_shard(dataset, 0, 1) if reading == "all" else own_shard(dataset, rank, total)
+            place = (0, 1) if reading == "all" else (rank, total)
+            shard = own_shard(dataset, *place, legacy=legacy)
+            self._wrong_split = None if reading == "all" else wrong_split(dataset, rank, total)
             KEPT_GENERATORS.collect(shard=shard)
             if shard is not None and reading != "all":
                 self._shard = ShardPosition(total, unread=reading == "first")
@@ -195,6 +200,15 @@ class Batches:
     def is_keyed(self) -> bool:
         """Whether the keyed permutation chooses the examples."""
         return self._order.is_keyed
+
+    def check_split(self, *, job_has_trained: bool) -> None:
+        """Raise ProgramError for a stream that was split for other workers, unless the job is under way."""
+        problem = self._wrong_split
+        if problem is None:
+            return
+        if not job_has_trained and not self._is_legacy:
+            raise ProgramError(f"dataset: {problem.fact}; {problem.remedy}")
+        self._warn_once(problem.reason, problem.fact, problem.remedy)
 
     def set_order(self, kind: OrderKind) -> None:
         """Shuffle with the job's kind of order from now on."""

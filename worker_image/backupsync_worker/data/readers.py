@@ -7,8 +7,11 @@ from typing import Any, Final, Literal, NamedTuple
 
 from torch.utils.data import DataLoader
 
+from backupsync import reasons
 from backupsync.errors import ProgramError
+from backupsync.reasons import Remark
 from backupsync_worker.data.dataloader_advice import dataloader_advice
+from backupsync_worker.data.hugging_face import node_split
 from backupsync_worker.tensors.seeding import seed_everything
 
 BLOCK: Final = 8
@@ -94,18 +97,32 @@ def _remedy(dataset: Any) -> str:
     return ""
 
 
-def own_shard(dataset: Any, rank: int, total: int) -> Any:
+def own_shard(dataset: Any, rank: int, total: int, *, legacy: bool = False) -> Any:
     """Return this worker's shard of a stream, or None if every worker reads all of it.
 
     The `shard(num_shards, index)` of Hugging Face and TensorFlow is ignored: it divides by files, and there
-    may be fewer files than workers.
+    may be fewer files than workers. A stream that was split for one node is whole, except in a `legacy` job.
     """
-    if getattr(dataset, "_distributed", None) is not None:
-        return dataset  # by `datasets.distributed.split_dataset_by_node`
+    if (split := node_split(dataset)) is not None:
+        return dataset if split.world_size > 1 or legacy else None
     shard = getattr(dataset, "shard", None)
     if not callable(shard) or {"num_shards", "index"} <= inspect.signature(shard).parameters.keys():
         return None
     return shard(rank, total)
+
+
+def wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:
+    """Return what is wrong if a stream was split by node, but not for this worker and this many."""
+    split = node_split(dataset)
+    if split is None or split.world_size == 1 or split == (rank, total):
+        return None
+    return Remark(
+        reasons.DATA_DIFFERS,
+        f"the stream was split with rank={split.rank} and world_size={split.world_size}, but this is worker "
+        f"{rank} of {total}, including backup workers, so examples are repeated or never read",
+        "remove split_dataset_by_node, or call it in a method shard(self, rank, total) of the dataset, as "
+        "docs/advanced/streams.md shows",
+    )
 
 
 Reading = Literal["first", "again", "all"]
