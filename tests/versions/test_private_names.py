@@ -27,7 +27,8 @@ NAMES = {
     "lightning": LIGHTNING,
     "numpy": "_bit_generator _mmap _rand",
     "pytorch-lightning": LIGHTNING,
-    "torch": """_allgather_base _apply _autograd _backward_hooks _backward_pre_hooks _BaseDataLoaderIter
+    "torch": """_allgather_base _apply _autograd _backward_hooks _backward_pre_hooks _base
+        _BaseDataLoaderIter
         _BatchNorm _buffers _builtins _C _cdata _distributed_c10d _dump_fr_trace _dump_nccl_trace
         _reduce_scatter_base _functional_collectives _MultiProcessingDataLoaderIter _reset _index_sampler
         _device_types _engine_run_backward _SingleProcessDataLoaderIter

@@ -116,6 +116,7 @@ class Batches:
         self._step_size = batch_size
         self._batch_size = batch_size * steps
         """The examples of a ticket, over all its local steps."""
+        self._micro_batch_size = max(1, batch_size // (micro_batches * local_rank.processes))
         self._progress = progress
         self._notice = notice
         self._warned: set[str] = set()
@@ -150,6 +151,8 @@ class Batches:
                 shards=1 if self._shard is None else total,
                 saves_state=saves_state and reading != "all",
                 legacy=legacy,
+                micro_batch_size=self._micro_batch_size,
+                has_own_collate=custom is not None,
             )
             if shard is not None and reading == "again" and not reader.uses_state:
                 notice(*APPROXIMATE_RESUME)

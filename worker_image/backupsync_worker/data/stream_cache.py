@@ -1,6 +1,5 @@
 """Keeps a stream's most recent mini-batches within a limit on the memory that they really take."""
 
-import copy
 import dataclasses
 import sys
 from collections import OrderedDict
@@ -10,6 +9,8 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
+
+from backupsync_worker.data.example_copies import copy_example
 
 CACHE_BYTES: Final = 256 << 20
 """Cache size for recently skipped examples, which may be reassigned from a late or lost worker."""
@@ -25,6 +26,7 @@ _ENTRY_BYTES: Final = 256
 """What the cache itself takes for each mini-batch."""
 _PIXEL_BYTES: Final = 4
 """PIL stores a colour pixel in four bytes."""
+_SCALARS: Final = (int, str, float, bytes, bytearray, type(None))
 
 
 class StreamExamples(list[Any]):
@@ -33,10 +35,8 @@ class StreamExamples(list[Any]):
     epoch = 0
 
     def copied(self) -> "StreamExamples":
-        """Return shallow copies of the examples, because `collate` may modify them."""
-        examples = StreamExamples(
-            copy.copy(example) if isinstance(example, dict | list) else example for example in self
-        )
+        """Return copies of the examples, for a `collate` that may modify them."""
+        examples = StreamExamples(map(copy_example, self))
         examples.epoch = self.epoch
         return examples
 
@@ -49,11 +49,11 @@ class BatchCache:
         self._bytes = 0
 
     def get(self, number: int) -> StreamExamples | None:
-        """Return a copy of a mini-batch, if the cache has it."""
+        """Return a mini-batch, if the cache has it."""
         if number not in self._batches:
             return None
         _, examples = self._batches[number]
-        return examples.copied()
+        return examples
 
     def add(self, number: int, examples: StreamExamples) -> None:
         """Add a mini-batch, evicting the oldest ones if needed."""
@@ -73,7 +73,12 @@ _counted_bases: Final[WeakValueDictionary[int, Any]] = WeakValueDictionary()
 
 def size_of(example: Any) -> int:
     """Estimate the bytes that an example keeps in memory; unknown types count as large."""
-    if isinstance(example, str | bytes | bytearray | int | float | None):
+    kind = type(example)  # a worker measures every example of the job, so the usual kinds come first
+    if kind is torch.Tensor and example._base is None and example.layout is torch.strided:
+        return _TENSOR_BYTES + int(example.nbytes)
+    if kind is tuple or kind is list:
+        return sys.getsizeof(example) + _ALLOCATION_BYTES + sum(map(size_of, example))
+    if kind in _SCALARS or isinstance(example, _SCALARS):
         return sys.getsizeof(example) + _ALLOCATION_BYTES
     if isinstance(example, torch.Tensor) and example.layout == torch.strided:
         return _TENSOR_BYTES + example.nbytes + _base_bytes(example.untyped_storage(), example.nbytes)

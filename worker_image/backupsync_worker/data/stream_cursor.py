@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from backupsync_worker.data.example_copies import isolate
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_seeds import StreamSeeds
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
@@ -40,6 +41,8 @@ class Cursor:
         self.epoch = epoch
         self.epoch_start = number
         self.number = number
+        self.micro_batch_size = batching.batch_size
+        """After this many examples a DataLoader would collate, so the stream may reuse their memory."""
         self.read_seconds = 0.0
         """How long it has taken to read this epoch so far."""
         self.restored_state: bytes | None = None
@@ -97,7 +100,11 @@ class Cursor:
     def _take(self) -> StreamExamples:
         assert self._iterator is not None
         began = time.monotonic()
-        examples = StreamExamples(islice(self._iterator, self.batching.batch_size))
+        examples = StreamExamples()
+        batch_size = self.batching.batch_size
+        for first in range(0, batch_size, self.micro_batch_size):
+            examples.extend(islice(self._iterator, min(self.micro_batch_size, batch_size - first)))
+            isolate(examples, first)
         examples.epoch = self.epoch
         self.read_seconds += time.monotonic() - began
         KEPT_GENERATORS.forget_seeded()  # a seed that `__iter__` sets must last for the whole pass

@@ -60,8 +60,12 @@ class StreamReader:
         shards: int = 1,
         saves_state: bool = False,
         legacy: bool = False,
+        micro_batch_size: int | None = None,
+        has_own_collate: bool = False,
     ) -> None:
         """`rank` is set if `dataset` is one of `shards` shards. `batch_size` covers all local `steps`."""
+        self._micro_batch_size = micro_batch_size or batch_size
+        self._has_own_collate = has_own_collate
         unit = batch_size // steps if drop_last else 1
         freezes_epoch = not legacy and epoch_changes_examples(dataset)
         self.batching = StreamBatching(seed, batch_size, unit, rank, shards, not legacy, freezes_epoch)
@@ -95,7 +99,7 @@ class StreamReader:
         examples = self._find(task)
         if examples is None:
             self._awaited = dict([*self._awaited.items(), (task, None)][-_AWAITED_BATCHES:])
-        return examples
+        return examples.copied() if examples and self._has_own_collate else examples
 
     def _exchange(self, exchange: Exchange) -> Report:
         if exchange.snapshot is not None and exchange.snapshot.epoch < self._passes:
@@ -106,7 +110,7 @@ class StreamReader:
         self._was_inexact = False
         return report
 
-    def _find(self, number: int) -> list[Any] | None:
+    def _find(self, number: int) -> StreamExamples | None:
         if (known := self._awaited.pop(number, None) or self._cache.get(number)) is not None:
             return known
         deadline = time.monotonic() + PROGRESS_SECONDS
@@ -118,12 +122,12 @@ class StreamReader:
             if examples:
                 self._cache.add(read_number, examples)
                 if read_number == number:
-                    return examples.copied()
+                    return examples
                 if read_number in self._awaited:
-                    self._awaited[read_number] = examples.copied()
+                    self._awaited[read_number] = examples
             if time.monotonic() > deadline:
                 return None
-        return []
+        return StreamExamples()
 
     def _cursor_before(self, number: int) -> Cursor:
         """Return a cursor at or before `number`, which is a new one if the reader has to go back."""
@@ -136,6 +140,7 @@ class StreamReader:
         if restored is None and self._has_one_position:
             self._rewind()
         self._cursor = restored or Cursor(self._dataset, self.batching, epoch, start)
+        self._cursor.micro_batch_size = self._micro_batch_size
         return self._cursor
 
     def _rewind(self) -> None:
