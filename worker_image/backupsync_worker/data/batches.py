@@ -1,7 +1,8 @@
 """Loads the mini-batch of a ticket, as a pure function of (seed, ticket) for any number of workers.
 
 Map-style datasets are reshuffled every epoch, and the last short mini-batch is kept unless `dropLast` is set.
-Augmentation is seeded per ticket and block of `BLOCK` examples.
+Augmentation is seeded per ticket and block of `BLOCK` examples. A dataset's own `__getitems__` gets whole
+micro-batches instead, unless blocks are of use and give the same batch.
 
 For an `IterableDataset` the ticket is the mini-batch's number in the stream. A stream with a `shard(rank,
 total)` method is read only in part by each worker, so a replacement needs its state to resume exactly.
@@ -29,10 +30,13 @@ from backupsync_worker.data.order import EpochOrder
 from backupsync_worker.data.readers import (
     BLOCK,
     UNREADABLE_INDEX,
+    BlocksQuestion,
     MapReader,
+    MicroBatchTask,
     Reading,
     ShardPosition,
     Task,
+    has_own_getitems,
     length_of,
     own_shard,
     wrong_split,
@@ -52,6 +56,10 @@ _MAX_UNREADABLE: Final = 4
 _PROBES: Final = 8
 """The random examples of which one must then be readable. Even with a fifth of the examples bad, all eight
 fail once in 400,000 times."""
+_TRIAL_EXAMPLES: Final = 32
+"""The examples that show whether `__getitems__` treats each by itself. They cost one read at the start."""
+_TRIALS: Final = 3
+"""How many samples are tried for that, since one may have an unreadable example."""
 
 _log = logging.getLogger(__name__)
 
@@ -132,7 +140,7 @@ class Batches:
         self._wrong_split: reasons.Remark | None = None
         self._is_legacy = legacy
         self.stream: StreamProgress | None = None
-        self._read: Callable[[Any], list[Any] | None]
+        self._read: Callable[[Any], Any]
         if self._length is None:
             place = (0, 1) if reading == "all" else (rank, total)
             shard = own_shard(dataset, *place, legacy=legacy)
@@ -178,6 +186,9 @@ class Batches:
         self._latest = 0
         """The number of the mini-batch that was requested last."""
         self._has_read = False
+        self._may_need_whole = self._length is not None and not legacy and has_own_getitems(dataset)
+        self._in_blocks: bool | None = None if self._may_need_whole else True
+        """Whether the dataset is read in blocks, and not in micro-batches; None until that is decided."""
         self._unreadable: set[int] = set()
         """Tickets that failed since the last successful read."""
         self._order = EpochOrder(self._length or 0, seed, shuffle=shuffle and self._length is not None)
@@ -310,7 +321,7 @@ class Batches:
             return None
         try:
             with fork_rng():
-                examples = [example for task in self._tasks(number) for example in self._read_block(task)]
+                examples = self._read_for_collate(number)
         except Exception:  # the caller reports the first error
             return None
         size = len(examples) % self._step_size
@@ -326,9 +337,14 @@ class Batches:
             is_whole_epoch=self.batches_per_epoch == 1,
         )
 
-    def _read_block(self, task: Any) -> list[Any]:
+    def _read_for_collate(self, number: int) -> list[Any]:
+        """Return what `_collate_part` takes: the examples, or their indices if it has to read them itself."""
+        if not self._in_blocks:
+            return self.indices(number)
+        return [example for task in self._tasks(number) for example in self._read_block(task)]
+
+    def _read_block(self, task: Any) -> Any:
         while True:
-            block: list[Any] | None
             block = self._read(task) if self._pool is None else self._pool.submit(task).result()
             if block is not None:
                 return block
@@ -336,6 +352,9 @@ class Batches:
 
     def _collate_part(self, number: int, examples: list[Any]) -> Any:
         with fork_rng():
+            if not self._in_blocks:
+                task = MicroBatchTask(number, 0, tuple(examples), len(examples), 1.0, is_only_one=True)
+                examples = self._read_block(task).data
             return self._collator.seeded(number)(examples)
 
     def is_skippable(self, ticket: int, error: Exception, *, job_has_trained: bool = False) -> bool:
@@ -354,10 +373,9 @@ class Batches:
 
     def _has_usable_example(self, ticket: int) -> bool:
         """Whether any of a few random examples can be read, collated and moved to the device."""
-        assert self._length is not None
-        for index in random.Random(ticket).sample(range(self._length), min(self._length, _PROBES)):
+        for index in self._sample(ticket, _PROBES):
             with suppress(Exception), fork_rng():
-                examples = self._read_block(Task(ticket, 0, (index,)))
+                examples = self._read_block(Task(ticket, 0, (index,))) if self._in_blocks else [index]
                 to_device(self._collate_part(ticket, examples), self._device)
                 return True
         return False
@@ -385,6 +403,28 @@ class Batches:
         if self.batches_per_epoch is not None:
             epoch, _ = self._locate(batch_index(number) if number in self._ranges else number)
             self._start_epoch(epoch)
+        if self._in_blocks is None:
+            self._in_blocks = self._read_block(self._blocks_question())
+        try:
+            return self._read_and_collate(number, next_number)
+        except Exception as error:
+            is_from_example = getattr(error, UNREADABLE_INDEX, None) is not None
+            if not (self._may_need_whole and self._in_blocks) or is_from_example:
+                raise
+        # The trial misses a dependence on the other examples that shows only rarely, such as their padding.
+        return self._collator(number, [self._read_block(task) for task in self._micro_batch_tasks(number)])
+
+    def _blocks_question(self) -> BlocksQuestion:
+        size = min(max(BLOCK, self._micro_batch_size), _TRIAL_EXAMPLES)
+        samples = tuple(tuple(self._sample(trial, size)) for trial in range(_TRIALS))
+        return BlocksQuestion(samples, is_parallel=self._loader.workers > 1)
+
+    def _sample(self, number: int, count: int) -> list[int]:
+        """Return the indices of up to `count` examples, which are the same in every worker."""
+        assert self._length is not None
+        return random.Random(number).sample(range(self._length), min(self._length, count))
+
+    def _read_and_collate(self, number: int, next_number: int | None) -> list[Collated] | None:
         if not self._loader.workers:
             return self._collator(number, [self._read(task) for task in self._tasks(number)])
         futures = self._pending.pop(number, None) or self._submit(number)
@@ -403,6 +443,8 @@ class Batches:
     def _tasks(self, number: int) -> list[Any]:
         if self._length is None:
             return [number]
+        if not self._in_blocks:
+            return self._micro_batch_tasks(number)
         indices = self.indices(number)
         tasks = [
             Task(number, block, tuple(indices[start : start + BLOCK]))
@@ -413,6 +455,17 @@ class Batches:
         blocks = [place // BLOCK for place in range(len(indices))]
         needed = {block for part, _, _ in self._collator.own_parts(blocks, number) for block in part}
         return [task._replace(needed=task.block in needed) for task in tasks]
+
+    def _micro_batch_tasks(self, number: int) -> list[MicroBatchTask]:
+        indices = self.indices(number)
+        parts = self._collator.own_parts(list(range(len(indices))), number)
+        tasks = []
+        for places, count, mini_batch_size in parts:
+            own = tuple(indices[place] for place in places)
+            tasks.append(
+                MicroBatchTask(number, places[0], own, count, count / mini_batch_size, len(parts) == 1)
+            )
+        return tasks
 
     def _start_epoch(self, number: int) -> None:
         """Pick up changes that the program made to its dataset since the last epoch, as DataLoader does."""
@@ -444,6 +497,8 @@ class Batches:
             return
         if changed:
             self._drop(list(self._pending))
+        if changed and self._may_need_whole:
+            self._in_blocks = None
 
     def _warn_once(self, reason: reasons.Reason, fact: str, remedy: str) -> None:
         if reason not in self._warned:

@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from backupsync.errors import ProgramError
+from backupsync_worker.data.readers import Fetched
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.seeding import seed_everything
@@ -42,13 +43,16 @@ class Collator:
     """Each of a worker's processes collates only its own `parts` micro-batches."""
     sizes: Sizes | None = None
 
-    def __call__(self, ticket: int, blocks: Sequence[list[Any] | None]) -> list[Collated] | None:
+    def __call__(self, ticket: int, blocks: Sequence[Any]) -> list[Collated] | None:
         """Return the micro-batches of a ticket from its blocks of examples, or None if some are missing.
 
-        Raises ProgramError if torch cannot collate the examples.
+        In place of blocks, it may get `Fetched` micro-batches. Raises ProgramError if torch cannot collate.
         """
-        if None in blocks:
+        if any(block is None for block in blocks):
             return None
+        if blocks and isinstance(blocks[0], Fetched):
+            collate = self.seeded(ticket)
+            return [Collated(collate(part.data), part.examples, part.share) for part in blocks]
         examples = [example for part in blocks for example in part or ()]
         collate = self.seeded(ticket)
         stream_epoch = next((block.epoch for block in blocks if isinstance(block, StreamExamples)), 0)
@@ -88,7 +92,14 @@ def split(examples: list[Any], parts: int) -> list[list[Any]]:
     return [examples[start:end] for start, end in pairwise(ends) if end > start]
 
 
-def _default(examples: list[Any]) -> Any:
+def _default(examples: Any) -> Any:
+    if isinstance(examples, Tensor | np.ndarray):  # from `__getitems__`, with one example in each row
+        examples = list(examples)
+    if not isinstance(examples, Sequence):
+        raise ProgramError(
+            f"dataset: __getitems__ has returned a {type(examples).__name__}, but torch collates only a list "
+            "of examples; if that is the finished batch, add a method collate(self, batch) that returns it"
+        )
     try:
         return default_collate(examples)
     except Exception as error:  # the exception type depends on the examples

@@ -79,7 +79,7 @@ def _copy_items(items: Any, is_private: bool, depth: int) -> Any:
 
 def _copy_dict(items: dict[Any, Any], is_private: bool, depth: int) -> dict[Any, Any]:
     copies = {}
-    for key in items:
+    for key in items:  # noqa: PLC0206 -- `items()` would add a reference
         is_item_private = is_private and _count_references(items, key) == _PRIVATE_REFERENCES
         copies[key] = _copy(items[key], is_item_private, depth - 1)
     if type(items) is dict:

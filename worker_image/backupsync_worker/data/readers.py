@@ -1,18 +1,23 @@
 """Reads examples from map-style datasets by index, and tracks a worker's shard of a stream."""
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any, Final, Literal, NamedTuple
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, StackDataset, Subset
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.reasons import Remark
 from backupsync_worker.data.dataloader_advice import dataloader_advice
+from backupsync_worker.data.example_copies import isolate
+from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.hugging_face import node_split
-from backupsync_worker.tensors.seeding import seed_everything
+from backupsync_worker.data.trial_reads import left_unchanged, random_state_fingerprint
+from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 BLOCK: Final = 8
 """Examples per block, the unit of seeding and of a loader process's work."""
@@ -34,27 +39,113 @@ class Task(NamedTuple):
     """False if only the worker's other processes need them; they are then read as None."""
 
 
+class MicroBatchTask(NamedTuple):
+    """The examples of one micro-batch, for a dataset's own `__getitems__`."""
+
+    ticket: int
+    start: int
+    """The place of its first example in the ticket."""
+    indices: tuple[int, ...]
+    examples: int
+    """How many examples it counts for."""
+    share: float
+    is_only_one: bool
+    """Whether it is collated and used before the dataset is read again."""
+
+
+class Fetched(NamedTuple):
+    """What `__getitems__` has returned for a `MicroBatchTask`."""
+
+    data: Any
+    examples: int
+    share: float
+
+
+class BlocksQuestion(NamedTuple):
+    """Asks whether a dataset's own `__getitems__` should be called for blocks, judged by some examples."""
+
+    samples: tuple[tuple[int, ...], ...]
+    """The first of these that can be read decides."""
+    is_parallel: bool
+    """Whether several loader processes would share the blocks."""
+
+
 @dataclass
 class MapReader:
-    """Reads one block of a map-style dataset, with the same result in the worker or a loader process."""
+    """Reads a map-style dataset, with the same result in the worker or a loader process."""
 
     dataset: Any
     seed: int
 
-    def __call__(self, task: Task) -> list[Any]:
-        """Return the examples of one block."""
+    def __call__(self, task: Task | MicroBatchTask | BlocksQuestion) -> Any:
+        """Return the list of a block's examples, a `Fetched` micro-batch, or the answer to the question."""
+        if isinstance(task, BlocksQuestion):
+            return self._prefers_blocks(task)
+        if isinstance(task, MicroBatchTask):
+            seed_everything(self.seed, "data", task.ticket, task.start)
+            results = [self.get_items(task.indices)]
+            if not task.is_only_one:
+                isolate(results)
+            return Fetched(results[0], task.examples, task.share)
         if not task.needed:
             return [None] * len(task.indices)
         seed_everything(self.seed, "data", task.ticket, task.block)
-        get_items = getattr(self.dataset, "__getitems__", None)
-        if get_items is None:
+        if getattr(self.dataset, "__getitems__", None) is None:
             return [_read_named(index, self.dataset.__getitem__, index) for index in task.indices]
+        return list(self.get_items(task.indices))
+
+    def get_items(self, indices: Sequence[int]) -> Any:
+        """Return the result of `__getitems__`, which is unchanged unless it is an iterator."""
         try:
-            return list(get_items(list(task.indices)))
+            result = self.dataset.__getitems__(list(indices))
+            return list(result) if isinstance(result, Iterator) else result
         except Exception:
-            for index in task.indices:  # only to find the example at fault
-                _read_named(index, get_items, [index])
+            for index in indices:  # only to find the example at fault
+                _read_named(index, self.dataset.__getitems__, [index])
             raise
+
+    def _prefers_blocks(self, question: BlocksQuestion) -> bool:
+        """Whether blocks are of use, and `__getitems__` treats each example by itself, so they are safe.
+
+        Blocks keep several loader processes busy, and give the same random numbers with any number of them.
+        """
+        for indices in question.samples:
+            with suppress(Exception):
+                together = self._try_reading([indices])
+                if not together.is_list or not (together.draws or question.is_parallel):
+                    return False
+                return self._try_reading([[index] for index in indices]) == together
+        return False
+
+    def _try_reading(self, calls: Sequence[Sequence[int]]) -> "_Trial":
+        with fork_rng(), left_unchanged(self.dataset):
+            seed_everything(self.seed, "blocks")
+            before = random_state_fingerprint()
+            results = [self.dataset.__getitems__(list(indices)) for indices in calls]
+            after = random_state_fingerprint()
+        is_list = all(type(result) is list for result in results)
+        examples = list(chain(*results)) if is_list else []
+        return _Trial(is_list, fingerprint(examples, whole=True), b"" if after == before else after)
+
+
+class _Trial(NamedTuple):
+    """The outcome of reading some examples only to see how `__getitems__` behaves."""
+
+    is_list: bool
+    examples: bytes
+    draws: bytes
+    """The generators' state afterwards; empty if no random number was drawn."""
+
+
+def has_own_getitems(dataset: Any) -> bool:
+    """Whether a dataset has a `__getitems__` that does more than pass indices on to `__getitem__`."""
+    method = getattr(type(dataset), "__getitems__", None)
+    if method is Subset.__getitems__:
+        return has_own_getitems(dataset.dataset)
+    if method is StackDataset.__getitems__:
+        parts = dataset.datasets
+        return any(map(has_own_getitems, parts.values() if isinstance(parts, dict) else parts))
+    return getattr(dataset, "__getitems__", None) is not None
 
 
 def _read_named(index: int, read: Callable[[Any], Any], key: Any) -> Any:

@@ -116,7 +116,7 @@ class KeptGenerators:
     def save(self) -> Callable[[], None]:
         """Return a function that restores the generators to their current state."""
         digest = self._digest
-        restorers = {name: _save(generator) for name, generator in list(self._generators.items())}
+        restorers = {name: save_generator(generator) for name, generator in list(self._generators.items())}
 
         def restore() -> None:
             self._digest = digest
@@ -189,14 +189,29 @@ def _seed(generator: Any, seed: Entropy) -> None:
             type(generator).__init__(generator, seed)  # a new state alone would not change what it spawns
 
 
-def _save(generator: Any) -> Callable[[], object]:
+def generator_state(generator: Any) -> Any:
+    """Return a generator's state as plain values, arrays or a tensor."""
+    match generator:
+        case random.Random():
+            return np.array(generator.getstate()[1])
+        case torch.Generator():
+            return generator.get_state()
+        case np.random.Generator():
+            return generator.bit_generator.state
+        case np.random.RandomState():
+            return generator.get_state(legacy=False)
+    return generator.state
+
+
+def save_generator(generator: Any) -> Callable[[], object]:
+    """Return a function that restores a generator to its current state."""
     match generator:
         case random.Random():
             return partial(generator.setstate, generator.getstate())
         case torch.Generator():
             return partial(generator.set_state, generator.get_state())
         case np.random.Generator():
-            return _save(generator.bit_generator)
+            return save_generator(generator.bit_generator)
         case np.random.RandomState():
             return partial(generator.set_state, generator.get_state(legacy=False))
         case np.random.BitGenerator():

@@ -1,7 +1,7 @@
 """Reads the batches of a script's DataLoader that a ticket stands for."""
 
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final
 
 from torch.utils.data import IterableDataset
@@ -71,6 +71,14 @@ class TicketBatches(Batches):
         if self._sampled_order is None:
             return super().indices(ticket)
         return list(chain(*self._batches_of(ticket)))
+
+    def _sample(self, number: int, count: int) -> list[int]:
+        """Use a sampler's own indices, which may be keys of any kind."""
+        if self._sampled_order is None:
+            return super()._sample(number, count)
+        first = number % len(self._sampled_order)
+        batches = chain(self._sampled_order[first:], self._sampled_order[:first])
+        return list(islice(chain.from_iterable(batches), count))
 
     def _start_epoch(self, number: int) -> None:
         """Do nothing: each of the script's passes gets new loader processes."""

@@ -1,0 +1,85 @@
+"""Hashes examples and batches, to compare them between reads and between processes."""
+
+import dataclasses
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from backupsync_worker.tensors.references import attributes_of
+
+FINGERPRINT_BYTES: Final = 8
+_SAMPLED_ELEMENTS: Final = 251
+"""Evenly spaced elements of an array, so that the cost does not depend on its size. As a prime, it does not
+keep hitting the same column, which may be padding."""
+_SAMPLED_ITEMS: Final = 32
+"""The same for a list, whose items cost more."""
+_THUMBNAIL: Final = (8, 8)
+_MAX_DEPTH: Final = 6
+"""No batch is nested more deeply, unless it refers to itself or to its dataset."""
+
+
+def fingerprint(value: Any, *, whole: bool = False) -> bytes:
+    """Return a hash that is equal for equal values in any process. Unless `whole`, it covers only samples."""
+    digest = hashlib.blake2b(digest_size=FINGERPRINT_BYTES)
+    try:
+        for part in _parts(value, whole, _MAX_DEPTH):
+            digest.update(part)
+            digest.update(b";")
+    except Exception:  # a check must not fail a job, whatever its examples are
+        digest.update(b"unreadable")
+    return digest.digest()
+
+
+def evenly_spaced(items: Sequence[Any], count: int) -> Sequence[Any]:
+    """Return about `count` of the items, including the first."""
+    return items[:: max(1, len(items) // count)]
+
+
+def _parts(value: Any, whole: bool, depth: int) -> Iterator[bytes]:
+    if isinstance(value, Tensor | np.ndarray):
+        yield from _array_parts(value, whole, depth)
+    elif isinstance(value, str | bytes | bytearray):
+        yield repr((len(value), value if whole else evenly_spaced(value, _SAMPLED_ELEMENTS))).encode()
+    elif isinstance(value, int | float | np.generic | None):
+        yield repr(value).encode()
+    elif not depth:
+        return
+    elif isinstance(value, list | tuple):
+        yield b"%d" % len(value)
+        for item in value if whole else evenly_spaced(value, _SAMPLED_ITEMS):
+            yield from _parts(item, whole, depth - 1)
+    elif hasattr(value, "getbands"):  # a PIL image
+        yield (value if whole else value.resize(_THUMBNAIL, 0)).tobytes()
+    else:
+        members = _members(value)
+        for name in sorted(members, key=str):  # the order of keys may follow from a set
+            yield from _parts(name, whole, 0)
+            yield from _parts(members[name], whole, depth - 1)
+
+
+def _members(value: Any) -> Mapping[Any, Any]:
+    if isinstance(value, Mapping):
+        return value
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    return attributes_of(value)
+
+
+def _array_parts(array: Tensor | np.ndarray[Any, Any], whole: bool, depth: int) -> Iterator[bytes]:
+    if isinstance(array, Tensor) and (array.layout is not torch.strided or array.is_nested):
+        return
+    yield repr((array.dtype, tuple(array.shape))).encode()
+    size = array.numel() if isinstance(array, Tensor) else array.size
+    takes_all = whole or size <= _SAMPLED_ELEMENTS
+    places = None if takes_all else np.arange(_SAMPLED_ELEMENTS) * size // _SAMPLED_ELEMENTS
+    if isinstance(array, np.ndarray):
+        sample = array if places is None else array.flat[places]
+        yield from _parts(sample.tolist(), whole, depth) if sample.dtype.hasobject else [sample.tobytes()]
+        return
+    flat = array.detach().as_subclass(Tensor).reshape(-1)
+    values = flat if places is None else flat[torch.from_numpy(places).to(flat.device)]
+    yield values.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().tobytes()
