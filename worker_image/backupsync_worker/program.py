@@ -67,7 +67,8 @@ class Program(ABC):
         Any other is read again from its start, and the position in a shard is then only estimated.
 
         `spec.training.loader.workers` processes prefetch data and run `collate`. As in torch, changes to the
-        dataset reach them in the next pass. They get their copy of a stream once, at the start.
+        dataset, and to the variables of your modules that it reads, reach them in the next pass. They get
+        their copy of a stream once, at the first mini-batch.
 
         Returns:
             A torch `Dataset`, an `IterableDataset`, or a list or tuple of examples.

@@ -251,7 +251,7 @@ def split_stream(hugging, rank, world_size):
 def test_a_stream_that_was_split_for_one_node_is_shared(hugging):
     workers = [Batches(split_stream(hugging, 0, 1), 3, seed=1, rank=rank, total=2) for rank in range(2)]
     for worker in workers:
-        worker.check_split(job_has_trained=False)
+        worker.begin(job_has_trained=False)
     assert flat([workers[t % 2].get(t)[0].data["row"].tolist() for t in range(8)]) == list(range(24))
     assert Batches(split_stream(hugging, 0, 1), 3, seed=1, total=2, legacy=True).reads_own_shard
 
@@ -262,8 +262,8 @@ def test_a_split_for_other_workers_is_refused_by_a_new_job_and_warned_of_later(h
     stream = split_stream(hugging, rank, world_size)
     batches = Batches(stream, 3, seed=1, rank=1, total=3, notice=lambda *warning: warnings.append(warning))
     with pytest.raises(ProgramError, match=rf"world_size={world_size}.*worker 1 of 3.*shard\("):
-        batches.check_split(job_has_trained=False)
-    batches.check_split(job_has_trained=True)
+        batches.begin(job_has_trained=False)
+    batches.begin(job_has_trained=True)
     assert warnings[-1][0] == "DataDiffers"
 
 

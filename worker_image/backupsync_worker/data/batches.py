@@ -185,6 +185,7 @@ class Batches:
         """The latest epoch that was started."""
         self._latest = 0
         """The number of the mini-batch that was requested last."""
+        self._has_begun = False
         self._has_read = False
         self._may_need_whole = self._length is not None and not legacy and has_own_getitems(dataset)
         self._in_blocks: bool | None = None if self._may_need_whole else True
@@ -215,11 +216,21 @@ class Batches:
         """Whether the keyed permutation chooses the examples."""
         return self._order.is_keyed
 
-    def check_split(self, *, job_has_trained: bool) -> None:
-        """Raise ProgramError for a stream that was split for other workers, unless the job is under way."""
-        problem = self._wrong_split
-        if problem is None:
+    def begin(self, *, job_has_trained: bool, may_have_changed: bool = False) -> None:
+        """Prepare for the first ticket; later calls do nothing.
+
+        `may_have_changed` is for a script, which can change its data after it has attached it.
+        Raises ProgramError for a stream that was split for other workers, unless the job is under way.
+        """
+        if self._has_begun:
             return
+        if self._wrong_split is not None:
+            self._refuse_split(self._wrong_split, job_has_trained=job_has_trained)
+        self._has_begun = True
+        if may_have_changed and self._pool is not None and not self._pool.is_forked:
+            self._update_loaders()
+
+    def _refuse_split(self, problem: reasons.Remark, *, job_has_trained: bool) -> None:
         if not job_has_trained and not self._is_legacy:
             raise ProgramError(f"dataset: {problem.fact}; {problem.remedy}")
         self._warn_once(problem.reason, problem.fact, problem.remedy)

@@ -25,6 +25,8 @@ _STANDARD_STREAMS: Final = (0, 1, 2)
 class ForkedLoaderPool(LoaderPool):
     """A pool whose processes have a `get_worker_info()`, and call `initialize` with their index first."""
 
+    is_forked = True
+
     def __init__(
         self,
         fetch: Fetch,

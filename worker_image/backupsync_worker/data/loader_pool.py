@@ -24,6 +24,7 @@ from setproctitle import setproctitle
 from backupsync.errors import ProgramError
 from backupsync.runtime.import_path import hide_main_module, hide_program_directories, prepend_import_path
 from backupsync.runtime.inherited_attributes import ASSIGNMENTS
+from backupsync_worker.data.module_settings import settings_for
 from backupsync_worker.data.pickling import Payload, SharedPickle, dumps, load_payload
 from backupsync_worker.data.readers import UNREADABLE_INDEX
 from backupsync_worker.runtime.debugging import LOADER_PROCESS_NAME, BreakpointInLoader
@@ -73,6 +74,9 @@ class LoaderPool:
 
     Raises ProgramError if `fetch`, which holds the dataset, cannot be pickled.
     """
+
+    is_forked = False
+    """Whether the processes are forks of the worker, and thus see all of its state."""
 
     def __init__(self, fetch: Fetch, processes: int, finish: Finish | None = None) -> None:
         self._idle: SimpleQueue[LoaderProcess] = SimpleQueue()
@@ -273,7 +277,7 @@ def _portable(error: BaseException) -> BaseException:
 
 
 def _unpack(payload: Payload) -> tuple[Fetch, Finish | None]:
-    fetch, finish, generator_names = load_payload(payload)
+    _, fetch, finish, generator_names = load_payload(payload)
     KEPT_GENERATORS.adopt((fetch, finish), generator_names)
     return fetch, finish
 
@@ -284,7 +288,8 @@ def _pack(fetch: Fetch, finish: Finish | None, earlier: SharedPickle | None = No
     KEPT_GENERATORS.seed(b"")  # or their states would make the dataset look changed in every epoch
     try:
         # `collate` may be a method of a program that holds a model on the GPU.
-        return SharedPickle((fetch, finish, generator_names), cpu_only=finish is not None, earlier=earlier)
+        contents = (settings_for(fetch, finish), fetch, finish, generator_names)
+        return SharedPickle(contents, cpu_only=finish is not None, earlier=earlier)
     except _UNPICKLABLE as error:
         raise ProgramError(
             f"dataset: cannot be sent to loader processes ({error}); define its classes and functions at "

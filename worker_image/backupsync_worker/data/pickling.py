@@ -121,6 +121,15 @@ def load_payload(payload: Payload) -> Any:
     return pickle.loads(payload.data, buffers=buffers)  # noqa: S301 -- of our own worker
 
 
+def can_pickle(value: Any) -> bool:
+    """Whether a value can be sent to loader processes, and holds no tensor on a GPU."""
+    try:
+        _DatasetPickler.dump_all(value, lambda _: False, cpu_only=True)
+    except Exception:  # pickling can raise anything
+        return False
+    return True
+
+
 def _size(place: BufferLocation) -> int:
     return place.size
 

@@ -250,7 +250,8 @@ class WorkerLoop:
             raise ProgramError("batch(): there is no dataset; pass one to attach() or to batch()")
         self._member.enter("data")
         self._follow_data_loading(task.assign)
-        self._batches.check_split(job_has_trained=task.assign.iteration > 0)
+        is_script = self._spec.program.entrypoint is None
+        self._batches.begin(job_has_trained=task.assign.iteration > 0, may_have_changed=is_script)
         if task.is_first_batch:
             self._note_unapplied(self._batches)
             if self._batches.stream is not None:
