@@ -324,9 +324,17 @@ FROZEN_IN_ONE_WORKER = groups.PROGRAM_WARNINGS.declare(
 SAME_MINI_BATCHES = groups.PROGRAM_WARNINGS.declare(
     "SameMiniBatches",
     "Workers train on the same mini-batches: a `DataLoader` of the program does not shuffle or has a seeded "
-    "generator, or their gradients have the same loss and norm.",
+    "generator, or their gradients have the same loss and norm. Or the dataset keeps giving [identical "
+    "mini-batches](../advanced/data-checks.md) within one epoch, for example because it ignores its index.",
     remedy="Use `session.batch(dataset)`, `shuffle=True` without a generator, or a seed that includes "
-    "`session.rank`. With a chief, pass the loader to `prepare()`.",
+    "`session.rank`. With a chief, pass the loader to `prepare()`. Return data that must be read in order as "
+    "an `IterableDataset`.",
+)
+SAME_AUGMENTATION = groups.PROGRAM_WARNINGS.declare(
+    "SameAugmentation",
+    "The dataset, `collate` or `loss` draws from a generator that has the same seed in every worker, so the "
+    "workers repeat each other's random numbers.",
+    remedy="[Remove the seed](random-numbers.md#a-generator-with-a-seed-of-its-own).",
 )
 DATA_SET_RESIZED = groups.PROGRAM_WARNINGS.declare(
     "DataSetResized",
@@ -337,9 +345,10 @@ DATA_SET_RESIZED = groups.PROGRAM_WARNINGS.declare(
 )
 DATA_SET_UNSEEN = groups.PROGRAM_WARNINGS.declare(
     "DataSetUnseen",
-    "The dataset, or something that the program stored in it, can no longer be sent to loader processes, so "
-    "they keep reading its original state.",
-    remedy="Keep open files and locks out of it, or set `training.loader.workers` to 0.",
+    "Loader processes do not see the dataset as the worker has it. They have read other examples than the "
+    "worker, or the changed dataset can no longer be sent to them, so they keep reading its original state.",
+    remedy="Keep open files and locks out of it, and its settings in its attributes. Or set "
+    "`training.loader.workers` to 0.",
 )
 BATCH_SIZE_DIFFERS = groups.PROGRAM_WARNINGS.declare(
     "BatchSizeDiffers",

@@ -16,10 +16,12 @@ DATA_CHANGED = groups.TRAINING_WARNINGS.declare(
 )
 DATA_DIFFERS = groups.TRAINING_WARNINGS.declare(
     "DataDiffers",
-    "Workers have datasets of different lengths, so the same mini-batch index selects different examples on "
-    "each: some are seen twice, some never.",
-    remedy="Give every worker the same data in the same order: sort files by name, and use one version of "
-    "the volume.",
+    "The same mini-batch index selects different examples on each worker, so some are seen twice, and some "
+    "never. Their datasets have different lengths, or they [read a stream differently](../advanced/"
+    "data-checks.md). Or a job that an earlier version began still reads its stream otherwise than a "
+    "`DataLoader`. The report then has no `coverage`.",
+    remedy="Give every worker the same data in the same order: seed every shuffle, sort files by name, and "
+    "use one version of the volume. It is harmless if only a stream's augmentation differs.",
 )
 GRADIENTS_NOT_FINITE = groups.TRAINING_WARNINGS.declare(
     "GradientsNotFinite",

@@ -6,6 +6,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec import UNSET, structs
 
+from backupsync import reasons
 from backupsync.inject import Place, as_profile, ideal_step_seconds, local_node
 from backupsync.reasons import Remark
 from backupsync.report.model import (
@@ -131,6 +132,9 @@ def _report(accumulator: Accumulator, name: str | None) -> Report:
     decided = sum(sums.fates.values())
     handed_out = sums.highest + 1 - sums.unfinished
     applied = sums.accepted - accumulator.account.missing_batches + accumulator.account.regrouped_batches
+    coverage = min(1.0, applied / handed_out) if handed_out else 0.0
+    coverage_by_pass = [count / batches_per_epoch for count in sums.passes] if batches_per_epoch else []
+    has_same_data = reasons.DATA_DIFFERS not in accumulator.account.noticed
     required, backups = _initial_size(aggregation)
     final_size = sums.sizes[-1][1:] if sums.sizes else (required, backups)
     return Report(
@@ -160,9 +164,9 @@ def _report(accumulator: Accumulator, name: str | None) -> Report:
             for rank, totals in sorted(sums.ranks.items())
         ],
         dropped_ratio=sums.batches.get("dropped", BatchTotals()).count / decided if decided else 0.0,
-        coverage=min(1.0, applied / handed_out) if handed_out else 0.0,
+        coverage=coverage if has_same_data else None,
         passes=applied / batches_per_epoch if batches_per_epoch else None,
-        coverage_by_pass=[count / batches_per_epoch for count in sums.passes] if batches_per_epoch else [],
+        coverage_by_pass=coverage_by_pass if has_same_data else [],
         gradients=dict(sorted(sums.fates.items(), key=lambda item: -item[1])),
         staleness=_staleness(sums) if mode == "Async" else None,
         arrivals=[] if mode == "Async" else _arrivals(sums.arrivals, [times for _, times in statistics]),

@@ -193,8 +193,9 @@ class Report(Struct, frozen=True, kw_only=True):
     for it, or if a job without a chief succeeded and its final parameters were not evaluated."""
     dropped_ratio: float
     """Dropped gradients as a fraction of all gradients with an outcome."""
-    coverage: float
-    """Fraction of the assigned mini-batches that were applied at least once."""
+    coverage: float | None
+    """Fraction of the assigned mini-batches that were applied at least once. It is None if workers have read
+    different data, since a mini-batch then stands for no particular examples."""
     passes: float | None
     """Applied mini-batches, in epochs; None if the dataset has no length."""
     coverage_by_pass: list[float] = []

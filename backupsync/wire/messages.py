@@ -300,6 +300,22 @@ class ShardRead(Message, tag="shard-read", frozen=True):
     position: Index
 
 
+class DataFingerprint(Message, tag="data-fingerprint", frozen=True):
+    """A hash of what the worker has read, to be compared with those of the others. Since version 15."""
+
+    kind: Literal["stream", "shard", "batch", "generator", "other-dataset"]
+    """`stream`: mini-batch `number` of a stream that all workers share. `shard`: the same of the worker's own
+    shard, which only its processes compare. `batch`: a mini-batch that it trains on.
+    `generator`: the first state of a generator that has its own seed, and is used in every step.
+    `other-dataset`: the script has switched its dataset, so numbers no longer identify mini-batches."""
+    digest: Annotated[bytes, Meta(max_length=32)] = b""
+    number: Index = 0
+    epoch: Index = 0
+    """For a `batch`, its pass over the data."""
+    name: Short = ""
+    """For a `generator`, where the program keeps it."""
+
+
 class Chunk(Message, tag="chunk", frozen=True):
     """Part of a gradient (payload: bytes from `offset` of the flat gradient in the wire dtype)."""
 
@@ -685,6 +701,7 @@ FromWorker = (
     | CatchingUp
     | StreamState
     | ShardRead
+    | DataFingerprint
     | Chunk
     | Buffers
     | Commit

@@ -64,6 +64,7 @@ class Dispatcher:
             wire.CatchingUp: self._on_catching_up,
             wire.StreamState: self._on_stream_state,
             wire.ShardRead: self._on_shard_read,
+            wire.DataFingerprint: lambda peer, message, _: scripts.compare_data(peer.hello.rank, message),
             wire.Chunk: self._on_chunk,
             wire.Buffers: self._on_chunk,
             wire.Commit: self._on_commit,

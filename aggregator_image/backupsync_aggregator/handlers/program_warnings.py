@@ -7,6 +7,7 @@ from typing import Final
 from backupsync import reasons
 from backupsync.reasons import Remark
 from backupsync.wire import messages as wire
+from backupsync.wire.data_comparison import DataComparison
 from backupsync_aggregator.round import AnyRound
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.recorder import Recorder
@@ -101,6 +102,7 @@ class ScriptReports:
         self._gradients: tuple[int, dict[tuple[float, float], int]] = (-1, {})
         """The latest iteration, and the rank that first sent each (loss, norm) in it."""
         self._equal: dict[int, tuple[float, float]] = {}
+        self._data = DataComparison()
 
     @property
     def after_loop(self) -> tuple[tuple[int, int], ...] | None:
@@ -136,6 +138,11 @@ class ScriptReports:
             self.record(remark)
         elif len(self._fingerprints) < _MAX_FINGERPRINTS:
             self._fingerprints[note.fingerprint] = sender
+
+    def compare_data(self, rank: int, message: wire.DataFingerprint) -> None:
+        """Compare what a worker has read with what the others have."""
+        if remark := self._data.add(f"worker {rank}", message):
+            self.record(remark)
 
     def committed(self, rank: int, commit: wire.Commit) -> None:
         """Compare a gradient with the others of its iteration."""

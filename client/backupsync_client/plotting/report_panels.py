@@ -341,7 +341,7 @@ def _summary_cells(report: Report) -> tuple[str, ...]:
         f"{report.examples_per_second:,.0f}" if report.counts_examples else "-",
         "-" if report.ddp else f"{report.dropped_ratio:.0%}",
         "-" if report.ddp else f"{sum(worker.refused for worker in report.workers):,}",
-        f"{report.coverage:.0%}",
+        "-" if report.coverage is None else f"{report.coverage:.0%}",
         "-" if report.recent_loss is None else f"{report.recent_loss:.3g}",
         percent(report.ddp.skipped_ratio) if report.ddp else "-",
         f"{report.ddp.saved_seconds:.1f} s" if report.ddp and report.final_backups else "-",

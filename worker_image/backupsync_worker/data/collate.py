@@ -11,7 +11,7 @@ from torch.utils.data import default_collate
 
 from backupsync.errors import ProgramError
 from backupsync_worker.data.readers import Fetched
-from backupsync_worker.data.stream_cache import StreamExamples
+from backupsync_worker.data.stream_cache import StreamExamples, StreamFindings
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.seeding import seed_everything
 
@@ -28,6 +28,7 @@ class Collated(NamedTuple):
     share: float = 1.0
     """Its fraction of the mini-batch's examples."""
     stream_epoch: int = 0
+    findings: StreamFindings | None = None
 
 
 @dataclass(frozen=True)
@@ -55,9 +56,9 @@ class Collator:
             return [Collated(collate(part.data), part.examples, part.share) for part in blocks]
         examples = [example for part in blocks for example in part or ()]
         collate = self.seeded(ticket)
-        stream_epoch = next((block.epoch for block in blocks if isinstance(block, StreamExamples)), 0)
+        of_stream = next((block for block in blocks if isinstance(block, StreamExamples)), StreamExamples())
         return [
-            Collated(collate(part), count, count / mini_batch_size, stream_epoch)
+            Collated(collate(part), count, count / mini_batch_size, of_stream.epoch, of_stream.findings)
             for part, count, mini_batch_size in self.own_parts(examples, ticket)
         ]
 

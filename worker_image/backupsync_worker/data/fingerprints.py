@@ -34,12 +34,27 @@ def fingerprint(value: Any, *, whole: bool = False) -> bytes:
     return digest.digest()
 
 
+def has_different_examples(batch: Any, depth: int = _MAX_DEPTH) -> bool:
+    """Whether the first and the last example of a collated batch differ in any field."""
+    if isinstance(batch, Tensor | np.ndarray):
+        is_dense = not isinstance(batch, Tensor) or (batch.layout is torch.strided and not batch.is_nested)
+        return (
+            is_dense and batch.ndim > 0 and len(batch) > 1 and fingerprint(batch[0]) != fingerprint(batch[-1])
+        )
+    if not depth:
+        return False
+    fields = batch if isinstance(batch, list | tuple) else list(_members(batch).values())
+    if isinstance(batch, list | tuple) and fields and isinstance(fields[0], str):
+        return fingerprint(fields[0]) != fingerprint(fields[-1])
+    return any(has_different_examples(field, depth - 1) for field in evenly_spaced(fields, _SAMPLED_ITEMS))
+
+
 def evenly_spaced(items: Sequence[Any], count: int) -> Sequence[Any]:
     """Return about `count` of the items, including the first."""
     return items[:: max(1, len(items) // count)]
 
 
-def _parts(value: Any, whole: bool, depth: int) -> Iterator[bytes]:
+def _parts(value: Any, whole: bool, depth: int) -> Iterator[bytes | memoryview]:
     if isinstance(value, Tensor | np.ndarray):
         yield from _array_parts(value, whole, depth)
     elif isinstance(value, str | bytes | bytearray):
@@ -69,7 +84,9 @@ def _members(value: Any) -> Mapping[Any, Any]:
     return attributes_of(value)
 
 
-def _array_parts(array: Tensor | np.ndarray[Any, Any], whole: bool, depth: int) -> Iterator[bytes]:
+def _array_parts(
+    array: Tensor | np.ndarray[Any, Any], whole: bool, depth: int
+) -> Iterator[bytes | memoryview]:
     if isinstance(array, Tensor) and (array.layout is not torch.strided or array.is_nested):
         return
     yield repr((array.dtype, tuple(array.shape))).encode()
@@ -82,4 +99,5 @@ def _array_parts(array: Tensor | np.ndarray[Any, Any], whole: bool, depth: int) 
         return
     flat = array.detach().as_subclass(Tensor).reshape(-1)
     values = flat if places is None else flat[torch.from_numpy(places).to(flat.device)]
-    yield values.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().tobytes()
+    dense = values.cpu().contiguous().as_strided((values.numel(),), (1,))  # one element may have any stride
+    yield dense.view(torch.uint8).numpy().data

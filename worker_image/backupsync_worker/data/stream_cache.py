@@ -4,13 +4,14 @@ import dataclasses
 import sys
 from collections import OrderedDict
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
 
 from backupsync_worker.data.example_copies import copy_example
+from backupsync_worker.data.stream_sampler import StreamSample
 
 CACHE_BYTES: Final = 256 << 20
 """Cache size for recently skipped examples, which may be reassigned from a late or lost worker."""
@@ -29,10 +30,19 @@ _PIXEL_BYTES: Final = 4
 _SCALARS: Final = (int, str, float, bytes, bytearray, type(None))
 
 
+class StreamFindings(NamedTuple):
+    """What a reader has found out about its stream, for the worker's checks."""
+
+    samples: tuple[StreamSample, ...]
+    has_overwritten_seed: bool
+    """Whether the stream has set a seed that does not last, because an earlier version began the job."""
+
+
 class StreamExamples(list[Any]):
     """The examples of a stream's mini-batch with their epoch, which only the reading process knows."""
 
     epoch = 0
+    findings: StreamFindings | None = None
 
     def copied(self) -> "StreamExamples":
         """Return copies of the examples, for a `collate` that may modify them."""

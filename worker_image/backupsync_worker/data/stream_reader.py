@@ -13,9 +13,10 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from backupsync_worker.data.hugging_face import epoch_changes_examples
-from backupsync_worker.data.stream_cache import BatchCache, StreamExamples
+from backupsync_worker.data.stream_cache import BatchCache, StreamExamples, StreamFindings
 from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
 from backupsync_worker.data.stream_restore import begin_next_pass, restore, starts_where_it_stopped
+from backupsync_worker.data.stream_sampler import StreamSampler
 from backupsync_worker.data.stream_snapshots import Snapshot, SnapshotTaker, UnusableStateError, has_state
 
 PROGRESS_SECONDS: Final = 1.0
@@ -83,6 +84,7 @@ class StreamReader:
         """There is only one, because the iterators of a stream may share their position."""
         self._position = 0
         self._cache = BatchCache()
+        self._sampler = StreamSampler()
         self._awaited: dict[int, StreamExamples | None] = {}
         """Mini-batches that were not reached in time. A prefetch may pass them, and they may be large."""
         self._taker: SnapshotTaker | None = None
@@ -99,7 +101,12 @@ class StreamReader:
         examples = self._find(task)
         if examples is None:
             self._awaited = dict([*self._awaited.items(), (task, None)][-_AWAITED_BATCHES:])
-        return examples.copied() if examples and self._has_own_collate else examples
+        if not examples:
+            return examples
+        result = examples.copied() if self._has_own_collate else copy.copy(examples)
+        has_overwritten_seed = self._cursor is not None and bool(self._cursor.seeds.overwritten)
+        result.findings = StreamFindings(tuple(self._sampler.samples), has_overwritten_seed)
+        return result
 
     def _exchange(self, exchange: Exchange) -> Report:
         if exchange.snapshot is not None and exchange.snapshot.epoch < self._passes:
@@ -120,6 +127,7 @@ class StreamReader:
             self._position = cursor.number
             read_number = cursor.number - 1
             if examples:
+                self._sampler.add(read_number, examples, begins_epoch=read_number == cursor.epoch_start)
                 self._cache.add(read_number, examples)
                 if read_number == number:
                     return examples

@@ -20,7 +20,7 @@ from backupsync.errors import ProgramError
 from backupsync.reasons import Notice
 from backupsync.runtime.exit_codes import Exit
 from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import Abandoned, Assign, Exhausted, TensorEntry
+from backupsync.wire.messages import Abandoned, Assign, DataFingerprint, Exhausted, TensorEntry
 from backupsync_worker.runtime.local_rank import LocalRank
 from backupsync_worker.tensors.accumulation import Abandon
 
@@ -76,6 +76,7 @@ class FollowerMessage:
     point: SyncPoint = "idle"
     value: Any = None
     notices: list[tuple[reasons.Reason, str, str]] = field(default_factory=list)
+    fingerprints: list[DataFingerprint] = field(default_factory=list)
     finish: str | None = None
     returned: Abandoned | Exhausted | None = None
 
@@ -123,6 +124,7 @@ class Leader(WorkerGroup):
         self.notice: Notice = lambda *_: None
         self.finish: Callable[[str], None] = lambda _: None
         self.reading: Callable[[], None] = lambda: None
+        self.compare_data: Callable[[int, DataFingerprint], None] = lambda *_: None
 
     def all_gather(self, point: SyncPoint, value: T) -> list[T]:
         """Collect all values and send them to everyone. Raises ProgramError if the processes diverge."""
@@ -163,6 +165,8 @@ class Leader(WorkerGroup):
                 message: FollowerMessage = self._pipes[number].recv()
             for notice in message.notices:
                 self.notice(*notice)
+            for fingerprint in message.fingerprints:
+                self.compare_data(number, fingerprint)
             if message.finish is not None:
                 self.finish(message.finish)
             if message.point == "reading":

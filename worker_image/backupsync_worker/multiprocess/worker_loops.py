@@ -5,8 +5,9 @@ from typing import Any
 from backupsync import reasons
 from backupsync.reasons import Notice
 from backupsync.runtime.exit_codes import Exit
+from backupsync.wire.data_comparison import DataComparison
 from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import Abandoned, Assign, Exhausted, FromWorker
+from backupsync.wire.messages import Abandoned, Assign, DataFingerprint, Exhausted, FromWorker
 from backupsync.wire.schema import Schema
 from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.connection.membership import Membership, ModelInfo
@@ -89,6 +90,9 @@ class FollowerLoop(WorkerLoop):
     def _on_reading(self) -> None:
         self._group.send("reading")
 
+    def _send_fingerprint(self, message: DataFingerprint) -> None:
+        self._group.message.fingerprints.append(message)
+
     def _load_published(self, published: PublishedParameters) -> None:
         if published.entries is not None:
             self._schema = Schema(published.entries)
@@ -112,6 +116,9 @@ class LeaderLoop(WorkerLoop):
         group.notice = notice
         group.finish = self.finish
         group.reading = self._on_reading
+        group.compare_data = self._compare_data
+        self._data_comparison = DataComparison()
+        self._data_warnings: set[str] = set()
         combiner = GradientCombiner(group, self._flat, notice, lambda: self.batches_per_epoch)
         self._create_task = task_factory(combiner, self._steps, self._optimizer_state)
         self._published: tuple[int, bytes] | None = None
@@ -140,6 +147,17 @@ class LeaderLoop(WorkerLoop):
         if task is None:
             self._group.wait_until_idle()
         return task
+
+    def _send_fingerprint(self, message: DataFingerprint) -> None:
+        super()._send_fingerprint(message)
+        self._compare_data(0, message)
+
+    def _compare_data(self, process: int, message: DataFingerprint) -> None:
+        """Compare the processes of this worker, each of which reads its own copy of the data."""
+        remark = self._data_comparison.add(f"process {process} of worker {self._launch.rank}", message)
+        if remark is not None and remark.reason not in self._data_warnings:
+            self._data_warnings.add(remark.reason)
+            self._member.notice(remark.reason, remark.fact, remark.remedy)
 
     def _load_final_parameters(self, iteration: int) -> bool:
         loaded = super()._load_final_parameters(iteration)

@@ -40,6 +40,8 @@ class KeptGenerators:
 
     def __init__(self) -> None:
         self._generators: dict[str, Any] = {}
+        self.seeded: dict[str, Any] = {}
+        """The generators that have a seed of their own, which are left alone."""
         self._enabled = False
         self._patches = ExitStack()
         self._digest = b""
@@ -60,17 +62,20 @@ class KeptGenerators:
         """Add the unseeded generators that these objects refer to."""
         if not self._enabled:
             return
-        known = set(map(id, self._generators.values()))
+        known = set(map(id, (*self._generators.values(), *self.seeded.values())))
         for path, generator, source in find_generators(roots):
             is_new = id(generator) not in known and not _is_global(generator)
             if is_new and (_is_unseeded(generator) or _is_unseeded(source)):
                 self._generators[path] = generator
+            elif is_new and not isinstance(generator, random.SystemRandom):
+                self.seeded[path] = generator
 
     def disable(self) -> None:
         """Forget all generators, and undo `enable`."""
         self._enabled = False
         self._patches.close()
         self._generators = {}
+        self.seeded = {}
 
     def reseeded(self) -> list[Any]:
         """Return the generators that `seed_everything` seeds, which a copy of a dataset must share."""

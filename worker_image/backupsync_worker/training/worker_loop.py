@@ -26,6 +26,7 @@ from backupsync.wire.messages import (
     UNREADABLE,
     Abandoned,
     Assign,
+    DataFingerprint,
     Evaluate,
     Evaluated,
     Exhausted,
@@ -38,6 +39,7 @@ from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.checks.dataloader_seeding_and_checks import shared_loader_seed
 from backupsync_worker.connection.membership import Membership, ModelInfo, RestartRequired
 from backupsync_worker.data.batches import Batches, EndOfData
+from backupsync_worker.data.data_checks import DataChecks
 from backupsync_worker.data.readers import UNREADABLE_INDEX, Reading
 from backupsync_worker.data.short_batch import UNRELATED_TO_SIZE, ShortBatch
 from backupsync_worker.data.stream_progress import StreamMessage
@@ -144,6 +146,7 @@ class WorkerLoop:
         self._dataset: Any = None
         self._batches: Batches | None = None
         self._create_batches: Callable[..., Batches] | None = None
+        self._data_checks = DataChecks(self._send_fingerprint, member.notice)
         self._legacy_data = False
         """Whether the job reads its data as versions before `DATA_LOADING` did. A ticket says that."""
         self._frozen_key: tuple[int, bytes] | None = None
@@ -211,6 +214,7 @@ class WorkerLoop:
         self._create_batches = partial(create, **settings)
         self._batches = self._create_batches(
             legacy=self._legacy_data,
+            checks=self._data_checks,
             seed=self._spec.training.seed,
             device=self.setup.batch_device,
             rank=launch.rank,
@@ -237,6 +241,11 @@ class WorkerLoop:
 
     def _report_stream(self, message: StreamMessage) -> None:
         if self._local_rank.process == 0 and self._member.protocol >= STREAM_STATES:
+            with suppress(ConnectionLost):  # the next check notices that
+                self._member.send(message)
+
+    def _send_fingerprint(self, message: DataFingerprint) -> None:
+        if message.kind != "shard" and self._member.protocol >= DATA_LOADING:
             with suppress(ConnectionLost):  # the next check notices that
                 self._member.send(message)
 

@@ -1,0 +1,102 @@
+"""Compares the fingerprints of the data that workers read, and says what is wrong with it.
+
+The aggregator compares its workers, and a worker with several processes also compares those.
+"""
+
+from collections import deque
+from typing import Final, TypeVar
+
+from backupsync import reasons
+from backupsync.reasons import Remark
+from backupsync.wire.messages import DataFingerprint
+
+REMEMBERED: Final = 4096
+"""Fingerprints of each kind that are kept. Those of a stream then reach back an hour or more."""
+MIN_REPEATS: Final = 3
+RECENT_BATCHES: Final = 16
+"""This many repeats among this many batches are no accident of a dataset with a few duplicates."""
+
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
+
+SAME_BATCHES_REMEDY: Final = (
+    "make dataset[i] depend only on i, and return data that must be read in order as an IterableDataset; let "
+    "shard(rank, total) give each rank other examples; no action is needed if the data repeats on purpose"
+)
+_STREAM_REMEDY: Final = (
+    "give every shuffle a fixed seed, as in WebDataset's shuffle(1000, seed=1); sort lists of files; retry a "
+    "failed read instead of skipping it; or give each worker its own part with a method shard(rank, total). "
+    "No action is needed if only the augmentation differs, or if the stream samples at random on purpose"
+)
+_GENERATOR_REMEDY: Final = (
+    "remove the seed, and the job gives each mini-batch its own numbers from training.seed; if a library "
+    "needs one, draw it from a global generator at each use"
+)
+
+
+class DataComparison:
+    """The recent fingerprints of all senders."""
+
+    def __init__(self) -> None:
+        self._stream: dict[int, tuple[bytes, str]] = {}
+        self._stream_start: dict[int, tuple[bytes, str]] = {}
+        """Those of mini-batches 0, 1, 2, 4 and so on, which a worker that joins later reads too."""
+        self._has_one_dataset = True
+        self._batches: dict[tuple[int, bytes], int] = {}
+        self._were_repeats: deque[bool] = deque(maxlen=RECENT_BATCHES)
+        self._generators: dict[bytes, str] = {}
+
+    def add(self, sender: str, message: DataFingerprint) -> Remark | None:
+        """Return the warning that a fingerprint calls for, if any. `sender` is a name such as `worker 2`."""
+        match message.kind:
+            case "stream" | "shard":
+                return self._add_of_stream(sender, message) if self._has_one_dataset else None
+            case "batch":
+                return self._add_of_batch(message)
+            case "generator":
+                return self._add_of_generator(sender, message)
+            case "other-dataset":
+                self._has_one_dataset = False
+                return None
+
+    def _add_of_stream(self, sender: str, message: DataFingerprint) -> Remark | None:
+        known = self._stream_start if message.number.bit_count() <= 1 else self._stream
+        digest, first_sender = _first(known, message.number, (message.digest, sender))
+        if digest == message.digest:
+            return None
+        difference = (
+            f"{first_sender} and {sender} have read different examples as mini-batch {message.number}"
+        )
+        if sender == first_sender:
+            difference = f"{sender} has read mini-batch {message.number} again, and got different examples"
+        consequence = "if the stream's order differs, some examples are repeated and others never used"
+        fact = f"{difference}; {consequence}"
+        return Remark(reasons.DATA_DIFFERS, fact, _STREAM_REMEDY)
+
+    def _add_of_batch(self, message: DataFingerprint) -> Remark | None:
+        first_number = _first(self._batches, (message.epoch, message.digest), message.number)
+        self._were_repeats.append(first_number != message.number)
+        if sum(self._were_repeats) < MIN_REPEATS:
+            return None
+        fact = (
+            "different mini-batches of one epoch keep having identical examples, so others may never be used"
+        )
+        return Remark(reasons.SAME_MINI_BATCHES, fact, SAME_BATCHES_REMEDY)
+
+    def _add_of_generator(self, sender: str, message: DataFingerprint) -> Remark | None:
+        first_sender = _first(self._generators, message.digest, sender)
+        if first_sender == sender:
+            return None
+        fact = (
+            f"the generator {message.name} has a seed of its own, so {first_sender} and {sender} repeat each "
+            "other's random numbers, such as those of augmentation"
+        )
+        return Remark(reasons.SAME_AUGMENTATION, fact, _GENERATOR_REMEDY)
+
+
+def _first(known: dict[_Key, _Value], key: _Key, value: _Value) -> _Value:
+    """Return the first value that was given for a key, and forget the oldest key if there are too many."""
+    first = known.setdefault(key, value)
+    if len(known) > REMEMBERED:
+        del known[next(iter(known))]
+    return first

@@ -1,0 +1,132 @@
+"""What a worker hashes for the checks of its data, and how often."""
+
+import random
+from itertools import pairwise
+
+import numpy as np
+import pytest
+import torch
+
+from backupsync_worker.data import data_checks, stream_sampler
+from backupsync_worker.data.data_checks import DataChecks
+from backupsync_worker.data.fingerprints import fingerprint
+from backupsync_worker.data.seeded_generators import GeneratorWatch
+from backupsync_worker.data.stream_sampler import StreamSampler
+
+
+class Clock:
+    now = 0.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+def sampled(monkeypatch, read_seconds, hash_seconds, count):
+    """Return when each sampled mini-batch was read, by its number."""
+    clock = Clock()
+    times = {}
+
+    def slow_hash(_):
+        times[number] = clock.now
+        clock.now += hash_seconds
+        return b""
+
+    monkeypatch.setattr(stream_sampler, "fingerprint", slow_hash)
+    sampler = StreamSampler(clock)
+    for number in range(count):
+        clock.now += read_seconds(number)
+        sampler.add(number, [number], begins_epoch=False)
+    return times, clock.now
+
+
+@pytest.mark.parametrize(("read_seconds", "hash_seconds"), [(0.01, 0.0002), (0.3, 0.04), (5, 0.001)])
+def test_workers_share_a_sample_every_minute_at_under_one_percent(monkeypatch, read_seconds, hash_seconds):
+    count = int(1000 / read_seconds)
+    times, total = sampled(monkeypatch, lambda _: read_seconds, hash_seconds, count)
+    of_other, _ = sampled(
+        monkeypatch, lambda n: read_seconds * (0.4 + 1.2 * (n % 2)), hash_seconds / 20, count
+    )
+    common = [times[number] for number in sorted(times.keys() & of_other.keys())]
+    assert {0, 1, 2, 4} <= times.keys()
+    assert max(later - earlier for earlier, later in pairwise([*common, total])) <= 60
+    assert len(times) * hash_seconds <= 0.01 * total
+
+
+def test_a_worker_that_has_caught_up_samples_at_the_pace_of_the_job(monkeypatch):
+    times, _ = sampled(monkeypatch, lambda number: 0.0001 if number < 70_000 else 1, 0, 70_030)
+    assert sum(number >= 70_000 for number in times) >= 10
+
+
+def sent_batches(batches, seconds=0.0, hash_seconds=0.0, monkeypatch=None):
+    sent = []
+    clock = Clock()
+    checks = DataChecks(sent.append, clock=clock)
+    if monkeypatch:
+
+        def slow_hash(batch, whole):
+            clock.now += hash_seconds
+            return fingerprint(batch, whole=whole)
+
+        monkeypatch.setattr(data_checks, "fingerprint", slow_hash)
+    for number, batch in enumerate(batches):
+        clock.now += seconds
+        checks.after_batch(0, number, batch)
+    return [message.number for message in sent]
+
+
+def test_a_worker_hashes_its_first_batches_and_then_two_in_a_row_now_and_then(monkeypatch):
+    batches = [torch.arange(number, number + 2) for number in range(30)]
+    assert sent_batches(batches, seconds=1) == [0, 1, 2, 3, 13, 14, 24, 25]
+    assert sent_batches(batches, 1, 0.05, monkeypatch) == [0, 1, 2, 3, 23, 24]
+
+
+def test_data_with_only_one_example_is_not_compared_but_single_examples_are():
+    assert sent_batches([{"x": torch.ones(4, 2), "name": ["a"] * 4}] * 4) == []
+    assert sent_batches([torch.tensor([number]) for number in range(4)]) == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda n: torch.full((3, 500), n, dtype=torch.bfloat16).T,
+        lambda n: {"tokens": [n] * 1000, "text": "a"},
+        lambda n: np.array([str(n)] * 300, dtype=object),
+        lambda n: pytest.importorskip("PIL.Image").new("L", (20, 20), n),
+        lambda n: type("Row", (), {"__init__": lambda self: vars(self).update(n=n, other=object())})(),
+    ],
+)
+@pytest.mark.parametrize("whole", [False, True])
+def test_a_fingerprint_follows_values_and_not_addresses(create, whole):
+    first, same, other = (fingerprint(create(n), whole=whole) for n in (1, 1, 2))
+    assert first == same != other
+
+
+GENERATORS = {
+    "python": (lambda: random.Random(5), random.Random.random, random.Random.seed),
+    "RandomState": (lambda: np.random.RandomState(5), lambda rng: rng.rand(5000), np.random.RandomState.seed),
+    "torch": (
+        lambda: torch.Generator().manual_seed(5),
+        lambda rng: torch.rand(1, generator=rng),
+        torch.Generator.manual_seed,
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", GENERATORS)
+@pytest.mark.parametrize(
+    ("seeds", "expected"),
+    [([None, None], ["rng"]), ([1, 2], []), ([5, 5], []), ([], [])],
+    ids=["goes on", "seeded for each example", "seeded for fixed noise", "unused"],
+)
+def test_only_a_generator_that_goes_on_from_step_to_step_is_reported(kind, seeds, expected):
+    create, draw, set_seed = GENERATORS[kind]
+    generator = create()
+    watch = GeneratorWatch({"rng": generator})
+    found = []
+    for step in range(2):
+        for seed in seeds[step : step + 1]:
+            if seed is not None:
+                set_seed(generator, seed)
+            draw(generator)
+        found += watch.look()
+    assert [message.name for message in found] == expected

@@ -1,0 +1,77 @@
+"""Finds the generators that have a seed of their own and go on from step to step.
+
+Every worker has its own copy of such a generator. If their seeds are equal, they repeat each other's numbers.
+"""
+
+import random
+from collections.abc import Mapping
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from backupsync.wire.messages import DataFingerprint
+from backupsync_worker.data.fingerprints import fingerprint
+from backupsync_worker.tensors.kept_generators import generator_state
+
+_LOOKS: Final = 2
+"""One change is not enough: a generator that gets the same seed before each use changes only once."""
+_MAX_DRAWS: Final = 1 << 21
+"""A Mersenne Twister is followed this far, in milliseconds. Beyond that, it counts as seeded again."""
+_MAX_NAME_LENGTH: Final = 512
+
+
+class GeneratorWatch:
+    """Looks at generators after each of the next steps."""
+
+    def __init__(self, generators: Mapping[str, Any]) -> None:
+        self._generators = dict(generators)
+        self._states = {name: _state_of(generator) for name, generator in generators.items()}
+        self._first_digests = {name: fingerprint(state, whole=True) for name, state in self._states.items()}
+        self._looks = 0
+
+    def look(self) -> list[DataFingerprint]:
+        """Return the generators that have advanced in every step, once that is certain."""
+        before = self._states
+        self._states = {name: _state_of(generator) for name, generator in self._generators.items()}
+        self._generators = {
+            name: generator
+            for name, generator in self._generators.items()
+            if _has_advanced(before[name], self._states[name])
+        }
+        self._looks += 1
+        if self._looks < _LOOKS:
+            return []
+        names = list(self._generators)
+        self._generators = {}
+        return [
+            DataFingerprint("generator", self._first_digests[name], name=name[:_MAX_NAME_LENGTH])
+            for name in names
+        ]
+
+
+def _state_of(generator: Any) -> dict[str, Any]:
+    """Return the state; for a Mersenne Twister of Python or NumPy, in the form that NumPy uses."""
+    state = generator_state(generator)
+    if isinstance(generator, random.Random):
+        return {"bit_generator": "MT19937", "state": {"key": state[:-1], "pos": int(state[-1])}}
+    if isinstance(generator, torch.Generator):
+        return {"seed": generator.initial_seed(), "state": state}
+    return dict(state)
+
+
+def _has_advanced(before: dict[str, Any], after: dict[str, Any]) -> bool:
+    """Whether numbers were drawn in between, and the generator was not seeded again, as for each example."""
+    if fingerprint(before, whole=True) == fingerprint(after, whole=True):
+        return False
+    if before.get("bit_generator") != "MT19937":
+        return before.get("seed") == after.get("seed")
+    drawn = _next_numbers(before, _MAX_DRAWS)
+    first, second = _next_numbers(after, 2)
+    return bool(np.any((drawn[:-1] == first) & (drawn[1:] == second)))
+
+
+def _next_numbers(state: dict[str, Any], count: int) -> np.ndarray[Any, Any]:
+    twister = np.random.MT19937(0)
+    twister.state = {"bit_generator": "MT19937", "state": state["state"]}
+    return twister.random_raw(count)

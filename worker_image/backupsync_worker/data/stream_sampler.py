@@ -1,0 +1,64 @@
+"""Chooses the mini-batches of a stream that workers compare, so that they choose the same ones unasked."""
+
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from backupsync_worker.data.fingerprints import evenly_spaced, fingerprint
+
+MIN_INTERVAL_SECONDS: Final = 2.0
+MAX_INTERVAL_SECONDS: Final = 20.0
+"""Workers at a similar pace then have a mini-batch in common at least once a minute."""
+TIME_PER_HASH: Final = 400
+"""An interval is this many times as long as a hash takes. It has at most two, which is 0.5 % of the time."""
+_EXAMPLES: Final = 8
+"""The examples of a mini-batch that are hashed. Another order changes nearly all of them."""
+_KEPT: Final = 16
+"""The latest samples go with every mini-batch, since a prefetched one may never reach the worker."""
+
+
+class StreamSample(NamedTuple):
+    """The fingerprint of one mini-batch."""
+
+    serial: int
+    """Counts the reader's samples from 1."""
+    number: int
+    digest: bytes
+
+
+class StreamSampler:
+    """Hashes mini-batches 0, 1, 2, 4 and so on, the first of each epoch, and one or two in each interval.
+
+    Those are the multiples of a power of two. Two workers thus have all multiples of the larger in common.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self.samples: deque[StreamSample] = deque(maxlen=_KEPT)
+        self._stride: int | None = None
+        self._interval_seconds = MIN_INTERVAL_SECONDS
+        self._interval_began: float | None = None
+        self._read_in_interval = 0
+
+    def add(self, number: int, examples: list[Any], *, begins_epoch: bool) -> None:
+        """Note a mini-batch that was just read."""
+        now = self._clock()
+        self._adapt_stride(now)
+        is_due = self._stride is not None and number % self._stride == 0
+        if not (is_due or begins_epoch or number.bit_count() <= 1):
+            return
+        digest = fingerprint([len(examples), *evenly_spaced(examples, _EXAMPLES)])
+        serial = self.samples[-1].serial + 1 if self.samples else 1
+        self.samples.append(StreamSample(serial, number, digest))
+        affordable_seconds = TIME_PER_HASH * (self._clock() - now)
+        self._interval_seconds = min(max(MIN_INTERVAL_SECONDS, affordable_seconds), MAX_INTERVAL_SECONDS)
+
+    def _adapt_stride(self, now: float) -> None:
+        if self._interval_began is None:
+            self._interval_began = now
+        self._read_in_interval += 1
+        if now - self._interval_began >= self._interval_seconds:
+            self._stride = 1 << (self._read_in_interval.bit_length() - 1)
+            self._interval_began = now
+            self._read_in_interval = 0
