@@ -423,7 +423,8 @@ class Abandoned(Message, tag="abandoned", frozen=True):
     unreadable: Detail | UnsetType = UNSET
     """The error that the dataset raised. Since version 3."""
     repeat: bool | UnsetType = UNSET
-    """The worker asks for the same ticket again, to compute it without overlap. Since version 10."""
+    """The worker asks for the same ticket again, to compute it without overlap or with a smaller loss scale.
+    Since version 10."""
 
 
 class Exhausted(Message, tag="exhausted", frozen=True):

@@ -35,7 +35,8 @@ NAMES = {
         _checkpoint_wrapped_module _CheckpointFrame _comm_hooks _compile _current_graph_task_id
         _delay_all_reduce_all_params _devices _disable_dynamo _dynamo _enabled _execution_engine
         _foreach_copy_ _foreach_mul_ _foreach_norm _foreach_zero_ _forward_hooks _forward_hooks_always_called
-        _forward_hooks_with_kwargs _forward_pre_hooks _forward_pre_hooks_with_kwargs _functions _get_iterator
+        _forward_hooks_with_kwargs _forward_pre_hooks _forward_pre_hooks_with_kwargs _functions _functorch
+        _get_iterator
         _get_backend _get_default_store _static_graph_delay_allreduce_enqueued
         _get_current_function_mode_stack _pop_mode _push_mode
         _get_sequence_nr _get_sequence_number_for_group _in_backward_optimizers _indices _inductor

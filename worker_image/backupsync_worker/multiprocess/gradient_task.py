@@ -21,8 +21,8 @@ from backupsync_worker.training.loss_weights import WeightedMean
 class MultiProcessAccumulation(Accumulation):
     """Accumulates a gradient locally until it is all-reduced; the leader then sends it."""
 
-    def __init__(self, combiner: GradientCombiner, *arguments: Any, half: bool) -> None:
-        super().__init__(*arguments, half=half, local=True, stream=combiner.group.local_rank.stream)
+    def __init__(self, combiner: GradientCombiner, *arguments: Any, **keywords: Any) -> None:
+        super().__init__(*arguments, local=True, stream=combiner.group.local_rank.stream, **keywords)
         self._combiner = combiner
         self.own_examples = 0
         """This process's examples in the entire ticket."""
@@ -76,7 +76,14 @@ class MultiProcessTask(GradientTask):
         seed = self._training.seed
         half = self._training.autocast == "float16"
         self._group_accumulation = MultiProcessAccumulation(
-            self._combiner, flat, seed, self.assign.ticket, self._send_chunk, self.check, half=half
+            self._combiner,
+            flat,
+            seed,
+            self.assign.ticket,
+            self._send_chunk,
+            self.check,
+            half=half,
+            repeatable_in=self._repeatable_in,
         )
         return self._group_accumulation
 

@@ -17,7 +17,7 @@ from backupsync.errors import ProgramError
 from backupsync_worker.tensors.device import autocast_dtype
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.gradient_push import GradientSummary, OnChunk
-from backupsync_worker.tensors.loss_scaling import free_graph
+from backupsync_worker.tensors.loss_scaling import allow_repeated_backward, free_graph
 from backupsync_worker.tensors.seeding import seed_everything
 
 
@@ -75,11 +75,13 @@ class Accumulation:
         half: bool = False,
         local: bool = False,
         stream: tuple[int, ...] = (),
+        repeatable_in: int | None = None,
     ) -> None:
         """With `half`, forward runs in float16, so the loss is scaled and no chunk is sent during backward.
 
         With `local`, backward sends nothing, because local steps or an all-reduce need the gradients first.
-        `stream` selects this process's random numbers.
+        `stream` selects this process's random numbers. `repeatable_in` is the ticket's iteration if the
+        caller can compute it again: `add` then raises Overflow, instead of repeating backward.
         """
         assert flat.changes is not None, "cannot compute a gradient on the evaluation copy of the model"
         self._flat = flat
@@ -97,6 +99,12 @@ class Accumulation:
         self.why_left_out: Skip | None = None
         self._seed = seed
         self._stream = stream
+        self._scaled_backward = flat.loss_scaler.backward
+        if half and repeatable_in is not None:
+            flat.loss_scaler.begin(repeatable_in, ticket)
+            self._scaled_backward = flat.loss_scaler.backward_once
+        elif half:
+            allow_repeated_backward()
         self._flat.prepare()
         self.seed_for(ticket)
 
@@ -119,7 +127,7 @@ class Accumulation:
         weighted = loss if weight == 1.0 else wide_loss * weight
         self._loss = weighted.detach() if self._loss is None else self._loss + weighted.detach()
         if self._half:
-            self._flat.loss_scaler.backward(weighted, list(self._flat.model.parameters()), _backward)
+            self._scaled_backward(weighted, list(self._flat.model.parameters()), _backward)
             free_graph(loss)
         if last and not self._local:
             self._flat.gradient.begin(self._deliver)

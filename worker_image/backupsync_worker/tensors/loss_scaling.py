@@ -1,4 +1,8 @@
-"""Loss scaling for float16, which repeats backward with a smaller scale instead of skipping a step."""
+"""Loss scaling for float16, which tries a smaller scale after an overflow instead of skipping a step.
+
+A Program's mini-batch is then computed again, because compiled models and fused kernels overwrite what they
+have saved during backward. A script cannot repeat its forward pass, so only its backward pass is repeated.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -17,6 +21,10 @@ Backward = Callable[[Tensor, bool], None]
 """Runs one backward pass on a loss, and keeps the graph if the second argument is true."""
 
 
+class Overflow(Exception):  # noqa: N818 -- a state, not a fault
+    """A gradient has overflowed. Its mini-batch must be computed again, and then gets a smaller scale."""
+
+
 class LossScaler:
     """Remembers the scale that worked, so that most micro-batches need only one backward pass.
 
@@ -28,14 +36,46 @@ class LossScaler:
         self._first = 0
         """The index of the scale to start with."""
         self._successes = 0
+        self._overflowed: tuple[int, int] | None = None
+        """The iteration and the ticket of the latest overflow."""
+        self._before_overflows = 0
+        """The index with which that ticket was first tried."""
+        self._current = (0, 0)
+        self._is_lost = False
+        """Whether the current ticket is not finite at any scale."""
 
-    def backward(self, loss: Tensor, parameters: Sequence[nn.Parameter], backward: Backward) -> None:
-        """Accumulate the gradients of `loss`."""
+    def begin(self, iteration: int, ticket: int) -> None:
+        """Choose the scale with which `backward_once` computes a ticket."""
+        self._current = (iteration, ticket)
+        self._is_lost = False
+        if self._current != self._overflowed:
+            self._try_larger_scale()
+        if self._overflowed is None or ticket != self._overflowed[1]:
+            self._before_overflows = self._first
+
+    def backward_once(self, loss: Tensor, parameters: Sequence[nn.Parameter], backward: Backward) -> None:
+        """Accumulate the gradients of `loss`. Raises Overflow if a smaller scale may keep them finite."""
+        if backward_scaled(loss, parameters, backward, [SCALES[self._first]]) is not None:
+            self._successes += 1
+        elif self._is_lost or self._first == len(SCALES) - 1 or not loss.isfinite():
+            self._is_lost = True
+            self._first = self._before_overflows  # such a gradient says nothing about the scale
+        else:
+            self._first += 1
+            self._successes = 0
+            self._overflowed = self._current
+            raise Overflow
+
+    def _try_larger_scale(self) -> None:
         if torch.are_deterministic_algorithms_enabled():
             self._first = 0
         elif self._successes >= _GROWTH_INTERVAL:
             self._first = max(0, self._first - 1)
             self._successes = 0
+
+    def backward(self, loss: Tensor, parameters: Sequence[nn.Parameter], backward: Backward) -> None:
+        """Accumulate the gradients of `loss`, with as many backward passes as it takes to find a scale."""
+        self._try_larger_scale()
         scale = backward_scaled(loss, parameters, backward, SCALES[self._first :])
         if scale == SCALES[self._first]:
             self._successes += 1
@@ -44,10 +84,19 @@ class LossScaler:
             self._successes = 0
 
 
+def allow_repeated_backward() -> None:
+    """Keep the models that are compiled from now on from overwriting their saved tensors during backward."""
+    import torch._functorch.config  # noqa: PLC0415 -- most jobs do not need it
+
+    torch._functorch.config.donated_buffer = False
+
+
 def backward_scaled(
     loss: Tensor, parameters: Sequence[nn.Parameter], backward: Backward, scales: Sequence[float] = SCALES
 ) -> float | None:
     """Accumulate the gradients of `loss` with the first scale that keeps them finite, and return it."""
+    if len(scales) > 1:
+        allow_repeated_backward()
     before = [parameter.grad for parameter in parameters]
     wide = loss.float() if loss.itemsize < 4 else loss
     for scale in scales:

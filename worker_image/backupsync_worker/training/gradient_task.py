@@ -19,6 +19,7 @@ from backupsync.spec import JobSpec
 from backupsync.wire.messages import (
     BUFFERS_APART,
     METRIC_WEIGHTS,
+    OVERLAP,
     ROLES,
     SHORT_BATCH,
     SKIPPED_BATCH,
@@ -50,6 +51,7 @@ from backupsync_worker.tensors.accumulation import (
 from backupsync_worker.tensors.device import count_elements
 from backupsync_worker.tensors.device_quantization import quantize
 from backupsync_worker.tensors.flat_model import FlatModel
+from backupsync_worker.tensors.loss_scaling import Overflow
 from backupsync_worker.tensors.seeding import save_rng_state
 from backupsync_worker.training.loss_weights import WeightedMean
 from backupsync_worker.training.slowness_injection import delay_after_backward, delay_before_backward
@@ -79,7 +81,7 @@ class TaskPhase(Enum):
     ABANDONED = auto()
     """The ticket was given up: it was late or unreadable, the connection was lost, or the worker stops."""
     REPEAT_REQUESTED = auto()
-    """The ticket was given up, and the worker has asked for it again, to compute it without overlap."""
+    """The ticket was given up, and the worker has asked for it again, because of overlap or an overflow."""
     FAILED = auto()
     """The task raised `GradientTask.error`, which ends training even if the program catches it."""
 
@@ -125,6 +127,7 @@ class GradientTask:
         self._attempt = attempt
         self._injected = injected
         self._training = spec.training
+        self._is_program = spec.program.entrypoint is not None
         self._steps = spec.aggregation.steps
         self._batch_share = size_in_mini_batches(spec, assign)
         self._micro_batches_per_step = spec.training.accumulate
@@ -283,7 +286,20 @@ class GradientTask:
             self.check,
             half=self._training.autocast == "float16",
             local=self._steps > 1,
+            repeatable_in=self._repeatable_in,
         )
+
+    @property
+    def _repeatable_in(self) -> int | None:
+        """The ticket's iteration, if an overflow in float16 makes the worker compute it again.
+
+        An earlier version chose a scale for each micro-batch, which a replay of its jobs has to do too.
+        """
+        must_scale_as_before = (
+            self.assign.legacy_data is True and torch.are_deterministic_algorithms_enabled()
+        )
+        can_repeat = self._is_program and self._member.protocol >= OVERLAP and not must_scale_as_before
+        return self.assign.iteration if can_repeat else None
 
     def take(self) -> Any:
         """Return the next micro-batch's data. Raises ProgramError when there is none left."""
@@ -433,6 +449,8 @@ class GradientTask:
         """Accumulate the gradient of the current micro-batch, which may be the `last` of its mini-batch."""
         try:
             self._accumulate(loss, weight, last=last)
+        except Overflow:
+            self._repeat()
         except Exception as error:
             if self.can_skip and not isinstance(error, JOB_ERRORS):
                 self._leave_out_all()  # part of this gradient has been added to the earlier ones
