@@ -183,7 +183,8 @@ MINI_BATCHES_SKIPPED = groups.PROGRAM_WARNINGS.declare(
     "MiniBatchesSkipped",
     "The loss of a mini-batch or micro-batch was None, so it is not trained. Another mini-batch takes the "
     "place of a whole one. Or a script with a chief skipped a mini-batch, or its loss or gradient was not "
-    "finite, and the step used the mean of the others.",
+    "finite, and the step used the mean of the others. The message has the number and the share of the "
+    "mini-batches that were skipped whole.",
     remedy="Do nothing if that is intended and rare. Otherwise fix the data or the error.",
 )
 LENGTH_BEFORE_PREPARE = groups.PROGRAM_WARNINGS.declare(

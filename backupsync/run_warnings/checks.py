@@ -115,10 +115,24 @@ class RunContext(Struct, frozen=True, kw_only=True):
         )
 
 
-def reported_elsewhere(counters: RunCounters, _: RunContext) -> Iterator[Remark]:
+def reported_elsewhere(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
     """Pass on the warnings that other components reported."""
     for reason, (fact, remedy) in counters.noticed.items():
-        yield Remark(reason, fact, remedy)
+        totals = _describe_skipped(counters, context) if reason == reasons.MINI_BATCHES_SKIPPED else ""
+        yield Remark(reason, totals + fact, remedy)
+
+
+def _describe_skipped(counters: RunCounters, context: RunContext) -> str:
+    """Return the number and the share of the skipped mini-batches, as the beginning of a sentence."""
+    count = counters.skipped_batches + counters.weightless_batches
+    if not count:
+        return ""
+    total = counters.skipped_batches + counters.left_out + counters.applied_batches
+    skipped = format_count(count, "mini-batch", "mini-batches")
+    if context.steps > 1:
+        skipped = f"{format_count(count, 'group')} of up to {context.steps} mini-batches"
+    share = f"{100 * count / max(count, total):.1f}% of all" + ("" if context.over else " so far")
+    return f"{skipped} {was_or_were(count)} skipped, which is {share}; the first time, "
 
 
 def missing_evaluations(counters: RunCounters, context: RunContext) -> Iterator[Remark]:

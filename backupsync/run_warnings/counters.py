@@ -121,6 +121,10 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     """The first few, such as `dataset[357]`."""
     short_batches: float = 0.0
     """Mini-batches that were too short or that the program has skipped, converted like the accepted ones."""
+    skipped_batches: int = 0
+    """Mini-batches whose loss was None, which other mini-batches have replaced."""
+    weightless_batches: int = 0
+    """With a chief, the skipped mini-batches, which count as accepted with weight 0."""
     evaluated: int = 0
     unevaluated: int = 0
     """Evaluations without a result."""
@@ -271,6 +275,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     def _left_out(self, line: LeftOut) -> None:
         if line.error.startswith((SHORT_BATCH, SKIPPED_BATCH)):
             self.short_batches += 1
+            self.skipped_batches += line.error.startswith(SKIPPED_BATCH)
             return
         self.left_out += 1
         example = example_in(line.error)
@@ -300,6 +305,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         outcomes.skipped += line.skipped or 0
         if line.outcome == "accepted":
             outcomes.accepted += 1
+            self.weightless_batches += line.weight == 0 and line.loss is None
             self.missing_batches += 1 - (line.share or 1)
             self.timing.accepted(line)
             self.busy[line.iteration] = max(self.busy.get(line.iteration, 0.0), line.busy_seconds or 0.0)

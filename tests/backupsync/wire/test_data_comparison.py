@@ -45,7 +45,7 @@ def warns(batches: list[tuple[int, int, int]]) -> bool:
     messages = [
         DataFingerprint("batch", b"%d" % contents, number, epoch) for epoch, number, contents in batches
     ]
-    return any([comparison.add("worker 0", message) for message in messages])
+    return any(comparison.add("worker 0", message) for message in messages)
 
 
 @pytest.mark.parametrize(
