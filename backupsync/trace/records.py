@@ -177,6 +177,9 @@ class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
     """Learning rate of the first parameter group."""
     note: str | None = None
     """EndOfData | Redistributed | Shrunk | Resized | None."""
+    left_out: float | UnsetType = UNSET
+    """In a job with `epochs` and a schedule, the full mini-batches that were left out since the last update.
+    They advance a schedule that ends with the job. Omitted if there were none."""
     scale: float | UnsetType = UNSET
     """Factor by which the mean gradient was clipped; omitted if it was not."""
     logged: dict[str, float] | UnsetType = UNSET

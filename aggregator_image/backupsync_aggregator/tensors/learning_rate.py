@@ -159,6 +159,12 @@ class LearningRate:
             gain *= self.batch_weight()
         self.worth += gain
 
+    def leave_out(self, tickets: float) -> None:
+        """Count tickets that were not trained on, if the schedule's length includes them."""
+        if self._schedule.uses_job_length:
+            self.gradients += tickets * self._local_steps * self.batch_weight()
+            self._local = ()
+
     def at(self, examples: int, accepted: int) -> Rates:
         """Return the rates of the next update, after `examples`, for a mean of `accepted` gradients."""
         pace = self._pace()
