@@ -24,7 +24,7 @@ FINISHED_BY_PROGRAM = groups.SUCCEEDED.declare(
 END_OF_DATA = groups.SUCCEEDED.declare(
     "EndOfData",
     "A dataset of unknown length ended before `training.iterations` or `examples` was reached. The message "
-    "says how far training got.",
+    "says how far training got. If it is far from the end, the job also warns with `DataEndedEarly`.",
 )
 
 BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(

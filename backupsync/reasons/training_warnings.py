@@ -23,6 +23,13 @@ DATA_DIFFERS = groups.TRAINING_WARNINGS.declare(
     remedy="Give every worker the same data in the same order: seed every shuffle, sort files by name, and "
     "use one version of the volume. It is harmless if only a stream's augmentation differs.",
 )
+DATA_ENDED_EARLY = groups.TRAINING_WARNINGS.declare(
+    "DataEndedEarly",
+    "The data ended before nine tenths of `training.iterations` or `examples`, so the model and its learning "
+    "rate schedule are unfinished. Without `epochs`, a job makes one pass over a stream.",
+    remedy="[Repeat the stream, or set `epochs`](../advanced/streams.md#several-epochs). Lower the job's "
+    "length if one pass is intended.",
+)
 GRADIENTS_NOT_FINITE = groups.TRAINING_WARNINGS.declare(
     "GradientsNotFinite",
     "Gradients contained NaN or infinity. They were not applied, so the model did not learn from their "

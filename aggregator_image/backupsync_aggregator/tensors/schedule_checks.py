@@ -77,8 +77,9 @@ def length_problems(schedule: ScheduleSpec | None, steps: int | None) -> list[Pr
     if schedule is None or steps is not None or not takes_length(schedule_config(schedule)):
         return []
     remedy = (
-        "is required, because the dataset has no length and the number of steps is unknown; set it, or "
-        "replace spec.training.epochs with spec.training.iterations or spec.training.examples"
+        "is required, because the dataset has no length and the number of steps is unknown; set it to "
+        "epochs × the stream's examples / (batchSize × aggregation.workers), or let the stream repeat itself "
+        "without end and replace spec.training.epochs with spec.training.iterations"
     )
     return [Problem(f"{FIELD}.{length_keyword(schedule_config(schedule)) or 'schedulers'}", "", remedy)]
 
