@@ -19,7 +19,7 @@ from testplan import report, results
 from testplan.groups import Group, Runner
 from testplan.paths import ROOT
 from testplan.results import Outcome, Result
-from testplan.schedule import STOP, Schedule, measure_slowdown
+from testplan.schedule import BATCH_SECONDS, FIRST_BATCH_SECONDS, STOP, Schedule, measure_slowdown
 
 OUT: Final = Path("out/testplan")
 """The folder of the list and its results, relative to the repository."""
@@ -78,7 +78,7 @@ class Run:
         self._ci_started = ci_started
         self._pytest_options = pytest_options
         self._commands_started = 0
-        self.schedule = Schedule()
+        self.schedule = Schedule(batch_seconds=FIRST_BATCH_SECONDS)
         self.errors: list[str] = []
         """The commands that have failed without a failed test, as when the cluster does not start."""
 
@@ -105,6 +105,7 @@ class Run:
                     self._run_groups(runner, groups)
                 attempted = set(groups)
                 pending = [group for group in pending if group not in attempted]
+            self.schedule.batch_seconds = BATCH_SECONDS
             self._measure_speed()
 
     def _now(self) -> float | None:

@@ -19,6 +19,8 @@ BATCH_SECONDS: Final = 7 * 60
 
 Shorter batches would follow the list more closely, but spend much of their time on starting the runners.
 """
+FIRST_BATCH_SECONDS: Final = 4 * 60
+"""The first batch is shorter, so that the first test of each affected file waits for few others."""
 START_SECONDS: Final = {Runner.LOCAL: 20, Runner.GPU: 30, Runner.CLUSTER: 90}
 """How long a runner takes before its first test and after its last: for imports, or to check the cluster."""
 BUILD_SECONDS: Final = {"jobset": 400, "kueue": 400}
@@ -33,6 +35,8 @@ class Schedule:
     """How much longer tests take here than their recorded durations."""
     built: set[str] = field(default_factory=set)
     """The controllers that earlier batches have built."""
+    batch_seconds: float = BATCH_SECONDS
+    """A batch is full once it takes this long."""
 
     def latest_start(self, group: Group, index: int = 0) -> float:
         """Return the time after which a test may not start, as it and the rest of its group end too late."""
@@ -52,7 +56,7 @@ class Schedule:
         batch: dict[Runner, list[Group]] = {}
         batch_seconds = 0.0
         for group in ranked:
-            if batch_seconds >= BATCH_SECONDS:
+            if batch_seconds >= self.batch_seconds:
                 break
             chosen = batch.get(group.runner, [])
             preparation_seconds = self.preparation_seconds(group.runner, [*chosen, group])

@@ -3,6 +3,7 @@
 import pytest
 
 from testplan.groups import Group, Runner
+from testplan.runner import Run
 from testplan.schedule import BATCH_SECONDS, BUILD_SECONDS, START_SECONDS, Schedule, measure_slowdown
 
 MINUTE = 60
@@ -58,7 +59,13 @@ def test_a_batch_takes_the_first_tests_and_starts_each_runner_once():
     count = (BATCH_SECONDS - LOCAL_START - START_SECONDS[Runner.GPU]) // 10
     batch = Schedule().next_batch(ranked, 0)
     assert list(batch.items()) == [(Runner.GPU, ranked[0:count:2]), (Runner.LOCAL, ranked[1:count:2])]
-    assert count < 60, "the first batch ends within ten minutes"
+    assert count < 60, "a batch ends within ten minutes"
+
+
+def test_the_first_batch_is_shorter():
+    ranked = [group(n, 10) for n in range(100)]
+    first = Run(ranked, None).schedule.next_batch(ranked, None)
+    assert len(first[Runner.LOCAL]) * 10 + LOCAL_START == 4 * MINUTE < BATCH_SECONDS
 
 
 def test_without_a_deadline_every_test_starts():
