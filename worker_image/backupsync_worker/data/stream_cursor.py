@@ -1,7 +1,8 @@
 """Reads a stream's mini-batches in order, with the same random numbers in every process."""
 
+import inspect
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from itertools import chain, islice
 from typing import Any
@@ -34,14 +35,16 @@ class StreamBatching(Struct, frozen=True):
 class Cursor:
     """A position in a stream: the epoch and the next mini-batch."""
 
-    def __init__(self, dataset: Any, batching: StreamBatching, epoch: int, number: int) -> None:
+    def __init__(
+        self, dataset: Any, batching: StreamBatching, epoch: int, number: int, micro_batch_size: int
+    ) -> None:
         """`number` is the first mini-batch of `epoch`."""
         self.dataset = dataset
         self.batching = batching
         self.epoch = epoch
         self.epoch_start = number
         self.number = number
-        self.micro_batch_size = batching.batch_size
+        self.micro_batch_size = micro_batch_size
         """After this many examples a DataLoader would collate, so the stream may reuse their memory."""
         self.read_seconds = 0.0
         """How long it has taken to read this epoch so far."""
@@ -55,6 +58,14 @@ class Cursor:
     def is_in_pass(self) -> bool:
         """Whether the stream's iterator has begun, and has not ended."""
         return self._iterator is not None
+
+    def state_dict(self) -> Any:
+        """Return the stream's state. litdata's streams leave it to their loader to count the examples."""
+        if "num_samples_yielded" not in _parameters_of(self.dataset.state_dict):
+            return self.dataset.state_dict()
+        batch_size = self.batching.batch_size
+        count = (self.number - self.epoch_start) * batch_size
+        return self.dataset.state_dict(num_samples_yielded=count, num_workers=1, batch_size=batch_size)
 
     def read(self) -> StreamExamples:
         """Read one mini-batch. At the end of an epoch, return no examples and move to the next epoch."""
@@ -134,3 +145,10 @@ def _one_pass(iterator: Iterator[Any]) -> Iterator[Any]:
         except StopIteration:
             return
         yield example
+
+
+def _parameters_of(method: Callable[..., Any]) -> Collection[str]:
+    try:
+        return inspect.signature(method).parameters.keys()
+    except ValueError:  # a compiled function may have no signature
+        return ()

@@ -147,8 +147,7 @@ class StreamReader:
         self._taker = SnapshotTaker() if self.uses_state else None
         if restored is None and self._has_one_position:
             self._rewind()
-        self._cursor = restored or Cursor(self._dataset, self.batching, epoch, start)
-        self._cursor.micro_batch_size = self._micro_batch_size
+        self._cursor = restored or Cursor(self._dataset, self.batching, epoch, start, self._micro_batch_size)
         return self._cursor
 
     def _rewind(self) -> None:
@@ -168,7 +167,9 @@ class StreamReader:
             return None
         latest = max(usable, key=lambda snapshot: snapshot.number)
         try:
-            cursor, is_exact = restore(self._dataset, latest, must_be_exact=self.batching.rank is None)
+            cursor, is_exact = restore(
+                self._dataset, latest, self._micro_batch_size, must_be_exact=self.batching.rank is None
+            )
         except UnusableStateError as error:
             self._stop_using_state(error)
             return None

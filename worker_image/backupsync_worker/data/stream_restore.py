@@ -48,7 +48,9 @@ class _Attempt(NamedTuple):
     ignores_seeds: bool = False
 
 
-def restore(dataset: Any, snapshot: Snapshot, *, must_be_exact: bool) -> tuple[Cursor, bool]:
+def restore(
+    dataset: Any, snapshot: Snapshot, micro_batch_size: int, *, must_be_exact: bool
+) -> tuple[Cursor, bool]:
     """Return a cursor at the snapshot's `end`, and whether it is exact. Raises UnusableStateError."""
     drops_buffer = has_shuffle_buffer(dataset)
     if drops_buffer and must_be_exact:  # a rare source's buffer may not show in the checked examples
@@ -61,7 +63,9 @@ def restore(dataset: Any, snapshot: Snapshot, *, must_be_exact: bool) -> tuple[C
         attempts.append(_Attempt(snapshot.number, ignores_seeds=True))
     for attempt in attempts:
         with _errors_of_stream():
-            cursor = Cursor(_copy_of(dataset), snapshot.batching, snapshot.epoch, snapshot.epoch_start)
+            cursor = Cursor(
+                _copy_of(dataset), snapshot.batching, snapshot.epoch, snapshot.epoch_start, micro_batch_size
+            )
             if _reads_the_same(cursor, snapshot, attempt):
                 return cursor, not drops_buffer
     # The numbers after a stream's own seed may decide which examples it holds out.
@@ -83,18 +87,18 @@ def begin_next_pass(dataset: Any, cursor: Cursor) -> StreamExamples:
     assert restored is not None
     cursor.restored_state = None
     with _errors_of_stream():
-        between_passes = encode_state(cursor.dataset.state_dict())
+        between_passes = encode_state(cursor.state_dict())
         examples = cursor.read()
         content = example_bytes(examples)
-        unread = Cursor(_copy_of(dataset), cursor.batching, epoch, number)
+        unread = Cursor(_copy_of(dataset), cursor.batching, epoch, number, cursor.micro_batch_size)
         if example_bytes(unread.read()) == content:
             return examples
-        loaded = Cursor(_copy_of(dataset), cursor.batching, epoch, number)
+        loaded = Cursor(_copy_of(dataset), cursor.batching, epoch, number, cursor.micro_batch_size)
         is_explained = (
             example_bytes(loaded.read_from(decode_state(between_passes), number, number)) == content
         )
-        as_restored = values_in(encode_state(cursor.dataset.state_dict())) & values_in(restored)
-        if examples and is_explained and as_restored <= values_in(encode_state(unread.dataset.state_dict())):
+        as_restored = values_in(encode_state(cursor.state_dict())) & values_in(restored)
+        if examples and is_explained and as_restored <= values_in(encode_state(unread.state_dict())):
             return examples
     raise InexactRestoreError("load_state_dict() also changes where the next epoch begins")
 
@@ -113,7 +117,7 @@ def _reads_the_same(cursor: Cursor, snapshot: Snapshot, attempt: _Attempt) -> bo
     )
     if snapshot.seeds_after and examples:
         cursor.seeds.states = decode_state(snapshot.seeds_after)
-    cursor.restored_state = encode_state(cursor.dataset.state_dict())
+    cursor.restored_state = encode_state(cursor.state_dict())
     cursor.read_seconds = snapshot.read_seconds
     digest = hashlib.sha256()
     while examples and cursor.number < snapshot.end:

@@ -130,7 +130,7 @@ def _seeds_of(cursor: Cursor) -> bytes:
 
 def _state_of(cursor: Cursor) -> bytes:
     try:
-        state = cursor.dataset.state_dict()
+        state = cursor.state_dict()
     except Exception as error:
         raise UnusableStateError(f"state_dict() raised {type(error).__name__}: {error}") from error
     try:
