@@ -45,6 +45,8 @@ DECISION_LOGIC = (
 """CI runs the tests in these folders and files for every commit, even if they need other processes."""
 REPOSITORY_CHECKS = ("docs", "layout", "versions")
 """Any change can break the tests in these folders, so CI runs their slow tests for every commit too."""
+DATA_COMPARISON = "worker/tensors/test_same_as_dataloader.py"
+"""A fault in reading the data trains the wrong model in silence, so CI always runs its slow tests."""
 JOB_FIXTURES = {"jobs", "module_jobs"}
 PROCESS_MARKERS = {"integration", "parity"}
 FAST_SECONDS = 0.2
@@ -78,7 +80,8 @@ def runs_for_every_commit(path, markers, suite):
     """Whether a test belongs to CI's fixed part."""
     if suite != "slow":
         return suite in ("fast", "chart")
-    is_in_fixed_folder = any(is_in(path, folder) for folder in (*DECISION_LOGIC, *REPOSITORY_CHECKS))
+    fixed_folders = (*DECISION_LOGIC, *REPOSITORY_CHECKS, DATA_COMPARISON)
+    is_in_fixed_folder = any(is_in(path, folder) for folder in fixed_folders)
     return is_in_fixed_folder and "extra_seed" not in markers
 
 

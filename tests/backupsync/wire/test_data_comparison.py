@@ -19,7 +19,7 @@ def test_the_first_difference_in_a_stream_is_a_warning_with_the_remedies():
     remark = comparison.add("worker 2", of_stream(12, b"other"))
     assert remark.reason == "DataDiffers"
     assert mentions(remark.fact, "worker 0", "worker 2", "mini-batch 12")
-    assert mentions(remark.remedy, "seed=1", "shard(rank, total)", "retry", "augmentation")
+    assert mentions(remark.remedy, "seed=1", "retry", "shard(rank, total)", "augmentation")
 
 
 def test_a_worker_that_joins_late_is_compared_from_the_start_and_memory_is_bounded():

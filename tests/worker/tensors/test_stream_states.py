@@ -331,7 +331,7 @@ def test_states_keep_their_types_without_pickle():
 def test_the_stream_in_the_manual_is_restored(tmp_path):
     page = (Path(__file__).parents[3] / "docs" / "advanced" / "streams.md").read_text(encoding="utf-8")
     names = {"torch": torch}
-    exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0], names)
+    exec(re.findall(r"```python\n(class Lines.*?)```", page, re.DOTALL)[0], names)
     path = tmp_path / "lines.txt"
     path.write_text("".join(f"{row}\n" for row in range(LENGTH)))
     first, second = (
