@@ -1,0 +1,159 @@
+"""Real jobs train on the examples of a DataLoader, or say that they do not."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from message_facts import mentions
+from torch.utils.data import DataLoader
+
+from backupsync.report.trace_history import History
+from backupsync.spec import load_manifest
+from backupsync.trace import Resumed
+from backupsync_client.local.replay import replay
+
+from .programs import data_cases
+from .programs.data_cases import LENGTH
+from .test_shards import assert_replays
+
+BATCH = 16
+STORED = Path(__file__).parents[1] / "versions" / "data" / "seeded-stream"
+"""Commit 388f4247 wrote this checkpoint after 10 iterations of the case "shuffle buffer", and this trace."""
+COSINE = {"name": "CosineAnnealingLR"}
+
+
+@pytest.fixture
+def job(jobs, programs):
+    made = jobs("cases")
+    programs(made.directory)
+    return made
+
+
+def write(job, case, *, loaders=0, aggregation=(), processes=1, skips=False, **training):
+    if "split" in case or "skip" in case:
+        pytest.importorskip("datasets", reason="datasets is not installed")
+    args = {"case": case, "directory": str(job.directory), "skips": skips}
+    return job.write(
+        program={"entrypoint": "data_cases:Train", "args": args},
+        aggregation=dict(aggregation),
+        training={"batchSize": BATCH, "iterations": None, "epochs": 2, "loader": {"workers": loaders}}
+        | training,
+        worker={"processes": processes},
+    )
+
+
+def trained(job, since=0) -> list[int]:
+    computed = {}
+    for log in job.directory.glob("computed-*.log"):
+        for line in log.read_text().splitlines():
+            iteration, ticket, *numbers = map(int, line.split())
+            computed[iteration, ticket] = numbers
+    applied = [one for one in History.read(job.trace).gradients if one.outcome == "accepted"]
+    return sorted(n for one in applied if one.iteration >= since for n in computed[one.iteration, one.ticket])
+
+
+def remarks(job) -> dict[str, str]:
+    about_speed = ("WorkersNeverAccepted", "BackupsWasted", "AggregatorIsSlow")
+    return {one["reason"]: one["fact"] for one in job.report["remarks"] if one["reason"] not in about_speed}
+
+
+@pytest.mark.parametrize(
+    ("case", "loaders"),
+    [
+        ("columns", 0),
+        ("columns", 2),
+        ("module setting", 2),
+        ("augmentation from entropy", 2),
+        ("own iterator", 0),
+        ("seed in a stream", 1),
+        ("reused buffer", 0),
+        ("seeded shuffle", 0),
+        ("shuffle before skip", 0),
+        ("split for one node", 0),
+        ("collate in place", 0),
+    ],
+)
+def test_two_epochs_have_the_examples_of_a_dataloader_and_no_warning(job, case, loaders):
+    write(job, case, loaders=loaders, aggregation={"backupWorkers": 1})
+    assert job.run() == 0, job.explain()
+    program = data_cases.Train(case)
+    loader = DataLoader(program.dataset(), BATCH, collate_fn=data_cases.COLLATE.get(case))
+    batches = [batch["x"] if isinstance(batch, dict) else batch for _ in range(2) for batch in loader]
+    assert trained(job) == sorted(number for batch in batches for number in batch.long().tolist())
+    assert remarks(job) == {}
+    assert job.report["coverage"] is not None
+
+
+@pytest.mark.parametrize(
+    ("case", "settings", "reason"),
+    [
+        ("shuffle from entropy", {}, "DataDiffers"),
+        ("shuffle from entropy", {"loaders": 1}, "DataDiffers"),
+        ("shuffle from entropy", {"aggregation": {"workers": 1}, "processes": 2}, "DataDiffers"),
+        ("one failed read", {}, "DataDiffers"),
+        ("ignores its index", {}, "SameMiniBatches"),
+        ("ignores its index", {"loaders": 2}, "SameMiniBatches"),
+        ("ignores its rank", {}, "SameMiniBatches"),
+        ("seeded augmentation", {}, "SameAugmentation"),
+        ("seeded augmentation", {"loaders": 2}, "SameAugmentation"),
+        ("library setting", {"loaders": 1}, "DataSetUnseen"),
+    ],
+)
+def test_a_job_whose_data_differs_or_repeats_succeeds_with_a_warning(job, case, settings, reason):
+    write(job, case, **settings)
+    assert job.run() == 0, job.explain()
+    assert list(remarks(job)) == [reason]
+    assert (job.report["coverage"] is None) == (reason == "DataDiffers")
+
+
+def test_a_stream_that_was_split_for_other_workers_is_refused(job):
+    assert write(job, "split for others").run() == 1
+    assert mentions(job.explain(), "world_size=4", "of 2", "shard(self, rank, total)")
+
+
+def test_skipped_mini_batches_are_counted_and_the_schedule_still_ends_also_in_a_replay(job):
+    write(job, "numbers", skips=True, schedule=COSINE)
+    assert job.run() == 0, job.explain()
+    assert mentions(remarks(job)["MiniBatchesSkipped"], "32 mini-batches", "50.0% of all")
+    assert mentions(job.call("explain", job.name, "--local").stdout, "32 mini-batches", "50.0%")
+    assert job.report["dropped_ratio"] == 0
+    assert job.updates()[-1].learning_rate < 0.03 * job.updates()[0].learning_rate
+    assert_replays(job)
+
+
+@pytest.mark.parametrize(("examples", "expected"), [(3 * LENGTH, "33%"), (LENGTH + 50, None)])
+def test_a_stream_that_ends_long_before_the_job_gives_a_warning(job, examples, expected):
+    write(job, "stream", epochs=None, examples=examples, schedule=COSINE)
+    assert job.run() == 0, job.explain()
+    assert (job.report["reason"], job.report["examples"]) == ("EndOfData", LENGTH)
+    assert list(remarks(job)) == (["DataEndedEarly"] if expected else [])
+    assert not expected or mentions(remarks(job)["DataEndedEarly"], expected, "training.examples", "schedule")
+
+
+def test_the_documented_schedule_spans_several_epochs_of_a_stream(job):
+    write(job, "stream", epochs=3, schedule=COSINE | {"T_max": 3 * LENGTH // (BATCH * 2)})
+    assert job.run() == 0, job.explain()
+    assert trained(job) == sorted([*range(LENGTH)] * 3)
+    assert job.updates()[-1].learning_rate < 0.01 * job.updates()[0].learning_rate
+    assert remarks(job) == {}
+
+
+def test_a_job_of_an_earlier_version_resumes_with_each_example_once(job):
+    write(job, "shuffle buffer", epochs=None, iterations=1)
+    assert job.run() == 0, job.explain()  # only to have a job that can be resumed
+    (checkpoint,) = STORED.glob("checkpoint-*")
+    shutil.copytree(checkpoint, job.home.checkpoints / checkpoint.name)
+    write(job, "shuffle buffer", epochs=None, iterations=LENGTH // (2 * BATCH))
+    assert job.run(resume=True) == 0, job.explain()
+    assert job.lines(Resumed)[-1].iteration == 10
+    before = list(map(int, (STORED / "trained.txt").read_text().split()))
+    assert sorted(before + trained(job, since=10)) == list(range(LENGTH))
+    assert mentions(remarks(job)["DataDiffers"], "earlier version", "seed")
+
+
+def test_a_trace_of_an_earlier_version_replays(job):
+    job.write(
+        program={"entrypoint": "data_cases:Train", "args": {"case": "shuffle buffer"}},
+        training={"batchSize": BATCH, "iterations": 10, "optimizer": {"name": "SGD", "lr": 0.0625}},
+    )
+    assert replay(load_manifest(job.manifest), job.manifest, STORED / "trace.jsonl", STORED) == 0
