@@ -70,7 +70,7 @@ def sent_batches(batches, seconds=0.0, hash_seconds=0.0, monkeypatch=None):
         monkeypatch.setattr(data_checks, "fingerprint", slow_hash)
     for number, batch in enumerate(batches):
         clock.now += seconds
-        checks.after_batch(0, number, batch)
+        checks.hash_batch(0, number, batch)
     return [message.number for message in sent]
 
 

@@ -25,15 +25,13 @@ from backupsync.batch_ranges import BatchRange, ExampleRanges, OrderKind, batch_
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data.collate import Collate, Collated, Collator, Sizes
-from backupsync_worker.data.data_checks import DataChecks
-from backupsync_worker.data.hugging_face import epoch_changes_examples, node_split
+from backupsync_worker.data.data_checks import DataChecks, DataSource
 from backupsync_worker.data.loader_pool import LoaderDied, LoaderPool, UnpicklableResult
 from backupsync_worker.data.order import EpochOrder
 from backupsync_worker.data.readers import (
     BLOCK,
     UNREADABLE_INDEX,
     BlocksQuestion,
-    Fetched,
     MapReader,
     MicroBatchTask,
     Reading,
@@ -64,7 +62,7 @@ _TRIAL_EXAMPLES: Final = 32
 _TRIALS: Final = 3
 """How many samples are tried for that, since one may have an unreadable example."""
 _COMPARED_EXAMPLES: Final = 4
-"""The examples that both a loader process and the worker read. The worker's step waits for them twice."""
+"""The examples that both a loader process and the worker read. The first step waits for them twice."""
 
 _log = logging.getLogger(__name__)
 
@@ -124,12 +122,10 @@ class Batches:
 
         With `balanced`, tickets are those of a job with `minBatchSize`. `send` tells the job about a
         stream, and with `saves_state` also sends its `state_dict`. `legacy` is for a job that began before
-        wire version 15, whose tickets must keep their examples and random numbers. `checks` outlive this
-        object; without them, nothing is checked.
+        wire version 15, whose tickets must keep their examples and random numbers. With `checks`, which
+        outlive this object, `begin` must come before the first `get`.
         """
         self._checks = checks
-        self._rank = rank
-        self._total = total
         self._balanced = balanced
         self._step_size = batch_size
         self._batch_size = batch_size * steps
@@ -148,10 +144,7 @@ class Batches:
         KEPT_GENERATORS.collect(dataset=dataset, collate=custom)
         self._shard: ShardPosition | None = None
         self._wrong_split: reasons.Remark | None = None
-        self._is_legacy = legacy
-        self._stream: Any = None
-        """The stream that this worker reads, which may be a shard."""
-        self._saves_state = False
+        self._source = DataSource(dataset, None, None, local_rank, False, passes, legacy)
         self.stream: StreamProgress | None = None
         self._read: Callable[[Any], Any]
         if self._length is None:
@@ -161,9 +154,9 @@ class Batches:
             KEPT_GENERATORS.collect(shard=shard)
             if shard is not None and reading != "all":
                 self._shard = ShardPosition(total, unread=reading == "first")
-            self._stream = dataset if shard is None else shard
+            stream = dataset if shard is None else shard
             reader = StreamReader(
-                self._stream,
+                stream,
                 seed,
                 self._batch_size,
                 passes=passes,
@@ -178,7 +171,8 @@ class Batches:
             )
             if shard is not None and reading == "again" and not reader.uses_state:
                 notice(*APPROXIMATE_RESUME)
-            self._saves_state = reader.uses_state
+            own_place = None if self._shard is None else place
+            self._source = self._source._replace(stream=stream, shard=own_place, uses_state=reader.uses_state)
             self._read = reader
             self.stream = StreamProgress(reader, self._ask_reader, self._shard, total, send, notice, progress)
         elif not self.batches_per_epoch:
@@ -200,10 +194,7 @@ class Batches:
         """The latest epoch that was started."""
         self._latest = 0
         """The number of the mini-batch that was requested last."""
-        self._has_several_passes = passes > 1
         self._has_begun = False
-        self._loader_trial: tuple[Any, Future[Any]] | None = None
-        """A task that a loader process reads for a comparison with this process, and its result."""
         self._has_read = False
         self._may_need_whole = self._length is not None and not legacy and has_own_getitems(dataset)
         self._in_blocks: bool | None = None if self._may_need_whole else True
@@ -246,23 +237,12 @@ class Batches:
             self._refuse_split(self._wrong_split, job_has_trained=job_has_trained)
         self._has_begun = True
         if self._checks is not None:
-            self._begin_checks(self._checks)
+            self._checks.open(self._source)
         if may_have_changed and self._pool is not None and not self._pool.is_forked:
             self._update_loaders()
 
-    def _begin_checks(self, checks: DataChecks) -> None:
-        checks.open(self._dataset)
-        if not self._is_legacy or self._stream is None:
-            return
-        if self._has_several_passes and epoch_changes_examples(self._stream):
-            checks.warn_of_legacy(
-                "calls set_epoch, which brings examples that the stream holds out into training"
-            )
-        if self._total > 1 and node_split(self._dataset) == (0, 1):
-            checks.warn_of_legacy("gives every worker all of a stream that was split for one node")
-
     def _refuse_split(self, problem: reasons.Remark, *, job_has_trained: bool) -> None:
-        if not job_has_trained and not self._is_legacy:
+        if not job_has_trained and not self._source.is_legacy:
             raise ProgramError(f"dataset: {problem.fact}; {problem.remedy}")
         self._warn_once(problem.reason, problem.fact, problem.remedy)
 
@@ -323,7 +303,7 @@ class Batches:
             )
         self._latest = number
         if self._checks is not None:
-            self._checks.before_batch(number, self._stream, is_shard=self._shard is not None)
+            self._checks.before_read(number)
         with fork_rng():
             collated = self._wait_for(number, next_ticket)
         if self.stream is not None:
@@ -332,7 +312,9 @@ class Batches:
             raise EndOfData
         epoch = collated[0].stream_epoch if self._length is None else self._epoch_of(ticket)
         if self._checks is not None:
-            self._check(self._checks, number, epoch, collated[0])
+            self._checks.after_read(number, epoch, collated[0])
+            if not self._has_read:
+                self._compare_with_loader(self._checks, number)
         batches = [
             MicroBatch(to_device(data, self._device, self._loader.pin_memory), count, share, epoch)
             for data, count, share, _, _ in collated
@@ -341,43 +323,15 @@ class Batches:
         self._unreadable.clear()
         return batches
 
-    def _check(self, checks: DataChecks, number: int, epoch: int, part: Collated) -> None:
-        is_shard = self._shard is not None
-        number_in_job = number * self._total + self._rank if is_shard else number
-        local_rank = self._collator.local_rank
-        if part.examples:  # otherwise it only pads the short mini-batch of several processes
-            checks.after_batch(epoch, number_in_job * local_rank.processes + local_rank.process, part.data)
-        if part.findings is not None:
-            checks.after_stream_read(part.findings.samples, is_shard=is_shard, is_exact=not self._saves_state)
-            if part.findings.has_overwritten_seed:
-                checks.warn_of_legacy(
-                    "overwrites the stream's seed, so examples that this holds out are trained on"
-                )
-        elif self._pool is not None and not self._pool.is_forked:
-            self._compare_with_loader(checks, self._pool, number)
-
-    def _compare_with_loader(self, checks: DataChecks, pool: LoaderPool, number: int) -> None:
-        """Ask a loader process after the first mini-batch, and compare its answer after the second."""
-        if not self._has_read:
-            indices = tuple(self.indices(number)[:_COMPARED_EXAMPLES])
-            task = (
-                Task(number, 0, indices)
-                if self._in_blocks
-                else MicroBatchTask(number, 0, indices, 0, 0, True)
-            )
-            self._loader_trial = task, pool.submit(task)
-        elif self._loader_trial is not None:
-            task, answer = self._loader_trial
-            self._loader_trial = None
-            if answer.exception() is None:
-                collate = self._collator.collate or len
-                checks.compare_with_loader(
-                    lambda: _examples_in(self._read(task)),
-                    collate,
-                    _examples_in(answer.result()),
-                    self._dataset,
-                    collate,
-                )
+    def _compare_with_loader(self, checks: DataChecks, number: int) -> None:
+        if self._length is None or self._pool is None or self._pool.is_forked:
+            return
+        indices = tuple(self.indices(number)[:_COMPARED_EXAMPLES])
+        task: Task | MicroBatchTask = Task(number, 0, indices)
+        if not self._in_blocks:
+            task = MicroBatchTask(number, 0, indices, len(indices), 1.0, is_only_one=True)
+        answer = self._pool.submit(task)
+        checks.compare_with_loader(functools.partial(self._read, task), self._collator.collate, answer)
 
     def _wait_for(self, number: int, next_number: int | None) -> list[Collated]:
         while True:
@@ -581,7 +535,6 @@ class Batches:
             return
         if changed:
             self._drop(list(self._pending))
-            self._loader_trial = None
         if changed and self._may_need_whole:
             self._in_blocks = None
 
@@ -657,7 +610,3 @@ class Batches:
         )
         self._loaders_collate = False
         self._pending = {}
-
-
-def _examples_in(block: Any) -> Any:
-    return block.data if isinstance(block, Fetched) else block

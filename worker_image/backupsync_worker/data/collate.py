@@ -102,7 +102,7 @@ def _default(examples: Any) -> Any:
             "of examples; if that is the finished batch, add a method collate(self, batch) that returns it"
         )
     try:
-        return default_collate(examples)
+        return default_collate(list(examples))
     except Exception as error:  # the exception type depends on the examples
         raise ProgramError(
             f"dataset: its examples cannot be collated into a batch: {_difference(examples) or error}; add "

@@ -1,19 +1,25 @@
 """Checks what a job still has to assume about a program's data. docs/advanced/data-checks.md explains it."""
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.reasons import Notice
 from backupsync.wire.data_comparison import MIN_REPEATS, SAME_BATCHES_REMEDY, DataComparison
 from backupsync.wire.messages import DataFingerprint
+from backupsync_worker.data.collate import Collate, Collated
 from backupsync_worker.data.example_copies import copy_example
 from backupsync_worker.data.fingerprints import fingerprint, has_different_examples
+from backupsync_worker.data.hugging_face import epoch_changes_examples, node_split
+from backupsync_worker.data.readers import Fetched
 from backupsync_worker.data.seeded_generators import GeneratorWatch
-from backupsync_worker.data.stream_sampler import TIME_PER_HASH, StreamSample
+from backupsync_worker.data.stream_cache import StreamFindings
+from backupsync_worker.data.stream_sampler import TIME_PER_HASH
 from backupsync_worker.data.trial_reads import left_unchanged
+from backupsync_worker.runtime.local_rank import LocalRank
 from backupsync_worker.tensors.generator_search import find_generators
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import fork_rng
@@ -25,6 +31,20 @@ BATCH_INTERVAL_SECONDS: Final = 10.0
 """Later it hashes this many in a row this often, which shows a dataset that has got stuck."""
 _AUGMENTATION_NAMES: Final = ("transform", "augment")
 """A shard's other generators may shuffle, for which the same seed in every worker is right."""
+
+
+class DataSource(NamedTuple):
+    """What one process reads."""
+
+    dataset: Any
+    stream: Any
+    """The stream or its shard; None for a map-style dataset."""
+    shard: tuple[int, int] | None
+    """The rank and the number of shards, if the stream is this worker's own."""
+    local_rank: LocalRank
+    uses_state: bool
+    passes: int
+    is_legacy: bool
 
 
 class DataChecks:
@@ -39,34 +59,64 @@ class DataChecks:
         self._send = send
         self._notice = notice
         self._clock = clock
-        self._dataset: Any = None
+        self._source: DataSource | None = None
         self._last_serial = 0
         self._own_reads = DataComparison()
-        """For a shard, which nobody else reads."""
+        """For a shard, which no other worker reads."""
         self._batches_due = FIRST_BATCHES
         self._next_batches_at = 0.0
         self._last_batch: bytes | None = None
         self._watch: GeneratorWatch | None = None
         self._watched_number: int | None = None
+        self._of_loader: tuple[bytes, Future[Any]] | None = None
+        """The fingerprint of some examples, and the same examples as a loader process reads them."""
         self._warned: set[str] = set()
 
-    def open(self, dataset: Any) -> None:
-        """Note that a new reader begins on this dataset."""
-        if self._dataset is not None and dataset is not self._dataset:
+    def open(self, source: DataSource) -> None:
+        """Note that a new reader begins."""
+        if self._source is not None and source.dataset is not self._source.dataset:
             self._send(DataFingerprint("other-dataset"))
-        self._dataset = dataset
+        self._source = source
         self._last_serial = 0
         self._own_reads = DataComparison()
+        if not source.is_legacy or source.stream is None:
+            return
+        if source.passes > 1 and epoch_changes_examples(source.stream):
+            self._warn_of_legacy(
+                "calls set_epoch, which brings examples that the stream holds out into training"
+            )
+        if source.shard not in (None, (0, 1)) and node_split(source.dataset) == (0, 1):
+            self._warn_of_legacy("gives every worker all of a stream that was split for one node")
 
-    def before_batch(self, number: int, stream: Any, *, is_shard: bool) -> None:
-        """Look at the seeded generators between the first steps. `stream` is None for a map-style dataset."""
+    def before_read(self, number: int) -> None:
+        """Look at the seeded generators between the first steps."""
+        assert self._source is not None
         if self._watch is None:
-            self._watch = GeneratorWatch(_generators_to_watch(stream, is_shard=is_shard))
+            self._watch = GeneratorWatch(_generators_to_watch(self._source))
         elif number != self._watched_number:
             self._send_all(self._watch.look())
         self._watched_number = number
 
-    def after_batch(self, epoch: int, number: int, batch: Any) -> None:
+    def after_read(self, number: int, epoch: int, part: Collated) -> None:
+        """Check the first micro-batch of a mini-batch, which has this `number` in the data or the shard."""
+        source = self._source
+        assert source is not None
+        rank, shards = source.shard or (0, 1)
+        number_in_job = (number * shards + rank) * source.local_rank.processes + source.local_rank.process
+        if part.examples:  # otherwise it only pads the short mini-batch of several processes
+            self.hash_batch(epoch, number_in_job, part.data)
+        if part.findings is not None:
+            self._report_findings(source, part.findings)
+        if self._of_loader is not None:
+            expected, answer = self._of_loader
+            self._of_loader = None
+            if (
+                answer.exception() is None
+                and fingerprint(_examples_in(answer.result()), whole=True) != expected
+            ):
+                self._warn_once(*_LOADER_DIFFERS)
+
+    def hash_batch(self, epoch: int, number: int, batch: Any) -> None:
         """Hash a collated batch if that is due. `number` tells it from all others of the job."""
         began = self._clock()
         if not self._batches_due and began < self._next_batches_at:
@@ -81,43 +131,49 @@ class DataChecks:
         now = self._clock()
         self._next_batches_at = now + max(BATCH_INTERVAL_SECONDS, TIME_PER_HASH * (now - began))
 
-    def after_stream_read(self, samples: Sequence[StreamSample], *, is_shard: bool, is_exact: bool) -> None:
-        """Pass on a reader's new samples. Unless a shard `is_exact`, it may differ when it is read again."""
-        for serial, number, digest in samples:
+    def _report_findings(self, source: DataSource, findings: StreamFindings) -> None:
+        for serial, number, digest in findings.samples:
             if serial <= self._last_serial:
                 continue
             self._last_serial = serial
-            message = DataFingerprint("shard" if is_shard else "stream", digest, number)
+            message = DataFingerprint("stream" if source.shard is None else "shard", digest, number)
             self._send(message)
-            if is_shard and is_exact and (remark := self._own_reads.add("a worker", message)):
+            # A shard with a state need not be restored exactly, so it may differ when it is read again.
+            if (
+                source.shard
+                and not source.uses_state
+                and (remark := self._own_reads.add("a worker", message))
+            ):
                 self._warn_once(remark.reason, remark.fact, remark.remedy)
+        if findings.has_overwritten_seed:
+            self._warn_of_legacy(
+                "overwrites the stream's seed, so examples that this holds out are trained on"
+            )
 
     def compare_with_loader(
-        self, read: Callable[[], Any], collate: Callable[[Any], Any], of_loader: Any, *objects: Any
+        self, read: Callable[[], Any], collate: Collate | None, answer: "Future[Any]"
     ) -> None:
-        """Read some examples in this process, and compare them with those of a loader process.
-
-        `objects` are the dataset and the collate function, which stay as they are.
-        """
+        """Read some examples in this process. After the next read, they are compared with `answer`."""
+        assert self._source is not None
+        objects = (self._source.dataset, collate)
         with suppress(Exception):  # the examples may be readable only in a loader process
             with fork_rng(), left_unchanged(*objects):
                 watch = GeneratorWatch(KEPT_GENERATORS.seeded)
                 first, _ = _read_and_look(read, collate, watch)
                 second, generators = _read_and_look(read, collate, watch)
             self._send_all(generators)
-            if first == second != fingerprint(of_loader, whole=True):
-                self._warn_once(*_LOADER_DIFFERS)
-            elif first != second and not generators:
+            if first == second:
+                self._of_loader = first, answer
+            elif not generators:
                 with fork_rng(), left_unchanged(*objects):
-                    if fingerprint(read(), whole=True) == first:
+                    if fingerprint(_examples_in(read()), whole=True) == first:
                         self._warn_once(*_DEPENDS_ON_EARLIER_READS)
 
-    def warn_of_legacy(self, fault: str) -> None:
+    def _warn_of_legacy(self, fault: str) -> None:
         """Warn that a job of an earlier version keeps a fault, so that its tickets keep their examples."""
         fact = f"an earlier version of BackupSync began this job, so it still {fault}"
-        self._warn_once(
-            reasons.DATA_DIFFERS, fact, "start a new job, which reads the stream as a DataLoader does"
-        )
+        remedy = "start a new job, which reads the stream as a DataLoader does"
+        self._warn_once(reasons.DATA_DIFFERS, fact, remedy)
 
     def _send_all(self, messages: list[DataFingerprint]) -> None:
         for message in messages:
@@ -145,24 +201,31 @@ _DEPENDS_ON_EARLIER_READS: Final = (
 
 
 def _read_and_look(
-    read: Callable[[], Any], collate: Callable[[Any], Any], watch: GeneratorWatch
+    read: Callable[[], Any], collate: Collate | None, watch: GeneratorWatch
 ) -> tuple[bytes, list[DataFingerprint]]:
-    examples = read()
+    examples = _examples_in(read())
     digest = fingerprint(examples, whole=True)
-    with suppress(Exception):  # it may need a full batch
-        collate(copy_example(examples))
+    if collate is not None and KEPT_GENERATORS.seeded:
+        with suppress(Exception):  # it may need a full batch
+            collate(copy_example(examples))
     return digest, watch.look()
 
 
-def _generators_to_watch(stream: Any, *, is_shard: bool) -> dict[str, Any]:
+def _examples_in(block: Any) -> Any:
+    return block.data if isinstance(block, Fetched) else block
+
+
+def _generators_to_watch(source: DataSource) -> dict[str, Any]:
     """Leave out those of a stream. If all workers read all of it, each draw is used for only one example."""
     seeded = KEPT_GENERATORS.seeded
-    if stream is None or not seeded:
+    if source.stream is None or not seeded:
         return seeded
-    of_stream = {id(found.generator) for found in find_generators({"": stream})}
-    return {
-        name: generator
-        for name, generator in seeded.items()
-        if id(generator) not in of_stream
-        or (is_shard and any(word in name.lower() for word in _AUGMENTATION_NAMES))
-    }
+    of_stream = {id(found.generator) for found in find_generators({"": source.stream})}
+    watched = {}
+    for name, generator in seeded.items():
+        augments_shard = source.shard is not None and any(
+            word in name.lower() for word in _AUGMENTATION_NAMES
+        )
+        if id(generator) not in of_stream or augments_shard:
+            watched[name] = generator
+    return watched

@@ -52,7 +52,10 @@ def settings_for(*roots: Any) -> tuple[object, ...]:
     code = _UsedCode()
     code.search(roots)
     modules = [name for name in list(sys.modules) if name in code.modules]
-    owners = [*(sys.modules[name] for name in modules), *filter(can_pickle, code.classes)]
+    owners: list[ModuleType | type] = [
+        *(sys.modules[name] for name in modules),
+        *filter(can_pickle, code.classes),
+    ]
     variables = [_variables_of(owner, code.names) for owner in owners]
     return (
         _OnLoad(_prepare_process, dict(os.environ), modules),
@@ -141,7 +144,7 @@ def _prepare_process(environment: dict[str, str], modules: list[str]) -> None:
 
 
 def _assign_all(all_variables: list[_Variables], default_dtype: torch.dtype) -> None:
-    torch.set_default_dtype(default_dtype)  # type: ignore[no-untyped-call]
+    torch.set_default_dtype(default_dtype)
     for owner, values, unsent in all_variables:
         target = sys.modules.get(owner) if isinstance(owner, str) else owner
         if target is None:
