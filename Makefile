@@ -40,6 +40,12 @@ test: SUITE := fast ## Run the fast tests, with one real job of each kind (under
 test-slow: SUITE := slow ## Run the tests that take too long for make test, such as the property tests and simulated clusters
 test-integration: SUITE = integration $(IN_SHARD) ## Run the tests that need other processes, with the parity tests (SHARD=0 to 63 runs a part)
 
+$(VENV)/data-libraries/.ready: tests/parity/data-libraries.txt | $(VENV)/.ready
+	rm -rf $(@D)
+	$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --target $(@D) --requirement $<
+	@touch $@
+test-integration parity: $(VENV)/data-libraries/.ready
+
 test test-integration test-slow: setup
 	@# Under PYTHONDONTWRITEBYTECODE hundreds of interpreters would each recompile the packages.
 	$(BIN)/python -m compileall -q backupsync client operator worker_image aggregator_image

@@ -79,7 +79,8 @@ TESTS_BY_PATH: Final = {
     f"{_WORKER}/chief/": "tests/worker/chief/ tests/*/test_*chief* tests/*existing_loops* e2e/test_chief.py",
     f"{_WORKER}/data/": (
         "tests/worker/tensors/ tests/worker/test_dataloader_* tests/acceptance/test_*data* "
-        "tests/acceptance/test_*stream* tests/acceptance/test_*batch* tests/parity/test_combinations.py"
+        "tests/acceptance/test_*stream* tests/acceptance/test_*batch* tests/parity/test_combinations.py "
+        "tests/parity/test_data_libraries.py"
     ),
     f"{_WORKER}/ddp/": _DDP_TESTS,
     f"{_WORKER}/integrations/": "tests/worker/integrations/ tests/*/test_trainer.py tests/*existing_loops*",

@@ -1,0 +1,136 @@
+"""Streams of real data libraries, written as docs/advanced/streams.md says."""
+
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+import torch
+
+from backupsync_worker import Program, current_iteration
+
+sys.path.append(str(Path(sys.prefix, "data-libraries")))
+LENGTH = 1600
+FILES = 8
+BATCH = 32
+MODULES = {
+    "datasets": "datasets",
+    "webdataset": "webdataset",
+    "webdataset with shuffle": "webdataset",
+    "unseeded webdataset": "webdataset",
+    "litdata": "litdata",
+    "mosaic": "streaming",
+    "bare mosaic": "streaming",
+    "torchdata": "torchdata",
+}
+
+
+def write_files(library: str, folder: Path) -> None:
+    folder.mkdir()
+    per_file = LENGTH // FILES
+    if library == "datasets":
+        import datasets
+
+        for file in range(FILES):
+            numbers = range(file * per_file, (file + 1) * per_file)
+            datasets.Dataset.from_dict({"number": numbers}).to_parquet(folder / f"{file}.parquet")
+    elif "webdataset" in library:
+        import webdataset
+
+        with webdataset.ShardWriter(str(folder / "%d.tar"), maxcount=per_file, verbose=0) as writer:
+            for number in range(LENGTH):
+                writer.write({"__key__": str(number), "txt": "x"})
+    elif library == "litdata":
+        from litdata.streaming import Cache
+
+        cache = Cache(str(folder), chunk_size=per_file)
+        for number in range(LENGTH):
+            cache[number] = {"number": number}
+        cache.done()
+        cache.merge()
+    elif "mosaic" in library:
+        from streaming import MDSWriter
+
+        with MDSWriter(out=str(folder), columns={"number": "int"}, size_limit=4096) as writer:
+            for number in range(LENGTH):
+                writer.write({"number": number})
+
+
+def number_of(sample):
+    return {"number": int(sample["__key__"])}
+
+
+def open_stream(library: str, folder: Path):
+    """The module `recipes` has the code of the page for this library."""
+    urls = str(folder / f"{{0..{FILES - 1}}}.tar")
+    mosaic_options = {"local": str(folder), "shuffle": True, "batch_size": BATCH}
+    match library:
+        case "datasets":
+            from datasets import IterableDataset
+
+            files = sorted(map(str, folder.iterdir()))
+            return IterableDataset.from_parquet(files).shuffle(seed=1, buffer_size=100)
+        case "webdataset":
+            from recipes import open_webdataset
+
+            return open_webdataset(urls).map(number_of)
+        case "webdataset with shuffle" | "unseeded webdataset":
+            from webdataset import WebDataset
+
+            if library == "unseeded webdataset":
+                return WebDataset(urls, shardshuffle=100).shuffle(1000).map(number_of)
+            files = WebDataset(urls, shardshuffle=100, detshuffle=True, seed=1)
+            return files.shuffle(1000, seed=1).map(number_of)
+        case "litdata":
+            from litdata import StreamingDataset
+
+            return StreamingDataset(str(folder), shuffle=True)
+        case "mosaic":
+            from recipes import MosaicStream
+
+            return MosaicStream(**mosaic_options)
+        case "bare mosaic":
+            from streaming import StreamingDataset
+
+            return StreamingDataset(**mosaic_options)
+    from recipes import NodeStream
+
+    return NodeStream([{"number": number} for number in range(LENGTH)])
+
+
+class Train(Program):
+    def __init__(self, library, directory):
+        self.library = library
+        self.directory = Path(directory)
+
+    def model(self):
+        return torch.nn.Linear(1, 1)
+
+    def dataset(self):
+        return open_stream(self.library, self.directory / "data")
+
+    def loss(self, model, batch):
+        step = current_iteration()
+        with (self.directory / f"computed-{os.getpid()}.log").open("a") as log:
+            print(step.iteration, step.ticket, *batch["number"].tolist(), file=log)
+        # Slowly before the stop, so that there are states, and until it has come.
+        is_slow = (self.directory / "slow").exists()
+        time.sleep(0 if not is_slow else 0.02 if step.iteration < 65 else 0.5)
+        return model(batch["number"].float().view(-1, 1) / LENGTH).square().mean()
+
+
+def plain_epochs(library: str, folder: Path) -> list[list[int]]:
+    stream = open_stream(library, folder)
+    epochs = []
+    for epoch in range(2):
+        if hasattr(stream, "set_epoch"):
+            stream.set_epoch(epoch)
+        loader = torch.utils.data.DataLoader(stream, BATCH)
+        epochs.append([number for batch in loader for number in batch["number"].tolist()])
+    return epochs
+
+
+if __name__ == "__main__":
+    write_files(sys.argv[1], Path("data").absolute())
+    Path("plain.json").write_text(json.dumps(plain_epochs(sys.argv[1], Path("data").absolute())))

@@ -1,0 +1,95 @@
+"""Jobs on the streams of real libraries train on what a DataLoader reads, also after a stop and a resume."""
+
+import importlib.util
+import json
+import re
+import shutil
+import sys
+from itertools import product
+from pathlib import Path
+
+import forked_python
+import library_programs
+import pytest
+from library_programs import BATCH, LENGTH, MODULES
+
+from backupsync.checkpoints.layout import DOCUMENT
+from backupsync.report.trace_history import History
+from backupsync.trace import Noticed, Resumed
+
+pytestmark = pytest.mark.parity
+PAGE = Path(__file__).parents[2] / "docs" / "advanced" / "streams.md"
+
+
+def write(job, library, loaders):
+    module = MODULES[library]
+    if importlib.util.find_spec(module) is None:
+        pytest.skip(f"{module} is not installed; `make parity` installs it")
+    blocks = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    recipes = [block for block in blocks if re.search(rf"^(import|from) {module}\b", block, re.MULTILINE)]
+    (job.directory / "recipes.py").write_text("".join(recipes[:1]))
+    shutil.copy(library_programs.__file__, job.directory)
+    # In its own process, because the libraries leave files open and keep shared memory.
+    command = [sys.executable, "library_programs.py", library]
+    prepared = forked_python.run(command, cwd=job.directory, capture_output=True, text=True)
+    assert prepared.returncode == 0, prepared.stderr
+    job.write(
+        program={
+            "entrypoint": "library_programs:Train",
+            "args": {"library": library, "directory": str(job.directory)},
+        },
+        aggregation={"workers": 1, "backupWorkers": 1},
+        training={"batchSize": BATCH, "iterations": None, "epochs": 2, "loader": {"workers": loaders}},
+    )
+
+
+def trained_in_order(job) -> list[int]:
+    computed = {}
+    for log in job.directory.glob("computed-*.log"):
+        for line in log.read_text().splitlines():
+            iteration, ticket, *numbers = map(int, line.split())
+            computed[iteration, ticket] = numbers
+    applied = [one for one in History.read(job.trace).gradients if one.outcome == "accepted"]
+    applied.sort(key=lambda one: one.ticket)
+    return [number for one in applied for number in computed[one.iteration, one.ticket]]
+
+
+def warnings(job) -> set[str]:
+    of_data = {"DataDiffers", "SameMiniBatches", "SameAugmentation", "DataSetUnseen", "StreamReadAgain"}
+    return {line.reason for line in job.lines(Noticed)} & of_data
+
+
+def has_stored_state(job) -> bool:
+    newest = max(job.home.checkpoints.glob("checkpoint-*"))
+    return json.loads((newest / DOCUMENT).read_text())["progress"]["stream"]["shared"] is not None
+
+
+@pytest.mark.parametrize(
+    ("library", "loaders"),
+    [
+        *product(["datasets", "webdataset", "litdata", "mosaic", "torchdata"], [0, 1]),
+        ("webdataset with shuffle", 0),
+        ("bare mosaic", 0),
+    ],
+)
+def test_two_epochs_with_a_resume_are_those_of_a_dataloader(job, library, loaders):
+    write(job, library, loaders)
+    (job.directory / "slow").touch()
+    job.start().wait_for_iteration(65)
+    job.stop()
+    assert has_stored_state(job) is (library in ("datasets", "litdata", "mosaic"))
+    (job.directory / "slow").unlink()
+    assert job.run(resume=True) == 0, job.explain()
+    assert job.lines(Resumed)
+    first, second = json.loads((job.directory / "plain.json").read_text())
+    assert sorted(first) == sorted(second) == list(range(LENGTH))
+    assert first != second
+    assert trained_in_order(job) == first + second
+    assert warnings(job) == ({"StreamReadAgain"} if library in ("datasets", "bare mosaic") else set())
+
+
+def test_webdataset_without_seeds_gets_a_warning_and_no_coverage(job):
+    write(job, "unseeded webdataset", 0)
+    assert job.run() == 0, job.explain()
+    assert warnings(job) == {"DataDiffers"}
+    assert job.report["coverage"] is None
