@@ -24,6 +24,7 @@ nav:
           - advanced/rdma.md
           - advanced/bring-your-own-image.md
           - advanced/data-recipes.md
+          - advanced/data-checks.md
           - advanced/coming-from-ddp.md
           - advanced/fine-tune.md
           - advanced/samplers.md
