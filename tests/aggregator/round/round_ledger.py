@@ -4,7 +4,7 @@ from collections import Counter
 
 from backupsync.spec import JobSpec, Mode
 from backupsync.trace import Ended, Gradient, Iteration, Membership, Resized
-from backupsync.wire.messages import Outcome, Reason
+from backupsync.wire.messages import SKIPPED_BATCH, Outcome, Reason
 from backupsync_aggregator.round import MemberId, Origin
 from backupsync_aggregator.round.effects import (
     Apply,
@@ -15,7 +15,7 @@ from backupsync_aggregator.round.effects import (
     Record,
     SendOutcome,
 )
-from backupsync_aggregator.round.events import Committed, DesiredState, Event, MemberJoined
+from backupsync_aggregator.round.events import BatchAbandoned, Committed, DesiredState, Event, MemberJoined
 
 
 class Ledger:
@@ -56,6 +56,7 @@ class Ledger:
             self._desired.append(event.workers)
         if isinstance(event, DesiredState) and not self.began:
             self.required = {event.workers}
+        self._note_skip(event)
         outcomes: list[SendOutcome] = []
         for effect in effects:
             assert not self.finished, "Finish must be the last effect"
@@ -80,6 +81,15 @@ class Ledger:
         if isinstance(event, Committed):
             answers = [e for e in effects if isinstance(e, SendOutcome) and e.member == event.member]
             assert len(answers) <= 1, "a gradient must have at most one outcome"
+
+    def _note_skip(self, event: Event) -> None:
+        """A mini-batch without a loss has no gradient, and so no line of one."""
+        if not isinstance(event, BatchAbandoned) or event.unreadable != SKIPPED_BATCH:
+            return
+        assign = self.open.get(event.member)
+        if assign is not None and (assign.iteration, assign.ticket) == (event.iteration, event.ticket):
+            del self.open[event.member]
+            self.lost.add(event.ticket)
 
     def _assigned(self, assign: AssignTicket) -> None:
         assert assign.member not in self.open, "a worker must have at most one assignment"
