@@ -40,14 +40,15 @@ def _count_references(container: Any, key: Any) -> int:
     return sys.getrefcount(container[key])
 
 
-def _count_users(tensor: Tensor) -> int:
-    """Count the references to a tensor's memory, which include those of its views and its base."""
-    users: int = torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
+def _count_users(storage: torch.UntypedStorage) -> int:
+    """Count the references to a tensor's memory, which include those of its views."""
+    users: int = torch._C._storage_Use_Count(storage._cdata)
     return users
 
 
 _PRIVATE_REFERENCES: Final = _count_references([object()], 0)
-_PRIVATE_USERS: Final = _count_users(torch.empty(1))
+_PRIVATE_TENSOR: Final = torch.empty(1)
+_PRIVATE_USERS: Final = _count_users(_PRIVATE_TENSOR.untyped_storage())
 
 
 def _copy(value: Any, is_private: bool, depth: int) -> Any:
@@ -129,8 +130,10 @@ def _is_example_data(member: Any) -> bool:
 
 def _owns_memory(tensor: Tensor) -> bool:
     """Whether neither another tensor nor an array shares its memory. Sharing with NumPy fixes the size."""
-    is_plain = type(tensor) is Tensor and tensor.layout is torch.strided
-    return is_plain and _count_users(tensor) == _PRIVATE_USERS and tensor.untyped_storage().resizable()
+    if type(tensor) is not Tensor or tensor._base is not None or tensor.layout is not torch.strided:
+        return False
+    storage = tensor.untyped_storage()
+    return storage.resizable() and _count_users(storage) == _PRIVATE_USERS
 
 
 def _is_read_only(array: np.ndarray[Any, Any]) -> bool:

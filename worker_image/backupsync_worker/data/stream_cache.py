@@ -27,6 +27,7 @@ _ENTRY_BYTES: Final = 256
 """What the cache itself takes for each mini-batch."""
 _PIXEL_BYTES: Final = 4
 """PIL stores a colour pixel in four bytes."""
+_EMPTY_DICT_BYTES: Final = sys.getsizeof({})
 _SCALARS: Final = (int, str, float, bytes, bytearray, type(None))
 
 
@@ -88,16 +89,16 @@ def size_of(example: Any) -> int:
         return _TENSOR_BYTES + int(example.nbytes)
     if kind is tuple or kind is list:
         return sys.getsizeof(example) + _ALLOCATION_BYTES + sum(map(size_of, example))
-    if kind in _SCALARS or isinstance(example, _SCALARS):
+    if isinstance(example, _SCALARS):
         return sys.getsizeof(example) + _ALLOCATION_BYTES
+    if kind is dict or isinstance(example, Mapping):
+        own_bytes = max(sys.getsizeof(example), _EMPTY_DICT_BYTES)
+        return own_bytes + sum(map(size_of, example)) + sum(map(size_of, example.values()))
     if isinstance(example, torch.Tensor) and example.layout == torch.strided:
         return _TENSOR_BYTES + example.nbytes + _base_bytes(example.untyped_storage(), example.nbytes)
     if isinstance(example, np.ndarray | np.generic):
         items = sum(map(size_of, example.flat)) if example.dtype.hasobject else 0
         return _ARRAY_BYTES + example.nbytes + items + _base_bytes(example.base, example.nbytes)
-    if isinstance(example, Mapping):
-        own_bytes = max(sys.getsizeof(example), sys.getsizeof({}))
-        return own_bytes + sum(map(size_of, example)) + sum(map(size_of, example.values()))
     if isinstance(example, list | tuple | set | frozenset):
         return sys.getsizeof(example) + _ALLOCATION_BYTES + sum(map(size_of, example))
     return _object_bytes(example)
