@@ -19,6 +19,7 @@ from backupsync.trace import (
     Gradient,
     Header,
     Iteration,
+    LeftOut,
     Line,
     Membership,
     Regrouped,
@@ -27,6 +28,7 @@ from backupsync.trace import (
     Summary,
     Waiting,
 )
+from backupsync.wire.messages import SKIPPED_BATCH
 
 UNSEEN: Final = frozenset({"abandoned", "ended", "not-live"})
 """Reasons for which a mini-batch has no size, loss or compute time of its own."""
@@ -145,6 +147,11 @@ class DecidedTickets:
             for epoch, share in applied:
                 sums.passes[epoch] += share
 
+    def add_skipped(self, ticket: int, sums: Totals) -> None:
+        """Record a mini-batch whose loss was None, which has an outcome but no gradient."""
+        self._decided.add(batch_index(ticket))
+        sums.highest = max(sums.highest, batch_index(ticket))
+
     def regroup(self, line: Regrouped, sums: Totals) -> None:
         """Convert the counts to the new mini-batches."""
         self._decided = set()
@@ -236,6 +243,8 @@ class Accumulator:
                     self._arrivals.closed = line.iteration - 1
             case Regrouped():
                 self._tickets.regroup(line, self._sums)
+            case LeftOut() if line.error == SKIPPED_BATCH:
+                self._tickets.add_skipped(line.ticket, self._sums)
             case Summary():  # it replaces all earlier lines
                 self._sums = Totals.load(line)
                 self._arrivals = Arrivals(line.iteration - 1)

@@ -116,7 +116,7 @@ def test_skipped_mini_batches_are_counted_and_the_schedule_still_ends_also_in_a_
     assert job.run() == 0, job.explain()
     assert mentions(remarks(job)["MiniBatchesSkipped"], "32 mini-batches", "50.0% of all")
     assert mentions(job.call("explain", job.name, "--local").stdout, "32 mini-batches", "50.0%")
-    assert job.report["dropped_ratio"] == 0
+    assert (job.report["dropped_ratio"], job.report["coverage"]) == (0, 0.5)
     assert job.updates()[-1].learning_rate < 0.03 * job.updates()[0].learning_rate
     assert_replays(job)
 
