@@ -63,6 +63,7 @@ def test_a_container_that_the_stream_keeps_protects_nothing():
     assert not examples[0]["x"].any()
 
 
+@pytest.mark.skipif(not hasattr(torch._C, "_storage_Use_Count"), reason="this torch cannot count references")
 def test_memory_that_nobody_else_can_write_is_not_copied():
     def addresses(example):
         return example["tensor"].data_ptr(), example["array"].ctypes.data, example["file"].ctypes.data

@@ -40,10 +40,10 @@ def _count_references(container: Any, key: Any) -> int:
     return sys.getrefcount(container[key])
 
 
-def _count_users(storage: torch.UntypedStorage) -> int:
-    """Count the references to a tensor's memory, which include those of its views."""
-    users: int = torch._C._storage_Use_Count(storage._cdata)
-    return users
+def _count_users(storage: torch.UntypedStorage) -> int | None:
+    """Count the references to a tensor's memory, which include those of its views. Older torch cannot."""
+    count = getattr(torch._C, "_storage_Use_Count", None)
+    return None if count is None else int(count(storage._cdata))
 
 
 _PRIVATE_REFERENCES: Final = _count_references([object()], 0)
@@ -133,7 +133,7 @@ def _owns_memory(tensor: Tensor) -> bool:
     if type(tensor) is not Tensor or tensor._base is not None or tensor.layout is not torch.strided:
         return False
     storage = tensor.untyped_storage()
-    return storage.resizable() and _count_users(storage) == _PRIVATE_USERS
+    return _PRIVATE_USERS is not None and storage.resizable() and _count_users(storage) == _PRIVATE_USERS
 
 
 def _is_read_only(array: np.ndarray[Any, Any]) -> bool:
