@@ -471,8 +471,21 @@ class ShufflesAndAugments(HoldsOut):
         return (1000 * order[row] + int(1000 * draw()) for row in Rows.__iter__(self))
 
 
+class AugmentsPairs(HoldsOut):
+    """Puts the random state back, so that an image and its mask get the same numbers."""
+
+    def rows(self, draw):
+        for row in super().rows(draw):
+            states = random.getstate(), np.random.get_state(), torch.get_rng_state()
+            draw()
+            random.setstate(states[0])
+            np.random.set_state(states[1])
+            torch.set_rng_state(states[2])
+            yield row
+
+
 @pytest.mark.parametrize("generator", GENERATORS)
-@pytest.mark.parametrize("stream", [HoldsOut, ShufflesAndAugments])
+@pytest.mark.parametrize("stream", [HoldsOut, ShufflesAndAugments, AugmentsPairs])
 def test_the_seed_of_a_stream_lasts_for_its_pass_and_through_a_restore(stream, generator):
     plain = [batch.tolist() for batch in torch.utils.data.DataLoader(stream(generator), BATCH)] * 2
     first = Worker(stream(generator))

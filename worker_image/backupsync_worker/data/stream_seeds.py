@@ -9,6 +9,8 @@ objects behind the functions of Python and NumPy note a seed while a stream is r
 """
 
 import _random
+import hashlib
+import pickle
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -44,9 +46,27 @@ _SET_STATE: Final[dict[str, Callable[[Any], None]]] = {
 class _SeedCalls:
     """What the stream has done in the current read."""
 
-    seeded: set[str] = field(default_factory=set)
-    """The generators that it has seeded, unless it has put their earlier state back."""
+    seeded: dict[str, bytes] = field(default_factory=dict)
+    """The generators that it has seeded, each with a hash of its state before that."""
     are_ignored: bool = False
+
+    def before_seed(self, name: str) -> None:
+        """Note that a generator is about to be seeded."""
+        if name not in self.seeded:
+            self.seeded[name] = _hash_of_state(name)
+
+    def after_set_state(self, name: str) -> None:
+        """Forget a seed if the stream has put back the state from before it."""
+        if name in self.seeded and self.seeded[name] == _hash_of_state(name):
+            del self.seeded[name]
+
+
+def _hash_of_state(name: str) -> bytes:
+    """Leave out a cached normal variate, which is assigned after the state."""
+    state = _GET_STATE[name]()
+    return hashlib.sha256(
+        pickle.dumps(state[1] if name == _PYTHON else (state[1].tobytes(), state[2]))
+    ).digest()
 
 
 _calls: Final = _SeedCalls()
@@ -57,14 +77,14 @@ class _NotingBase(_random.Random):
 
     def seed(self, value: Any = None) -> None:
         if self is _PYTHON_GENERATOR and value is not None:
-            _calls.seeded.add(_PYTHON)
+            _calls.before_seed(_PYTHON)
         if not _calls.are_ignored or self is not _PYTHON_GENERATOR:
             super().seed(value)
 
     def setstate(self, state: Any) -> None:
-        if self is _PYTHON_GENERATOR:
-            _calls.seeded.discard(_PYTHON)
         super().setstate(state)
+        if self is _PYTHON_GENERATOR:
+            _calls.after_set_state(_PYTHON)
 
 
 class _NotingRandom(random.Random, _NotingBase):
@@ -76,20 +96,20 @@ class MT19937(np.random.MT19937):
 
     def _legacy_seeding(self, seed: Any) -> None:
         if self is _NUMPY_GENERATOR and seed is not None:
-            _calls.seeded.add(_NUMPY)
+            _calls.before_seed(_NUMPY)
         if not _calls.are_ignored or self is not _NUMPY_GENERATOR:
             super()._legacy_seeding(seed)
 
     @property
     def state(self) -> Any:
-        """The generator's state. Assigning one undoes a seed."""
+        """The generator's state. Assigning an earlier one may undo a seed."""
         return super().state
 
     @state.setter
     def state(self, value: Any) -> None:
-        if self is _NUMPY_GENERATOR:
-            _calls.seeded.discard(_NUMPY)
         vars(np.random.MT19937)["state"].__set__(self, value)
+        if self is _NUMPY_GENERATOR:
+            _calls.after_set_state(_NUMPY)
 
 
 _NUMPY_GENERATOR: Final = MT19937(0)
@@ -113,6 +133,7 @@ class StreamSeeds:
         `ignores_seeds` is for a restored stream that would seed them again, although it is in mid-pass.
         """
         with _noting_generators():
+            _calls.seeded = dict.fromkeys(_GET_STATE, b"")  # so that our own seeds cost no hash
             seed()
             for name, state in self.states.items():
                 _SET_STATE[name](state)
@@ -120,12 +141,13 @@ class StreamSeeds:
             _calls.seeded.clear()
             with _ignored_seeds() if ignores_seeds else nullcontext():
                 yield
+            seeded = set(_calls.seeded)
             if torch.initial_seed() != torch_seed:
-                _calls.seeded.add(_TORCH)
+                seeded.add(_TORCH)
             if self._lasts:
-                self.states = {name: _GET_STATE[name]() for name in sorted({*self.states, *_calls.seeded})}
+                self.states = {name: _GET_STATE[name]() for name in sorted(seeded.union(self.states))}
             else:
-                self.overwritten |= _calls.seeded
+                self.overwritten |= seeded
 
 
 @contextmanager
