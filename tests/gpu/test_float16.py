@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 from backupsync_worker.tensors.accumulation import Accumulation, autocast_context
@@ -72,3 +73,87 @@ def deterministic():
 
 def test_with_deterministic_algorithms_the_scale_does_not_depend_on_earlier_steps(mock_cuda, deterministic):
     assert [step.backward_passes for step in train(mock_cuda, "float16", [100.0] * 2)] == [2, 2]
+
+
+OVERFLOWING = """
+import torch
+from torch import nn
+
+from backupsync import Program
+
+
+class Numbers(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(range(48))
+
+    def shard(self, rank, total):
+        return self
+
+
+class Overflows(Program):
+    \"\"\"Each example has its own weight. The gradients of some overflow, but all are exact in float16.\"\"\"
+
+    def model(self):
+        model = nn.Linear(48, 1, bias=False)
+        nn.init.zeros_(model.weight)
+        return model
+
+    def dataset(self):
+        return Numbers()
+
+    def loss(self, model, batch):
+        factors = 1 + 63 * (batch == 13) + 2047 * (batch == 30)
+        return (model(torch.eye(48, device=batch.device)[batch]).float()[:, 0] * factors).mean()
+
+
+class Compiled(Overflows):
+    def model(self):
+        layers = nn.Linear(8, 16), nn.LayerNorm(16), nn.ReLU(), nn.Linear(16, 1)
+        return torch.compile(nn.Sequential(*layers), backend="aot_eager")
+
+    def dataset(self):
+        return list(torch.randn(10, 8))
+
+    def loss(self, model, batch):
+        return 100 * model(batch).float().square().mean()
+"""
+
+
+def run(job, program, autocast, aggregation=(), processes=1):
+    (job.directory / "overflowing.py").write_text(OVERFLOWING)
+    optimizer = {"name": "SGD", "lr": 2.0**-10, "momentum": 0.5}
+    job.write(
+        program={"entrypoint": f"overflowing:{program}"},
+        aggregation={"workers": 1, **dict(aggregation)},
+        training={
+            "device": "cuda",
+            "autocast": autocast,
+            "iterations": None,
+            "epochs": 2,
+            "batchSize": 4,
+            "optimizer": optimizer,
+        },
+        worker={"processes": processes},
+        runPolicy={"backoffLimit": 0},
+    )
+    assert job.run() == 0, job.explain()
+    return load_file(job.home.checkpoints / "model.safetensors")
+
+
+@pytest.mark.parametrize(
+    ("aggregation", "processes"),
+    [({"droppedBatches": "Discard"}, 1), ({"localSteps": 3, "outerOptimizer": {"lr": 1}}, 1), ({}, 2)],
+    ids=["discard", "local steps", "two processes"],
+)
+def test_a_program_trains_the_same_model_although_mini_batches_overflow(jobs, aggregation, processes):
+    scaled = jobs("scaled")
+    weights = run(scaled, "Overflows", "float16", aggregation, processes)
+    assert scaled.report["gradients"]["abandoned"] >= 2
+    torch.testing.assert_close(weights, run(jobs("plain"), "Overflows", "None", aggregation, processes))
+
+
+def test_a_compiled_program_survives_an_overflow_and_its_second_batch_shape(jobs):
+    job = jobs("compiled")
+    run(job, "Compiled", "float16")
+    assert job.report["gradients"]["abandoned"] >= 1
+    assert job.report["examples"] == 20

@@ -12,7 +12,7 @@ from backupsync_worker.multiprocess.all_reduce import GradientCombiner, PartialL
 from backupsync_worker.telemetry.logged_values import ProcessLog
 from backupsync_worker.tensors.accumulation import Accumulation, ComputedGradient, Skip, skip_unless_finite
 from backupsync_worker.tensors.flat_model import FlatModel
-from backupsync_worker.tensors.local_optimizer import InnerState
+from backupsync_worker.tensors.local_optimizer import KeptState
 from backupsync_worker.training.gradient_task import GradientTask, TaskPhase
 from backupsync_worker.training.local_steps_task import LocalStepsTask
 from backupsync_worker.training.loss_weights import WeightedMean
@@ -132,7 +132,7 @@ class MultiProcessLocalStepsTask(MultiProcessTask, LocalStepsTask):
 
 
 def task_factory(
-    combiner: GradientCombiner, steps: int, optimizer_state: InnerState | None
+    combiner: GradientCombiner, steps: int, optimizer_state: KeptState | None
 ) -> Callable[..., GradientTask]:
     """Return the task factory for tickets with this many local `steps`."""
     if steps == 1:

@@ -1,5 +1,6 @@
 """The worker's optimizer for local steps (`aggregation.localSteps`)."""
 
+import copy
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -15,6 +16,33 @@ from backupsync_worker.tensors.tensor_memory import owns_storage
 
 InnerState = dict[nn.Parameter, dict[str, Any]]
 """The optimizer state of each stepped parameter, such as Adam's moments."""
+
+
+class KeptState:
+    """The optimizer's state between tickets, with `aggregation.localState: Keep`."""
+
+    def __init__(self) -> None:
+        self.current: InnerState = {}
+        self._ticket: int | None = None
+        self._before_ticket: list[tuple[nn.Parameter, str, Any, torch.device | None]] = []
+
+    def begin_repeatable(self, ticket: int) -> None:
+        """Save the state in host memory. If the last ticket has come again, undo its steps instead."""
+        if ticket == self._ticket:
+            self.current.clear()
+            for parameter, name, value, device in self._before_ticket:
+                self.current.setdefault(parameter, {})[name] = _copied_to(value, device)
+            return
+        self._ticket = ticket
+        self._before_ticket = []
+        for parameter, state in self.current.items():
+            for name, value in state.items():
+                device = value.device if isinstance(value, Tensor) else None
+                self._before_ticket.append((parameter, name, _copied_to(value, torch.device("cpu")), device))
+
+
+def _copied_to(value: Any, device: torch.device | None) -> Any:
+    return value.to(device, copy=True) if isinstance(value, Tensor) else copy.deepcopy(value)
 
 
 class InnerOptimizer:

@@ -321,7 +321,7 @@ class ForwardOverlap:
         if task is None or not self._has_run:
             return
         may_be_io_error = self._failed_reads == 1  # only a second failed read is blamed on the overlap
-        repeat_requested = task.phase is TaskPhase.REPEAT_REQUESTED
+        repeat_requested = task.phase is TaskPhase.REPEAT_REQUESTED and not task.has_overflowed
         sent_finite_result = task.phase is TaskPhase.SENT and task.result_is_finite
         if repeat_requested and not task.taken and not self._failed_reads:
             self._disable(

@@ -110,6 +110,8 @@ class GradientTask:
         """The exception that made the phase FAILED."""
         self.result_is_finite = True
         """False if the complete gradient or its loss has NaN or infinity, even if sending it then fails."""
+        self.has_overflowed = False
+        """The ticket is repeated because of its loss scale."""
         self.began_with_overlap = False
         """The ticket began before all parameters were loaded. This stays true in every later phase."""
         self.can_skip = spec.has_chief and member.protocol >= SKIPPING
@@ -450,6 +452,7 @@ class GradientTask:
         try:
             self._accumulate(loss, weight, last=last)
         except Overflow:
+            self.has_overflowed = True
             self._repeat()
         except Exception as error:
             if self.can_skip and not isinstance(error, JOB_ERRORS):

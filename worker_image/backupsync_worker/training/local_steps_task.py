@@ -11,7 +11,7 @@ from backupsync.wire.messages import SKIPPED_BATCH
 from backupsync_worker.tensors.accumulation import Skip
 from backupsync_worker.tensors.device import to_device
 from backupsync_worker.tensors.flat_model import FlatModel
-from backupsync_worker.tensors.local_optimizer import InnerOptimizer, InnerState
+from backupsync_worker.tensors.local_optimizer import InnerOptimizer, KeptState
 from backupsync_worker.training.gradient_task import GradientTask
 
 
@@ -21,7 +21,7 @@ class LocalStepsTask(GradientTask):
     A non-finite gradient ends the task early, and the aggregator refuses the result.
     """
 
-    def __init__(self, *arguments: Any, optimizer_state: InnerState | None) -> None:
+    def __init__(self, *arguments: Any, optimizer_state: KeptState | None) -> None:
         """`optimizer_state` is carried between tickets; None resets the optimizer for each ticket."""
         super().__init__(*arguments)
         self._optimizer_state = optimizer_state
@@ -29,9 +29,10 @@ class LocalStepsTask(GradientTask):
     def begin(self, flat: FlatModel) -> None:
         """Prepare the model and save a copy of the received parameters."""
         super().begin(flat)
-        self._optimizer = InnerOptimizer(
-            flat, self._training, {} if self._optimizer_state is None else self._optimizer_state
-        )
+        kept = self._optimizer_state
+        if kept is not None and self._training.autocast == "float16" and self._repeatable_in is not None:
+            kept.begin_repeatable(self.assign.ticket)
+        self._optimizer = InnerOptimizer(flat, self._training, {} if kept is None else kept.current)
         self._losses: list[tuple[float, float]] = []
         """The loss and weight of each step."""
         self._has_weights = False
@@ -54,7 +55,7 @@ class LocalStepsTask(GradientTask):
         if finite and not last:
             return False
         if not finite and self._optimizer_state is not None:
-            self._optimizer_state.clear()  # bad momentum would spoil the next ticket too
+            self._optimizer_state.current.clear()  # bad momentum would spoil the next ticket too
         if not self._accumulation.kept:
             self.leave_out(SKIPPED_BATCH)
             return False

@@ -50,7 +50,7 @@ from backupsync_worker.runtime.program_errors import trim_traceback
 from backupsync_worker.runtime.shown_output import SHOWN_OUTPUT
 from backupsync_worker.runtime.signals_and_restart import Stopped
 from backupsync_worker.tensors.flat_model import FlatModel
-from backupsync_worker.tensors.local_optimizer import InnerState
+from backupsync_worker.tensors.local_optimizer import KeptState
 from backupsync_worker.training.evaluation import Evaluator, Interrupted
 from backupsync_worker.training.forward_overlap import ForwardOverlap
 from backupsync_worker.training.gradient_task import JOB_ERRORS, GradientTask, TaskPhase, size_in_mini_batches
@@ -130,7 +130,7 @@ class WorkerLoop:
         self._steps = spec.aggregation.steps
         self._injector = SlownessInjector(launch, self._steps)
         self._local_rank = SINGLE_PROCESS
-        self._optimizer_state: InnerState | None = {} if spec.aggregation.keeps_state else None
+        self._optimizer_state = KeptState() if spec.aggregation.keeps_state else None
         self._create_task: Callable[..., GradientTask] = GradientTask
         if self._steps != 1:
             self._create_task = partial(LocalStepsTask, optimizer_state=self._optimizer_state)
@@ -262,7 +262,7 @@ class WorkerLoop:
         is_script = self._spec.program.entrypoint is None
         self._batches.begin(job_has_trained=task.assign.iteration > 0, may_have_changed=is_script)
         if task.is_first_batch:
-            self._note_unapplied(self._batches)
+            self._note_unapplied(self._batches, task.assign.ticket)
             if self._batches.stream is not None:
                 self._batches.stream.continue_from(task.assign)
         self._batches.set_order(task.assign.order or "list")
@@ -286,10 +286,12 @@ class WorkerLoop:
             self._legacy_data = legacy_data
             self.open(self._create_batches)
 
-    def _note_unapplied(self, batches: Batches) -> None:
-        """Learn which of this worker's gradients were not applied."""
+    def _note_unapplied(self, batches: Batches, ticket: int) -> None:
+        """Learn which of this worker's gradients were not applied, before it reads `ticket`."""
         if self._spec.aggregation.requeues(every_example=True):
             batches.lost(self._member.unapplied)
+        elif ticket in self._member.unapplied:  # it was interrupted or has overflowed, and was not discarded
+            batches.lost([ticket])
         if self._discarded_sizes is not None:
             last_ticket, last_size = self._last_batch
             self._discarded_sizes.add(last_size, dropped=last_ticket in self._member.unapplied)
