@@ -27,11 +27,28 @@ DRAWN = np.random.default_rng().integers(10**9)
 MISSING = object()
 HANDLE = None
 IS_OPEN = False
+NORMALIZE = False
 UNUSED = None
 
 
-def default_argument(settings=SETTINGS, value=MISSING):
-    return settings["offset"] + (value is MISSING)
+class Split:
+    name = "train"
+
+
+class Config:
+    def __init__(self, **values):
+        self._values = values
+
+    def __getattr__(self, name):
+        return self._values[name]
+
+
+TRAIN = Split()
+CONFIG = Config(size=0)
+
+
+def default_argument(settings=SETTINGS, value=MISSING, split=TRAIN):
+    return settings["offset"] + (value is MISSING) + 2 * (split is TRAIN)
 
 
 def open_once():
@@ -63,6 +80,8 @@ class Rows:
             "class": self.shift,
             "module": settings_config.SCALE + LAZILY_IMPORTED + getattr(settings_config, "BY_" + "NAME"),
             "open": open_once(),
+            "flag": NORMALIZE,
+            "config": CONFIG.size,
             "environment": int(os.environ.get("ROWS_SETTING", 0)),
         }
 
@@ -95,6 +114,8 @@ def test_loader_processes_have_the_settings_of_the_start_and_of_each_later_epoch
     data.SETTINGS["offset"] = 1000
     data.OPTIONS.size = 7
     data.Rows.shift = 5
+    data.NORMALIZE = True
+    data.CONFIG._values["size"] = 9
     config.LAZILY_IMPORTED = 20
     config.BY_NAME = 300
     in_worker = Batches(data.Rows(), 4, seed=1)

@@ -293,7 +293,8 @@ def _pack(fetch: Fetch, finish: Finish | None, earlier: SharedPickle | None = No
     except _UNPICKLABLE as error:
         raise ProgramError(
             f"dataset: cannot be sent to loader processes ({error}); define its classes and functions at "
-            "the top level of a module next to the script, or set spec.training.loader.workers to 0"
+            "the top level of a module next to the script, and keep open files, locks and shared values out "
+            "of it, or set spec.training.loader.workers to 0"
         ) from None
     finally:
         restore_generators()

@@ -5,9 +5,12 @@ has drawn at random while importing. Only variables that the dataset's code name
 may also hold a model or other data.
 """
 
+import dis
+import functools
 import gc
 import importlib
 import os
+import pickle
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -17,13 +20,14 @@ from typing import Any, Final, NamedTuple
 import torch
 
 from backupsync.runtime.inherited_attributes import is_plain
-from backupsync_worker.data.pickling import can_pickle
+from backupsync_worker.data.pickling import have_same_pickle, survives_pickling
 from backupsync_worker.tensors.references import attributes_of, is_library, reachable
 
 _DYNAMIC_LOOKUPS: Final = frozenset({"getattr", "globals", "vars", "__dict__"})
 """Code that uses one of these may read any variable, so it gets all that have simple values."""
 _WORKER_METHODS: Final = frozenset({"model", "dataset", "loss", "evaluate"})
 """Of a Program, which loader processes get for its `collate`, they never call these."""
+_MISSING: Final = object()
 _METHOD_WRAPPERS: Final = (staticmethod, classmethod, property)
 
 
@@ -35,6 +39,15 @@ class _Variables(NamedTuple):
     values: dict[str, Any]
     unsent: list[str]
     """The names of those that cannot be pickled."""
+    flags: list[str]
+    """The names of the booleans that the dataset's own code sets."""
+
+
+class _Contents(NamedTuple):
+    """Stands in for an object that cannot be unpickled, as is usual for a configuration with `__getattr__`."""
+
+    attributes: dict[str, Any]
+    items: dict[Any, Any] | None
 
 
 class _OnLoad:
@@ -54,9 +67,9 @@ def settings_for(*roots: Any) -> tuple[object, ...]:
     modules = [name for name in list(sys.modules) if name in code.modules]
     owners: list[ModuleType | type] = [
         *(sys.modules[name] for name in modules),
-        *filter(can_pickle, code.classes),
+        *filter(survives_pickling, code.classes),
     ]
-    variables = [_variables_of(owner, code.names) for owner in owners]
+    variables = [_variables_of(owner, code) for owner in owners]
     return (
         _OnLoad(_prepare_process, dict(os.environ), modules),
         _OnLoad(_assign_all, variables, torch.get_default_dtype()),
@@ -68,6 +81,7 @@ class _UsedCode:
 
     def __init__(self) -> None:
         self.names: set[str] = set()
+        self.assigned_names: set[str] = set()
         self.modules: set[str] = set()
         self.classes: list[type] = []
         self._seen: dict[int, Any] = {}
@@ -96,7 +110,9 @@ class _UsedCode:
                 for function in gc.get_referents(member) if isinstance(member, _METHOD_WRAPPERS) else ():
                     self._add(function)
         elif kind is FunctionType and self._add_module(value.__globals__.get("__name__")):
-            self.names.update(() if _runs_only_in_worker(value) else _names_in(value.__code__))
+            for code in () if _runs_only_in_worker(value) else _nested(value.__code__):
+                self.names.update(code.co_names)
+                self.assigned_names.update(_assigned_in(code))
 
     def _add_module(self, name: Any) -> bool:
         """Add a module if it is one of the program's that a loader process can import, and say if it is."""
@@ -113,26 +129,46 @@ def _runs_only_in_worker(function: FunctionType) -> bool:
     return name in _WORKER_METHODS and hasattr(owner, "model") and hasattr(owner, "loss")
 
 
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
+def _nested(code: CodeType) -> Iterator[CodeType]:
+    yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _names_in(constant)
+            yield from _nested(constant)
 
 
-def _variables_of(owner: ModuleType | type, used_names: set[str]) -> _Variables:
-    reads_any = not used_names.isdisjoint(_DYNAMIC_LOOKUPS)
-    variables = _Variables(owner if isinstance(owner, type) else owner.__name__, {}, [])
+@functools.lru_cache(maxsize=4096)
+def _assigned_in(code: CodeType) -> list[str]:
+    return [
+        step.argval for step in dis.get_instructions(code) if step.opname in ("STORE_GLOBAL", "STORE_ATTR")
+    ]
+
+
+def _variables_of(owner: ModuleType | type, code: _UsedCode) -> _Variables:
+    reads_any = isinstance(owner, type) or not code.names.isdisjoint(_DYNAMIC_LOOKUPS)
+    variables = _Variables(owner if isinstance(owner, type) else owner.__name__, {}, [], [])
     for name, value in list(vars(owner).items()):
-        is_wanted = name in used_names or ((reads_any or isinstance(owner, type)) and is_plain(value))
-        # A bare object is a sentinel, which must stay the one that the module's functions know.
-        if not is_wanted or name.startswith("__") or type(value) is object or isinstance(value, ModuleType):
+        is_wanted = name in code.names or (reads_any and is_plain(value))
+        if not is_wanted or name.startswith("__") or issubclass(type(value), ModuleType):
             continue
-        if can_pickle(value):
-            variables.values[name] = value
-        else:
+        try:
+            variables.values[name] = _sendable(value)
+        except (pickle.PicklingError, RecursionError):
             variables.unsent.append(name)
+        if type(value) is bool and name in code.assigned_names:
+            variables.flags.append(name)
     return variables
+
+
+def _sendable(value: Any) -> Any:
+    """Return the value, or else its contents. Raises PicklingError if a loader process can get neither."""
+    if survives_pickling(value):
+        return value
+    is_dict = issubclass(type(value), dict)
+    if not callable(value) and (is_dict or hasattr(type(value), "__getattr__")):
+        attributes = {name: _sendable(member) for name, member in attributes_of(value).items()}
+        items = {key: _sendable(item) for key, item in dict.items(value)} if is_dict else None
+        return _Contents(attributes, items)
+    raise pickle.PicklingError(type(value).__name__)
 
 
 def _prepare_process(environment: dict[str, str], modules: list[str]) -> None:
@@ -145,25 +181,43 @@ def _prepare_process(environment: dict[str, str], modules: list[str]) -> None:
 
 def _assign_all(all_variables: list[_Variables], default_dtype: torch.dtype) -> None:
     torch.set_default_dtype(default_dtype)
-    for owner, values, unsent in all_variables:
+    for owner, values, unsent, flags in all_variables:
         target = sys.modules.get(owner) if isinstance(owner, str) else owner
         if target is None:
             continue
         # A flag such as IS_OPEN must not claim that this process has the file that could not be sent.
-        keeps_flags = any(vars(target).get(name) is None for name in unsent)
+        lacks_something = any(vars(target).get(name) is None for name in unsent)
         for name, value in values.items():
-            if not (keeps_flags and type(value) is bool):
-                _assign(target, name, value)
+            current = vars(target).get(name, _MISSING)
+            merged = current if lacks_something and name in flags else _merged(current, value)
+            if merged is not current:
+                with suppress(AttributeError, TypeError):  # such as the member of an enum
+                    setattr(target, name, merged)
 
 
-def _assign(target: Any, name: str, value: Any) -> None:
-    """Set a variable. A simple dict or list is updated in place, since a default argument may be the same."""
-    current: Any = vars(target).get(name)
-    if current is value:
-        return
-    if type(current) is type(value) and type(value) in (dict, list) and is_plain(value):
+def _merged(current: Any, value: Any) -> Any:
+    """Return this process's own object if it is equal or could be updated, and otherwise the worker's.
+
+    Other references to it, such as a default argument, then stay valid.
+    """
+    if type(value) is _Contents:
+        _update(attributes_of(current), value.attributes)
+        if value.items is not None and isinstance(current, dict):
+            _update(current, value.items)
+        return current
+    if type(current) is not type(value):
+        return value
+    if current is value or have_same_pickle(current, value):
+        return current
+    if type(value) is dict:
         current.clear()
-        (current.update if type(value) is dict else current.extend)(value)
-        return
-    with suppress(AttributeError, TypeError):  # such as the member of an enum
-        setattr(target, name, value)
+        current.update(value)
+        return current
+    return value
+
+
+def _update(current: dict[Any, Any], values: dict[Any, Any]) -> None:
+    for key, value in values.items():
+        merged = _merged(dict.get(current, key, _MISSING), value)
+        if merged is not _MISSING:
+            dict.__setitem__(current, key, merged)

@@ -121,12 +121,39 @@ def load_payload(payload: Payload) -> Any:
     return pickle.loads(payload.data, buffers=buffers)  # noqa: S301 -- of our own worker
 
 
-def can_pickle(value: Any) -> bool:
-    """Whether a value can be sent to loader processes, and holds no tensor on a GPU."""
+def survives_pickling(value: Any) -> bool:
+    """Whether a value can be pickled and loaded again, and holds no tensor on a GPU."""
+    buffers: list[pickle.PickleBuffer] = []
+
+    def keep(buffer: pickle.PickleBuffer) -> bool:
+        buffers.append(buffer)
+        return False
+
     try:
-        _DatasetPickler.dump_all(value, lambda _: False, cpu_only=True)
+        pickle.loads(_DatasetPickler.dump_all(value, keep, cpu_only=True), buffers=buffers)  # noqa: S301
     except Exception:  # pickling can raise anything
         return False
+    return True
+
+
+def have_same_pickle(first: Any, second: Any) -> bool:
+    """Whether two values are certainly equal. Large arrays are not compared, and count as different."""
+    pickles = []
+    for value in (first, second):
+        stream = io.BytesIO()
+        pickler = _DatasetPickler(stream, protocol=5, buffer_callback=_refuse_large)
+        pickler.fast = True  # equal strings are then written alike, whether or not they are the same object
+        try:
+            pickler.dump(value)
+        except Exception:  # such as a value that refers to itself
+            return False
+        pickles.append(stream.getvalue())
+    return pickles[0] == pickles[1]
+
+
+def _refuse_large(buffer: pickle.PickleBuffer) -> bool:
+    if buffer.raw().nbytes >= _LARGE_BYTES:
+        raise pickle.PicklingError("it is too large")
     return True
 
 
