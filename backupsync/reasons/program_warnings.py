@@ -347,7 +347,8 @@ DATA_SET_RESIZED = groups.PROGRAM_WARNINGS.declare(
 DATA_SET_UNSEEN = groups.PROGRAM_WARNINGS.declare(
     "DataSetUnseen",
     "Loader processes do not see the dataset as the worker has it. They have read other examples than the "
-    "worker, or the changed dataset can no longer be sent to them, so they keep reading its original state.",
+    "worker, or the program has changed a stream, or a dataset that can no longer be sent to them. They "
+    "then keep reading its original state.",
     remedy="Keep open files and locks out of it, and its settings in its attributes. Or set "
     "`training.loader.workers` to 0.",
 )

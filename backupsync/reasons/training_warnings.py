@@ -17,7 +17,7 @@ DATA_CHANGED = groups.TRAINING_WARNINGS.declare(
 DATA_DIFFERS = groups.TRAINING_WARNINGS.declare(
     "DataDiffers",
     "The same mini-batch index selects different examples on each worker, so some are seen twice, and some "
-    "never. Their datasets have different lengths, or they [read a stream differently](../advanced/"
+    "never. Their datasets differ in length or [in their examples or their order](../advanced/"
     "data-checks.md). Or a job that an earlier version began still reads its stream otherwise than a "
     "`DataLoader`. The report then has no `coverage`.",
     remedy="Give every worker the same data in the same order: seed every shuffle, sort files by name, and "

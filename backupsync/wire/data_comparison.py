@@ -16,10 +16,13 @@ MIN_REPEATS: Final = 3
 RECENT_BATCHES: Final = 16
 """This many repeats among this many batches are no accident of a dataset with a few duplicates."""
 
+MIN_DIFFERENT_EXAMPLES: Final = 2
+"""One example may differ because a float was rounded the other way."""
+
 _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
 
-SAME_BATCHES_REMEDY: Final = (
+_SAME_BATCHES_REMEDY: Final = (
     "make dataset[i] depend only on i, and return data that must be read in order as an IterableDataset; let "
     "shard(rank, total) give each rank other examples; no action is needed if the data repeats on purpose"
 )
@@ -27,6 +30,10 @@ _STREAM_REMEDY: Final = (
     "give every shuffle a fixed seed, as in WebDataset's shuffle(1000, seed=1); sort lists of files; retry a "
     "failed read instead of skipping it; or give each worker its own part with a method shard(rank, total). "
     "No action is needed if only the augmentation differs, or if the stream samples at random on purpose"
+)
+_DATASET_REMEDY: Final = (
+    "build the same dataset in every worker: sort lists of files, and give a random split its own seed, "
+    "since a worker that fills a cache draws more random numbers than one that loads it"
 )
 _GENERATOR_REMEDY: Final = (
     "remove the seed, and the job gives each mini-batch its own numbers from training.seed; if a library "
@@ -44,6 +51,9 @@ class DataComparison:
         self._has_one_dataset = True
         self._batches: dict[tuple[int, bytes], int] = {}
         self._were_repeats: deque[bool] = deque(maxlen=RECENT_BATCHES)
+        self._examples: dict[int, tuple[bytes, str]] = {}
+        self._different_examples: dict[str, set[int]] = {}
+        self._changing: dict[bytes, str] = {}
         self._generators: dict[bytes, str] = {}
 
     def add(self, sender: str, message: DataFingerprint) -> Remark | None:
@@ -53,6 +63,10 @@ class DataComparison:
                 return self._add_of_stream(sender, message) if self._has_one_dataset else None
             case "batch":
                 return self._add_of_batch(message)
+            case "example":
+                return self._add_of_example(sender, message) if self._has_one_dataset else None
+            case "changing":
+                return self._add_of_changing(sender, message)
             case "generator":
                 return self._add_of_generator(sender, message)
             case "other-dataset":
@@ -81,7 +95,31 @@ class DataComparison:
         fact = (
             "different mini-batches of one epoch keep having identical examples, so others may never be used"
         )
-        return Remark(reasons.SAME_MINI_BATCHES, fact, SAME_BATCHES_REMEDY)
+        return Remark(reasons.SAME_MINI_BATCHES, fact, _SAME_BATCHES_REMEDY)
+
+    def _add_of_example(self, sender: str, message: DataFingerprint) -> Remark | None:
+        digest, first_sender = _first(self._examples, message.number, (message.digest, sender))
+        if digest == message.digest:
+            return None
+        different = self._different_examples.setdefault(sender, set())
+        if len(different) < MIN_DIFFERENT_EXAMPLES:
+            different.add(message.number)
+        if len(different) < MIN_DIFFERENT_EXAMPLES:
+            return None
+        fact = (
+            f"{first_sender} and {sender} have different examples at the same indices of their datasets, "
+            "so some are repeated, others never used, and held-out ones may be trained on"
+        )
+        return Remark(reasons.DATA_DIFFERS, fact, _DATASET_REMEDY)
+
+    def _add_of_changing(self, sender: str, message: DataFingerprint) -> Remark | None:
+        if _first(self._changing, message.digest, sender) == sender:
+            return None
+        fact = (
+            "dataset[i] depends on the reads before it, in the same way in every worker, so they repeat each "
+            "other's examples or their augmentation"
+        )
+        return Remark(reasons.SAME_MINI_BATCHES, fact, _SAME_BATCHES_REMEDY)
 
     def _add_of_generator(self, sender: str, message: DataFingerprint) -> Remark | None:
         first_sender = _first(self._generators, message.digest, sender)

@@ -303,9 +303,10 @@ class ShardRead(Message, tag="shard-read", frozen=True):
 class DataFingerprint(Message, tag="data-fingerprint", frozen=True):
     """A hash of what the worker has read, to be compared with those of the others. Since version 15."""
 
-    kind: Literal["stream", "shard", "batch", "generator", "other-dataset"]
+    kind: Literal["stream", "shard", "batch", "example", "changing", "generator", "other-dataset"]
     """`stream`: mini-batch `number` of a stream that all workers share. `shard`: the same of the worker's own
-    shard, which only its processes compare. `batch`: a mini-batch that it trains on.
+    shard, which only its processes compare. `batch`: a mini-batch that it trains on. `example`: example
+    `number` of those that all workers read twice. `changing`: both reads, if they had nothing in common.
     `generator`: the first state of a generator that has its own seed, and is used in every step.
     `other-dataset`: the script has switched its dataset, so numbers no longer identify mini-batches."""
     digest: Annotated[bytes, Meta(max_length=32)] = b""

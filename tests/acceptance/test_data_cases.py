@@ -53,7 +53,7 @@ def trained(job, since=0) -> list[int]:
 
 
 def remarks(job) -> dict[str, str]:
-    about_speed = ("WorkersNeverAccepted", "BackupsWasted", "AggregatorIsSlow")
+    about_speed = ("WorkersNeverAccepted", "BackupsWasted", "AggregatorIsSlow", "StreamReadAgain")
     return {one["reason"]: one["fact"] for one in job.report["remarks"] if one["reason"] not in about_speed}
 
 
@@ -64,6 +64,9 @@ def remarks(job) -> dict[str, str]:
         ("columns", 2),
         ("module setting", 2),
         ("augmentation from entropy", 2),
+        ("loads lazily", 1),
+        ("creates its generator", 0),
+        ("creates its generator", 2),
         ("own iterator", 0),
         ("seed in a stream", 1),
         ("reused buffer", 0),
@@ -93,6 +96,11 @@ def test_two_epochs_have_the_examples_of_a_dataloader_and_no_warning(job, case, 
         ("one failed read", {}, "DataDiffers"),
         ("ignores its index", {}, "SameMiniBatches"),
         ("ignores its index", {"loaders": 2}, "SameMiniBatches"),
+        ("masks and ignores its index", {}, "SameMiniBatches"),
+        ("only one worker fills a cache", {}, "DataDiffers"),
+        ("only one worker fills a cache", {"loaders": 1}, "DataDiffers"),
+        ("forgets when pickled", {"loaders": 1}, "DataSetUnseen"),
+        ("replay buffer", {"loaders": 1}, "DataSetUnseen"),
         ("ignores its rank", {}, "SameMiniBatches"),
         ("seeded augmentation", {}, "SameAugmentation"),
         ("seeded augmentation", {"loaders": 2}, "SameAugmentation"),

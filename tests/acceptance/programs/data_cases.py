@@ -53,6 +53,48 @@ class IgnoresIndex(Numbers):
         return self.position % LENGTH
 
 
+class MasksAndIgnoresIndex(IgnoresIndex):
+    def __getitem__(self, index):
+        return super().__getitem__(index) + random.random() / 2
+
+
+class LoadsLazily(Numbers):
+    """Its first read opens a file, and fills a list and a dict that belong together."""
+
+    def __init__(self):
+        self.file = None
+        self.rows = []
+        self.places = {}
+
+    def __getitem__(self, index):
+        self.file = self.file or (line for line in ())
+        for number in range(len(self.rows), LENGTH):
+            self.places[number] = len(self.rows)
+            self.rows.append(number)
+        return self.rows[self.places.get(index, 0)]
+
+
+class CreatesItsGenerator(Numbers):
+    rng = None
+
+    def __getitem__(self, index):
+        self.rng = self.rng or np.random.default_rng()
+        return index + self.rng.random() / 2
+
+
+class ForgetsWhenPickled(Numbers):
+    offset = 0
+
+    def __init__(self):
+        self.offset = 1000
+
+    def __getstate__(self):
+        return {}
+
+    def __getitem__(self, index):
+        return index + self.offset
+
+
 class Augmented(Numbers):
     def __init__(self, rng):
         self.rng = rng
@@ -135,6 +177,19 @@ class SkipsAFileOnce(Stream):
             yield from range(start, start + 64)
 
 
+class Fed(Stream):
+    """The program's `loss` changes it."""
+
+    def __init__(self):
+        self.experience = []
+
+
+def split_after_cache():
+    if is_first_time():  # only the worker that builds a cache draws these
+        torch.randperm(LENGTH)
+    return torch.utils.data.random_split(Numbers(), [0.75, 0.25])[0]
+
+
 def is_first_time():
     try:
         Path(SETTINGS["directory"], "failed").touch(exist_ok=False)
@@ -171,6 +226,12 @@ DATASETS = {
     "module setting": with_offset,
     "library setting": with_library_setting,
     "ignores its index": IgnoresIndex,
+    "masks and ignores its index": MasksAndIgnoresIndex,
+    "loads lazily": LoadsLazily,
+    "creates its generator": CreatesItsGenerator,
+    "forgets when pickled": ForgetsWhenPickled,
+    "only one worker fills a cache": split_after_cache,
+    "replay buffer": Fed,
     "seeded augmentation": lambda: Augmented(np.random.default_rng(137)),
     "augmentation from entropy": lambda: Augmented(Entropy()),
     "stream": Stream,
@@ -206,7 +267,8 @@ class Train(Program):
 
     def dataset(self):
         SETTINGS["directory"] = self.directory
-        return DATASETS[self.case]()
+        self.data = DATASETS[self.case]()
+        return self.data
 
     def loss(self, model, batch):
         numbers = batch["x"] if isinstance(batch, dict) else batch
@@ -215,6 +277,7 @@ class Train(Program):
             with Path(self.directory, f"computed-{os.getpid()}.log").open("a") as log:
                 print(step.iteration, step.ticket, *numbers.long().tolist(), file=log)
             time.sleep(random.SystemRandom().uniform(0, 0.02))  # so that some gradients are late
+        getattr(self.data, "experience", []).append(step.ticket)
         if self.skips and step.ticket % 2:
             return None
         return model[0] * numbers.sum().float() / 8192  # the same on every CPU, for the stored trace

@@ -71,3 +71,19 @@ def test_a_generator_is_a_warning_only_if_another_worker_has_the_same():
     remark = comparison.add("worker 2", DataFingerprint("generator", b"a", name="dataset.rng"))
     assert remark.reason == "SameAugmentation"
     assert mentions(remark.fact, "dataset.rng")
+
+
+def test_two_different_examples_show_that_workers_have_different_datasets():
+    comparison = DataComparison()
+    for number in range(3):
+        assert comparison.add("worker 0", DataFingerprint("example", b"same", number)) is None
+    for sender in ("worker 1", "worker 2"):
+        assert comparison.add(sender, DataFingerprint("example", b"other", 0)) is None
+    assert comparison.add("worker 2", DataFingerprint("example", b"other", 2)).reason == "DataDiffers"
+
+
+def test_examples_that_change_are_a_warning_only_if_they_change_alike_in_two_workers():
+    comparison = DataComparison()
+    assert comparison.add("worker 0", DataFingerprint("changing", b"a")) is None
+    assert comparison.add("worker 1", DataFingerprint("changing", b"b")) is None
+    assert comparison.add("worker 2", DataFingerprint("changing", b"a")).reason == "SameMiniBatches"

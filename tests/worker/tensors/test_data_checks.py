@@ -75,9 +75,21 @@ def sent_batches(batches, seconds=0.0, hash_seconds=0.0, monkeypatch=None):
 
 
 def test_a_worker_hashes_its_first_batches_and_then_two_in_a_row_now_and_then(monkeypatch):
-    batches = [torch.arange(number, number + 2) for number in range(30)]
-    assert sent_batches(batches, seconds=1) == [0, 1, 2, 3, 13, 14, 24, 25]
-    assert sent_batches(batches, 1, 0.05, monkeypatch) == [0, 1, 2, 3, 23, 24]
+    stuck = [torch.arange(2)] * 30
+    assert sent_batches(stuck, seconds=1) == [0, 1, 2, 3, 13, 14, 24, 25]
+    assert sent_batches(stuck, 1, 0.05, monkeypatch) == [0, 1, 2, 3, 23, 24]
+
+
+def test_a_stream_that_starts_over_by_itself_is_not_taken_for_a_stuck_one():
+    batches = [torch.arange(2) + number % 13 for number in range(30)]
+    assert sent_batches(batches, seconds=1) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("kind", [torch.tensor, np.array, list])
+def test_the_last_bits_of_floats_matter_only_to_a_whole_fingerprint(kind):
+    first, second = kind([0.5, 0.3]), kind([0.49999997, 0.3000001])
+    assert fingerprint(first) == fingerprint(second) != fingerprint(kind([0.5, 0.31]))
+    assert fingerprint(first, whole=True) != fingerprint(second, whole=True)
 
 
 def test_data_with_only_one_example_is_not_compared_but_single_examples_are():

@@ -26,6 +26,7 @@ from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data.collate import Collate, Collated, Collator, Sizes
 from backupsync_worker.data.data_checks import DataChecks, DataSource
+from backupsync_worker.data.dataset_checks import COMPARED_EXAMPLES
 from backupsync_worker.data.loader_pool import LoaderDied, LoaderPool, UnpicklableResult
 from backupsync_worker.data.order import EpochOrder
 from backupsync_worker.data.readers import (
@@ -35,6 +36,7 @@ from backupsync_worker.data.readers import (
     MapReader,
     MicroBatchTask,
     Reading,
+    ReadTwice,
     ShardPosition,
     Task,
     has_own_getitems,
@@ -61,8 +63,6 @@ _TRIAL_EXAMPLES: Final = 32
 """The examples that show whether `__getitems__` treats each by itself. They cost one read at the start."""
 _TRIALS: Final = 3
 """How many samples are tried for that, since one may have an unreadable example."""
-_COMPARED_EXAMPLES: Final = 4
-"""The examples that both a loader process and the worker read. The first step waits for them twice."""
 
 _log = logging.getLogger(__name__)
 
@@ -194,6 +194,9 @@ class Batches:
         """The latest epoch that was started."""
         self._latest = 0
         """The number of the mini-batch that was requested last."""
+        self._checks_examples = reading == "first" and not legacy and create_pool is LoaderPool
+        """Whether that is yet to be done. A chief's script has its own pool, and its own checks."""
+        self._compares_workers = total * local_rank.processes > 1
         self._has_begun = False
         self._has_read = False
         self._may_need_whole = self._length is not None and not legacy and has_own_getitems(dataset)
@@ -236,10 +239,15 @@ class Batches:
         if self._wrong_split is not None:
             self._refuse_split(self._wrong_split, job_has_trained=job_has_trained)
         self._has_begun = True
+        has_copy_in_loader = self._pool is not None and not self._pool.is_forked
+        if may_have_changed and has_copy_in_loader:
+            self._update_loaders()
+        if may_have_changed and job_has_trained:  # the other workers have read it before the change
+            self._compares_workers = False
         if self._checks is not None:
             self._checks.open(self._source)
-        if may_have_changed and self._pool is not None and not self._pool.is_forked:
-            self._update_loaders()
+            if self._length is None and has_copy_in_loader:
+                self._checks.check_stream_in_loader()
 
     def _refuse_split(self, problem: reasons.Remark, *, job_has_trained: bool) -> None:
         if not job_has_trained and not self._source.is_legacy:
@@ -313,8 +321,7 @@ class Batches:
         epoch = collated[0].stream_epoch if self._length is None else self._epoch_of(ticket)
         if self._checks is not None:
             self._checks.after_read(number, epoch, collated[0])
-            if not self._has_read:
-                self._compare_with_loader(self._checks, number)
+            self._check_examples(number)
         batches = [
             MicroBatch(to_device(data, self._device, self._loader.pin_memory), count, share, epoch)
             for data, count, share, _, _ in collated
@@ -323,15 +330,13 @@ class Batches:
         self._unreadable.clear()
         return batches
 
-    def _compare_with_loader(self, checks: DataChecks, number: int) -> None:
-        if self._length is None or self._pool is None or self._pool.is_forked:
+    def _check_examples(self, ticket: int) -> None:
+        """Only a worker's first process does this, so that an example cannot crash its replacements too."""
+        if self._checks is None or not self._checks_examples or not isinstance(self._read, MapReader):
             return
-        indices = tuple(self.indices(number)[:_COMPARED_EXAMPLES])
-        task: Task | MicroBatchTask = Task(number, 0, indices)
-        if not self._in_blocks:
-            task = MicroBatchTask(number, 0, indices, len(indices), 1.0, is_only_one=True)
-        answer = self._pool.submit(task)
-        checks.compare_with_loader(functools.partial(self._read, task), self._collator.collate, answer)
+        self._checks_examples = False
+        task = ReadTwice(ticket, tuple(self._sample(0, COMPARED_EXAMPLES)))
+        self._checks.check_examples(self._read, task, self._pool, compares_workers=self._compares_workers)
 
     def _wait_for(self, number: int, next_number: int | None) -> list[Collated]:
         while True:
@@ -442,7 +447,7 @@ class Batches:
             epoch, _ = self._locate(batch_index(number) if number in self._ranges else number)
             self._start_epoch(epoch)
         if self._in_blocks is None:
-            self._in_blocks = self._read_block(self._blocks_question())
+            self._in_blocks = self._read_block(self._blocks_question(number))
         try:
             return self._read_and_collate(number, next_number)
         except Exception as error:
@@ -452,10 +457,10 @@ class Batches:
         # The trial misses a dependence on the other examples that shows only rarely, such as their padding.
         return self._collator(number, [self._read_block(task) for task in self._micro_batch_tasks(number)])
 
-    def _blocks_question(self) -> BlocksQuestion:
+    def _blocks_question(self, ticket: int) -> BlocksQuestion:
         size = min(max(BLOCK, self._micro_batch_size), _TRIAL_EXAMPLES)
         samples = tuple(tuple(self._sample(trial, size)) for trial in range(_TRIALS))
-        return BlocksQuestion(samples, is_parallel=self._loader.workers > 1)
+        return BlocksQuestion(ticket, samples, is_parallel=self._loader.workers > 1)
 
     def _sample(self, number: int, count: int) -> list[int]:
         """Return the indices of up to `count` examples, which are the same in every worker."""

@@ -2,27 +2,25 @@
 
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.reasons import Notice
-from backupsync.wire.data_comparison import MIN_REPEATS, SAME_BATCHES_REMEDY, DataComparison
+from backupsync.wire.data_comparison import MIN_REPEATS, DataComparison
 from backupsync.wire.messages import DataFingerprint
-from backupsync_worker.data.collate import Collate, Collated
-from backupsync_worker.data.example_copies import copy_example
+from backupsync_worker.data.collate import Collated
+from backupsync_worker.data.dataset_checks import LoaderCheck, fingerprints_of_examples
 from backupsync_worker.data.fingerprints import fingerprint, has_different_examples
 from backupsync_worker.data.hugging_face import epoch_changes_examples, node_split
-from backupsync_worker.data.readers import Fetched
+from backupsync_worker.data.loader_pool import LoaderPool
+from backupsync_worker.data.readers import MapReader, ReadTwice
 from backupsync_worker.data.seeded_generators import GeneratorWatch
 from backupsync_worker.data.stream_cache import StreamFindings
 from backupsync_worker.data.stream_sampler import TIME_PER_HASH
-from backupsync_worker.data.trial_reads import left_unchanged
 from backupsync_worker.runtime.local_rank import LocalRank
 from backupsync_worker.tensors.generator_search import find_generators
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
-from backupsync_worker.tensors.seeding import fork_rng
 
 FIRST_BATCHES: Final = MIN_REPEATS + 1
 """The batches that a worker hashes at its start, which is enough for a warning."""
@@ -64,12 +62,12 @@ class DataChecks:
         self._own_reads = DataComparison()
         """For a shard, which no other worker reads."""
         self._batches_due = FIRST_BATCHES
+        self._hashed_batches = 0
         self._next_batches_at = 0.0
         self._last_batch: bytes | None = None
         self._watch: GeneratorWatch | None = None
         self._watched_number: int | None = None
-        self._of_loader: tuple[bytes, Future[Any]] | None = None
-        """The fingerprint of some examples, and the same examples as a loader process reads them."""
+        self._loader_check = LoaderCheck(send, self._warn_once)
         self._warned: set[str] = set()
 
     def open(self, source: DataSource) -> None:
@@ -79,6 +77,7 @@ class DataChecks:
         self._source = source
         self._last_serial = 0
         self._own_reads = DataComparison()
+        self._loader_check = LoaderCheck(self._send, self._warn_once)
         if not source.is_legacy or source.stream is None:
             return
         if source.passes > 1 and epoch_changes_examples(source.stream):
@@ -107,14 +106,7 @@ class DataChecks:
             self.hash_batch(epoch, number_in_job, part.data)
         if part.findings is not None:
             self._report_findings(source, part.findings)
-        if self._of_loader is not None:
-            expected, answer = self._of_loader
-            self._of_loader = None
-            if (
-                answer.exception() is None
-                and fingerprint(_examples_in(answer.result()), whole=True) != expected
-            ):
-                self._warn_once(*_LOADER_DIFFERS)
+        self._loader_check.after_read(epoch)
 
     def hash_batch(self, epoch: int, number: int, batch: Any) -> None:
         """Hash a collated batch if that is due. `number` tells it from all others of the job."""
@@ -122,10 +114,14 @@ class DataChecks:
         if not self._batches_due and began < self._next_batches_at:
             return
         self._batches_due = (self._batches_due or LATER_BATCHES) - 1
+        self._hashed_batches += 1
         digest = fingerprint(batch, whole=True)
-        # Data that has only one example, as for a benchmark, repeats on purpose.
+        is_first = self._hashed_batches <= FIRST_BATCHES
+        # Data that has only one example, as for a benchmark, repeats on purpose. So does a stream that starts
+        # over by itself, which is why a later batch counts only if it equals the one before.
         with suppress(Exception):
-            if self._last_batch not in (None, digest) or has_different_examples(batch):
+            is_new = self._last_batch not in (None, digest)
+            if (is_first and is_new) or ((is_first or not is_new) and has_different_examples(batch)):
                 self._send(DataFingerprint("batch", digest, number, epoch))
         self._last_batch = digest
         now = self._clock()
@@ -150,24 +146,20 @@ class DataChecks:
                 "overwrites the stream's seed, so examples that this holds out are trained on"
             )
 
-    def compare_with_loader(
-        self, read: Callable[[], Any], collate: Collate | None, answer: "Future[Any]"
+    def check_examples(
+        self, reader: MapReader, task: ReadTwice, pool: LoaderPool | None, *, compares_workers: bool
     ) -> None:
-        """Read some examples in this process. After the next read, they are compared with `answer`."""
+        """Read a few examples of a map-style dataset again, which are the same ones in every worker."""
+        if pool is not None:
+            self._loader_check.begin_dataset(pool, reader, task, compares_workers=compares_workers)
+        elif compares_workers:
+            with suppress(Exception):  # the mini-batch that has an unreadable example reports it
+                self._send_all(fingerprints_of_examples(reader, task.indices))
+
+    def check_stream_in_loader(self) -> None:
+        """Note that a loader process has got its copy of the stream."""
         assert self._source is not None
-        objects = (self._source.dataset, collate)
-        with suppress(Exception):  # the examples may be readable only in a loader process
-            with fork_rng(), left_unchanged(*objects):
-                watch = GeneratorWatch(KEPT_GENERATORS.seeded)
-                first, _ = _read_and_look(read, collate, watch)
-                second, generators = _read_and_look(read, collate, watch)
-            self._send_all(generators)
-            if first == second:
-                self._of_loader = first, answer
-            elif not generators:
-                with fork_rng(), left_unchanged(*objects):
-                    if fingerprint(_examples_in(read()), whole=True) == first:
-                        self._warn_once(*_DEPENDS_ON_EARLIER_READS)
+        self._loader_check.begin_stream(self._source.stream)
 
     def _warn_of_legacy(self, fault: str) -> None:
         """Warn that a job of an earlier version keeps a fault, so that its tickets keep their examples."""
@@ -183,36 +175,6 @@ class DataChecks:
         if reason not in self._warned:
             self._warned.add(reason)
             self._notice(reason, fact, remedy)
-
-
-_LOADER_DIFFERS: Final = (
-    reasons.DATA_SET_UNSEEN,
-    "a loader process has read other values than the worker for the same examples, so it lacks a setting of "
-    "the program, and the job trains on its values",
-    "keep such settings in the dataset's attributes, or make them when its module is imported; or set "
-    "spec.training.loader.workers to 0",
-)
-_DEPENDS_ON_EARLIER_READS: Final = (
-    reasons.SAME_MINI_BATCHES,
-    "dataset[i] depends on the reads before it, and every loader process starts at the same place, so they "
-    "repeat each other's examples",
-    SAME_BATCHES_REMEDY,
-)
-
-
-def _read_and_look(
-    read: Callable[[], Any], collate: Collate | None, watch: GeneratorWatch
-) -> tuple[bytes, list[DataFingerprint]]:
-    examples = _examples_in(read())
-    digest = fingerprint(examples, whole=True)
-    if collate is not None and KEPT_GENERATORS.seeded:
-        with suppress(Exception):  # it may need a full batch
-            collate(copy_example(examples))
-    return digest, watch.look()
-
-
-def _examples_in(block: Any) -> Any:
-    return block.data if isinstance(block, Fetched) else block
 
 
 def _generators_to_watch(source: DataSource) -> dict[str, Any]:

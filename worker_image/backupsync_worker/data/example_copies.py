@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from backupsync_worker.tensors.references import attributes_of
+from backupsync_worker.tensors.tensor_memory import owns_storage
 
 _IMMUTABLE: Final = frozenset({int, float, bool, str, bytes, type(None), np.int64, np.float32, np.float64})
 _MAX_DEPTH: Final = 8
@@ -40,15 +41,7 @@ def _count_references(container: Any, key: Any) -> int:
     return sys.getrefcount(container[key])
 
 
-def _count_users(storage: torch.UntypedStorage) -> int | None:
-    """Count the references to a tensor's memory, which include those of its views. Older torch cannot."""
-    count = getattr(torch._C, "_storage_Use_Count", None)
-    return None if count is None else int(count(storage._cdata))
-
-
 _PRIVATE_REFERENCES: Final = _count_references([object()], 0)
-_PRIVATE_TENSOR: Final = torch.empty(1)
-_PRIVATE_USERS: Final = _count_users(_PRIVATE_TENSOR.untyped_storage())
 
 
 def _copy(value: Any, is_private: bool, depth: int) -> Any:
@@ -132,8 +125,7 @@ def _owns_memory(tensor: Tensor) -> bool:
     """Whether neither another tensor nor an array shares its memory. Sharing with NumPy fixes the size."""
     if type(tensor) is not Tensor or tensor._base is not None or tensor.layout is not torch.strided:
         return False
-    storage = tensor.untyped_storage()
-    return _PRIVATE_USERS is not None and storage.resizable() and _count_users(storage) == _PRIVATE_USERS
+    return owns_storage(tensor) and tensor.untyped_storage().resizable()
 
 
 def _is_read_only(array: np.ndarray[Any, Any]) -> bool:

@@ -23,7 +23,10 @@ _MAX_DEPTH: Final = 6
 
 
 def fingerprint(value: Any, *, whole: bool = False) -> bytes:
-    """Return a hash that is equal for equal values in any process. Unless `whole`, it covers only samples."""
+    """Return a hash that is equal for equal values in any process.
+
+    Unless `whole`, it covers only samples, and rounds floats, whose last bits depend on the CPU.
+    """
     digest = hashlib.blake2b(digest_size=FINGERPRINT_BYTES)
     try:
         for part in _parts(value, whole, _MAX_DEPTH):
@@ -59,6 +62,8 @@ def _parts(value: Any, whole: bool, depth: int) -> Iterator[bytes | memoryview]:
         yield from _array_parts(value, whole, depth)
     elif isinstance(value, str | bytes | bytearray):
         yield repr((len(value), value if whole else evenly_spaced(value, _SAMPLED_ELEMENTS))).encode()
+    elif isinstance(value, float | np.floating) and not whole:
+        yield b"%.6g" % float(value)
     elif isinstance(value, int | float | np.generic | None):
         yield repr(value).encode()
     elif not depth:
@@ -95,9 +100,17 @@ def _array_parts(
     places = None if takes_all else np.arange(_SAMPLED_ELEMENTS) * size // _SAMPLED_ELEMENTS
     if isinstance(array, np.ndarray):
         sample = array if places is None else array.flat[places]
+        if sample.dtype.kind == "f" and not whole:
+            sample = _rounded(torch.from_numpy(sample.astype(np.float32, order="C"))).numpy()
         yield from _parts(sample.tolist(), whole, depth) if sample.dtype.hasobject else [sample.tobytes()]
         return
     flat = array.detach().as_subclass(Tensor).reshape(-1)
     values = flat if places is None else flat[torch.from_numpy(places).to(flat.device)]
+    if values.is_floating_point() and not whole:
+        values = _rounded(values)
     dense = values.cpu().contiguous().as_strided((values.numel(),), (1,))  # one element may have any stride
     yield dense.view(torch.uint8).numpy().data
+
+
+def _rounded(values: Tensor) -> Tensor:
+    return values.bfloat16().float()

@@ -11,8 +11,9 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from multiprocessing import forkserver
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
@@ -24,7 +25,7 @@ from setproctitle import setproctitle
 from backupsync.errors import ProgramError
 from backupsync.runtime.import_path import hide_main_module, hide_program_directories, prepend_import_path
 from backupsync.runtime.inherited_attributes import ASSIGNMENTS
-from backupsync_worker.data.module_settings import settings_for
+from backupsync_worker.data.module_settings import ignored_settings, settings_for
 from backupsync_worker.data.pickling import Payload, SharedPickle, dumps, load_payload
 from backupsync_worker.data.readers import UNREADABLE_INDEX
 from backupsync_worker.runtime.debugging import LOADER_PROCESS_NAME, BreakpointInLoader
@@ -40,6 +41,8 @@ _PRELOADED: Final = "backupsync_worker.data.batches"
 """Imports all of our code that a loader process calls."""
 _UNPICKLABLE: Final = (pickle.PicklingError, TypeError, AttributeError, RuntimeError)
 """Errors from unpicklable objects; multiprocessing's locks raise RuntimeError."""
+_MAX_COPIED_BYTES: Final = 64 << 20
+"""A larger pickle, without its arrays, takes seconds to load, and several times its size in memory."""
 _SUCCEEDED: Final = b"+"
 """Precedes a loader process's pickled result."""
 _FAILED: Final = b"-"
@@ -127,6 +130,17 @@ class LoaderPool:
             self._idle.put(child)
         self._shared_pickle = shared_pickle
         return True
+
+    @contextmanager
+    def copies(self) -> Iterator[tuple[Fetch, Finish | None]]:
+        """Load `fetch` and `finish` in this process. Raises MemoryError if that would take much memory."""
+        payload = self._shared_pickle.payload
+        if len(payload.data) > _MAX_COPIED_BYTES:
+            raise MemoryError("the dataset is too large to be copied")
+        with ignored_settings():
+            _, fetch, finish, generator_names = load_payload(payload)
+        with KEPT_GENERATORS.adopting((fetch, finish), generator_names):
+            yield fetch, finish
 
     def close(self) -> None:
         """Stop all processes and threads immediately."""

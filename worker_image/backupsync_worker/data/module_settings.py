@@ -12,8 +12,9 @@ import importlib
 import os
 import pickle
 import sys
+import threading
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
@@ -27,6 +28,7 @@ _DYNAMIC_LOOKUPS: Final = frozenset({"getattr", "globals", "vars", "__dict__"})
 """Code that uses one of these may read any variable, so it gets all that have simple values."""
 _WORKER_METHODS: Final = frozenset({"model", "dataset", "loss", "evaluate"})
 """Of a Program, which loader processes get for its `collate`, they never call these."""
+_are_ignored: Final = threading.Event()
 _MISSING: Final = object()
 _METHOD_WRAPPERS: Final = (staticmethod, classmethod, property)
 
@@ -44,7 +46,7 @@ class _Variables(NamedTuple):
 
 
 class _Contents(NamedTuple):
-    """Stands in for an object that cannot be unpickled, as is usual for a configuration with `__getattr__`."""
+    """Stands in for an object that cannot be unpickled, such as a configuration with `__getattr__`."""
 
     attributes: dict[str, Any]
     items: dict[Any, Any] | None
@@ -58,6 +60,16 @@ class _OnLoad:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return self._call
+
+
+@contextmanager
+def ignored_settings() -> Iterator[None]:
+    """Let the worker unpickle a copy of its dataset without applying the settings that precede it."""
+    _are_ignored.set()
+    try:
+        yield
+    finally:
+        _are_ignored.clear()
 
 
 def settings_for(*roots: Any) -> tuple[object, ...]:
@@ -173,6 +185,8 @@ def _sendable(value: Any) -> Any:
 
 def _prepare_process(environment: dict[str, str], modules: list[str]) -> None:
     """Import the program before its data, since it may patch a library before it imports that."""
+    if _are_ignored.is_set():
+        return
     os.environ.update(environment)
     for name in modules:
         with suppress(ImportError):  # it was loaded from a path; unpickling reports it if that matters
@@ -180,6 +194,8 @@ def _prepare_process(environment: dict[str, str], modules: list[str]) -> None:
 
 
 def _assign_all(all_variables: list[_Variables], default_dtype: torch.dtype) -> None:
+    if _are_ignored.is_set():
+        return
     torch.set_default_dtype(default_dtype)
     for owner, values, unsent, flags in all_variables:
         target = sys.modules.get(owner) if isinstance(owner, str) else owner

@@ -3,6 +3,7 @@
 Large buffers are placed once in shared memory and mapped copy-on-write. Memory-mapped files are mapped again.
 """
 
+import hashlib
 import io
 import mmap
 import os
@@ -134,6 +135,12 @@ def survives_pickling(value: Any) -> bool:
     except Exception:  # pickling can raise anything
         return False
     return True
+
+
+def pickle_digest(value: Any) -> bytes:
+    """Return a hash that shows whether a value has changed, apart from the elements of its large arrays."""
+    data = _DatasetPickler.dump_all(value, lambda buffer: buffer.raw().nbytes < _LARGE_BYTES, cpu_only=False)
+    return hashlib.sha256(data).digest()
 
 
 def have_same_pickle(first: Any, second: Any) -> bool:

@@ -16,7 +16,7 @@ from backupsync_worker.data.dataloader_advice import dataloader_advice
 from backupsync_worker.data.example_copies import isolate
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.hugging_face import node_split
-from backupsync_worker.data.trial_reads import left_unchanged, random_state_fingerprint
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, generator_state
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 BLOCK: Final = 8
@@ -64,10 +64,26 @@ class Fetched(NamedTuple):
 class BlocksQuestion(NamedTuple):
     """Asks whether a dataset's own `__getitems__` should be called for blocks, judged by some examples."""
 
+    ticket: int
+    """It seeds the reads, so that a generator which the dataset creates in them differs between workers."""
     samples: tuple[tuple[int, ...], ...]
     """The first of these that can be read decides."""
     is_parallel: bool
     """Whether several loader processes would share the blocks."""
+
+
+class ReadTwice(NamedTuple):
+    """Asks for the fingerprints of some examples in two reads with the same random numbers."""
+
+    ticket: int
+    indices: tuple[int, ...]
+
+
+class TwoReads(NamedTuple):
+    """The fingerprint of each example in both reads."""
+
+    first: tuple[bytes, ...]
+    second: tuple[bytes, ...]
 
 
 @dataclass
@@ -77,10 +93,12 @@ class MapReader:
     dataset: Any
     seed: int
 
-    def __call__(self, task: Task | MicroBatchTask | BlocksQuestion) -> Any:
-        """Return the list of a block's examples, a `Fetched` micro-batch, or the answer to the question."""
+    def __call__(self, task: Task | MicroBatchTask | BlocksQuestion | ReadTwice) -> Any:
+        """Return the list of a block's examples, a `Fetched` micro-batch, or the answer to a question."""
         if isinstance(task, BlocksQuestion):
             return self._prefers_blocks(task)
+        if isinstance(task, ReadTwice):
+            return TwoReads(self._fingerprints(task), self._fingerprints(task))
         if isinstance(task, MicroBatchTask):
             seed_everything(self.seed, "data", task.ticket, task.start)
             results = [self.get_items(task.indices)]
@@ -104,6 +122,19 @@ class MapReader:
                 _read_named(index, self.dataset.__getitems__, [index])
             raise
 
+    def read_together(self, ticket: int, indices: tuple[int, ...]) -> Any:
+        """Return a few examples as `collate` would get them."""
+        if not has_own_getitems(self.dataset):
+            return self(Task(ticket, 0, indices))
+        return self(MicroBatchTask(ticket, 0, indices, len(indices), 1.0, is_only_one=True)).data
+
+    def _fingerprints(self, task: ReadTwice) -> tuple[bytes, ...]:
+        with fork_rng(), KEPT_GENERATORS.forking_seeded():
+            examples = self.read_together(task.ticket, task.indices)
+        if type(examples) is list and len(examples) == len(task.indices):
+            return tuple(map(fingerprint, examples))
+        return (fingerprint(examples),) * len(task.indices)
+
     def _prefers_blocks(self, question: BlocksQuestion) -> bool:
         """Whether blocks are of use, and `__getitems__` treats each example by itself, so they are safe.
 
@@ -111,18 +142,18 @@ class MapReader:
         """
         for indices in question.samples:
             with suppress(Exception):
-                together = self._try_reading([indices])
+                together = self._try_reading(question.ticket, [indices])
                 if not together.is_list or not (together.draws or question.is_parallel):
                     return False
-                return self._try_reading([[index] for index in indices]) == together
+                return self._try_reading(question.ticket, [[index] for index in indices]) == together
         return False
 
-    def _try_reading(self, calls: Sequence[Sequence[int]]) -> "_Trial":
-        with fork_rng(), left_unchanged(self.dataset):
-            seed_everything(self.seed, "blocks")
-            before = random_state_fingerprint()
+    def _try_reading(self, ticket: int, calls: Sequence[Sequence[int]]) -> "_Trial":
+        with fork_rng(), KEPT_GENERATORS.forking_seeded():
+            seed_everything(self.seed, "data", ticket, 0)
+            before = _random_state_fingerprint()
             results = [self.dataset.__getitems__(list(indices)) for indices in calls]
-            after = random_state_fingerprint()
+            after = _random_state_fingerprint()
         is_list = all(type(result) is list for result in results)
         examples = list(chain(*results)) if is_list else []
         return _Trial(is_list, fingerprint(examples, whole=True), b"" if after == before else after)
@@ -135,6 +166,10 @@ class _Trial(NamedTuple):
     examples: bytes
     draws: bytes
     """The generators' state afterwards; empty if no random number was drawn."""
+
+
+def _random_state_fingerprint() -> bytes:
+    return fingerprint([generator_state(generator) for generator in KEPT_GENERATORS.reseeded()], whole=True)
 
 
 def has_own_getitems(dataset: Any) -> bool:

@@ -14,7 +14,7 @@ from backupsync.wire.messages import DataFingerprint
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.tensors.kept_generators import generator_state
 
-_LOOKS: Final = 2
+LOOKS: Final = 2
 """One change is not enough: a generator that gets the same seed before each use changes only once."""
 _MAX_DRAWS: Final = 1 << 21
 """A Mersenne Twister is followed this far, in milliseconds. Beyond that, it counts as seeded again."""
@@ -40,7 +40,7 @@ class GeneratorWatch:
             if _has_advanced(before[name], self._states[name])
         }
         self._looks += 1
-        if self._looks < _LOOKS:
+        if self._looks < LOOKS:
             return []
         names = list(self._generators)
         self._generators = {}

@@ -7,8 +7,8 @@ to give every worker the same augmentations. A generator with a seed of its own 
 import hashlib
 import random
 import sys
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Final, Self
 
@@ -101,11 +101,37 @@ class KeptGenerators:
         """Keep the generators in an unpickled `value` under the names that they have in the worker."""
         if names is not None:
             self.enable()
-            self._generators = {
-                names[path]: generator
-                for path, generator, _ in find_generators({"": value})
-                if path in names and not _is_global(generator)
-            }
+            self._generators = {}
+            self.seeded = {}
+            for path, generator, _ in find_generators({"": value}):
+                if _is_global(generator) or isinstance(generator, random.SystemRandom):
+                    continue
+                if path in names:
+                    self._generators[names[path]] = generator
+                else:
+                    self.seeded[path] = generator
+
+    @contextmanager
+    def adopting(self, value: Any, names: dict[str, str] | None) -> Iterator[None]:
+        """Keep the generators of a copy for a while, in place of this process's own."""
+        generators = self._generators
+        seeded = self.seeded
+        self.adopt(value, names)
+        try:
+            yield
+        finally:
+            self._generators = generators
+            self.seeded = seeded
+
+    @contextmanager
+    def forking_seeded(self) -> Iterator[None]:
+        """Restore the generators that have a seed of their own on exit."""
+        restorers = list(map(save_generator, self.seeded.values()))
+        try:
+            yield
+        finally:
+            for restore in restorers:
+                restore()
 
     def seed(self, digest: bytes) -> None:
         """Seed the kept generators, and the next `random.Random()`."""

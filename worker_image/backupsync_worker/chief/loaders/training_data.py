@@ -22,7 +22,7 @@ from torch.utils.data import (
 from backupsync.errors import ProgramError
 from backupsync_worker.chief.loaders.wrappers import LoaderWrapper, unwrap
 from backupsync_worker.chief.process import script_line
-from backupsync_worker.data.readers import MapReader, MicroBatchTask, Task, has_own_getitems
+from backupsync_worker.data.readers import MapReader
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 _EXAMPLES_TRIED: Final = 4
@@ -155,12 +155,7 @@ class TrainingData(NamedTuple):
             indices = order[number % len(order)]
         if initialize:
             return next(iter(loader(batch_sampler=[indices])))
-        reader = MapReader(self.dataset, 0)
-        if has_own_getitems(self.dataset):
-            return self.collate(
-                reader(MicroBatchTask(0, 0, tuple(indices), size, 1.0, is_only_one=True)).data
-            )
-        return self.collate(reader(Task(0, 0, tuple(indices))))
+        return self.collate(MapReader(self.dataset, 0).read_together(0, tuple(indices)))
 
 
 def _convert_item(convert: Callable[[Any], Any], items: list[Any]) -> Any:
