@@ -19,6 +19,10 @@ from .test_shards import assert_replays
 BATCH = 16
 STORED = Path(__file__).parents[1] / "versions" / "data" / "seeded-stream"
 """Commit 388f4247 wrote this checkpoint after 10 iterations of the case "shuffle buffer", and this trace."""
+ABOUT_DATA = {
+    *("DataDiffers", "SameMiniBatches", "SameAugmentation", "DataSetUnseen", "ShareTakenOver"),
+    *("MiniBatchesSkipped", "DataEndedEarly", "DataNeverApplied", "ScheduleDiffers"),
+}
 COSINE = {"name": "CosineAnnealingLR"}
 
 
@@ -53,8 +57,8 @@ def trained(job, since=0) -> list[int]:
 
 
 def remarks(job) -> dict[str, str]:
-    about_speed = ("WorkersNeverAccepted", "BackupsWasted", "AggregatorIsSlow", "StreamReadAgain")
-    return {one["reason"]: one["fact"] for one in job.report["remarks"] if one["reason"] not in about_speed}
+    """Other warnings, such as those about speed, depend on the machine."""
+    return {one["reason"]: one["fact"] for one in job.report["remarks"] if one["reason"] in ABOUT_DATA}
 
 
 @pytest.mark.parametrize(
