@@ -18,6 +18,7 @@ NOT_PATCHES = {
     "setattr(JobStatus, _name",  # our own class
     # The state of a process.
     *("sys.argv", "setattr(sys, name", "tempfile.tempdir", "torch.backends.cudnn.benchmark"),
+    "torch._functorch.config.donated_buffer",
     *("multiprocessing.process._parent_process", "torch_worker._worker_info", 'vars(main)["__builtins__"]'),
     # The data of the script's objects.
     *("setattr(self.original, name", 'replaced(self._inner, "persistent_workers"'),
@@ -45,7 +46,8 @@ def test_no_other_module_patches_a_library():
     # This is the work of the import hook that Patch.INHERITED_ATTRIBUTES installs.
     assert found == {
         "inherited_attributes.py": {"setattr(owner, name", 'vars(spec.loader)["exec_module"]'},
-        # These two write to the program's own objects.
+        # These write to the program's own objects.
+        "module_settings.py": {"setattr(target, name"},
         "evaluation_hooks.py": {
             "vars(self.module)[flag][self.key]",
             "vars(self.module)[self.table][self.key]",
