@@ -21,7 +21,7 @@ import torch
 import settings_config
 
 SETTINGS = {"offset": 0}
-OPTIONS = SimpleNamespace(size=0)
+OPTIONS = SimpleNamespace(size=0, transform=lambda x: x)
 TABLE = None
 DRAWN = np.random.default_rng().integers(10**9)
 MISSING = object()

@@ -27,6 +27,8 @@ FIRST_BATCHES: Final = MIN_REPEATS + 1
 LATER_BATCHES: Final = 2
 BATCH_INTERVAL_SECONDS: Final = 10.0
 """Later it hashes this many in a row this often, which shows a dataset that has got stuck."""
+_NUMBERS: Final = 2**62
+"""The wire's limit. A ticket of `minBatchSize` also encodes its size, and may be nearly as large."""
 _AUGMENTATION_NAMES: Final = ("transform", "augment")
 """A shard's other generators may shuffle, for which the same seed in every worker is right."""
 
@@ -103,7 +105,7 @@ class DataChecks:
         rank, shards = source.shard or (0, 1)
         number_in_job = (number * shards + rank) * source.local_rank.processes + source.local_rank.process
         if part.examples:  # otherwise it only pads the short mini-batch of several processes
-            self.hash_batch(epoch, number_in_job, part.data)
+            self.hash_batch(epoch, number_in_job % _NUMBERS, part.data)
         if part.findings is not None:
             self._report_findings(source, part.findings)
         self._loader_check.after_read(epoch)
@@ -135,11 +137,8 @@ class DataChecks:
             message = DataFingerprint("stream" if source.shard is None else "shard", digest, number)
             self._send(message)
             # A shard with a state need not be restored exactly, so it may differ when it is read again.
-            if (
-                source.shard
-                and not source.uses_state
-                and (remark := self._own_reads.add("a worker", message))
-            ):
+            must_repeat = source.shard is not None and not source.uses_state
+            if must_repeat and (remark := self._own_reads.add("a worker", message)):
                 self._warn_once(remark.reason, remark.fact, remark.remedy)
         if findings.has_overwritten_seed:
             self._warn_of_legacy(

@@ -46,7 +46,7 @@ class _Variables(NamedTuple):
 
 
 class _Contents(NamedTuple):
-    """Stands in for an object that cannot be unpickled, such as a configuration with `__getattr__`."""
+    """Stands in for what cannot be sent whole, such as a configuration with `__getattr__` or a lambda."""
 
     attributes: dict[str, Any]
     items: dict[Any, Any] | None
@@ -175,12 +175,15 @@ def _sendable(value: Any) -> Any:
     """Return the value, or else its contents. Raises PicklingError if a loader process can get neither."""
     if survives_pickling(value):
         return value
-    is_dict = issubclass(type(value), dict)
-    if not callable(value) and (is_dict or hasattr(type(value), "__getattr__")):
-        attributes = {name: _sendable(member) for name, member in attributes_of(value).items()}
-        items = {key: _sendable(item) for key, item in dict.items(value)} if is_dict else None
-        return _Contents(attributes, items)
-    raise pickle.PicklingError(type(value).__name__)
+    if callable(value) or not (issubclass(type(value), dict) or attributes_of(value)):
+        raise pickle.PicklingError(type(value).__name__)
+    items = _sendable_members(value) if issubclass(type(value), dict) else None
+    return _Contents(_sendable_members(attributes_of(value)), items)
+
+
+def _sendable_members(members: dict[Any, Any]) -> dict[Any, Any]:
+    """Leave out functions, which importing defines too. For an open file, the whole object is left out."""
+    return {key: _sendable(member) for key, member in dict.items(members) if type(member) is not FunctionType}
 
 
 def _prepare_process(environment: dict[str, str], modules: list[str]) -> None:
