@@ -15,6 +15,8 @@ FINGERPRINT_BYTES: Final = 8
 _SAMPLED_ELEMENTS: Final = 251
 """Evenly spaced elements of an array, so that the cost does not depend on its size. As a prime, it does not
 keep hitting the same column, which may be padding."""
+_MAX_WHOLE_ELEMENTS: Final = 262_139
+"""The same for a whole fingerprint. Hashing all of a batch of large images would take a third of a second."""
 _SAMPLED_ITEMS: Final = 32
 """The same for a list, whose items cost more."""
 _THUMBNAIL: Final = (8, 8)
@@ -25,7 +27,7 @@ _MAX_DEPTH: Final = 6
 def fingerprint(value: Any, *, whole: bool = False) -> bytes:
     """Return a hash that is equal for equal values in any process.
 
-    Unless `whole`, it covers only samples, and rounds floats, whose last bits depend on the CPU.
+    Unless `whole`, it covers only small samples, and rounds floats, whose last bits depend on the CPU.
     """
     digest = hashlib.blake2b(digest_size=FINGERPRINT_BYTES)
     try:
@@ -96,16 +98,17 @@ def _array_parts(
         return
     yield repr((array.dtype, tuple(array.shape))).encode()
     size = array.numel() if isinstance(array, Tensor) else array.size
-    takes_all = whole or size <= _SAMPLED_ELEMENTS
-    places = None if takes_all else np.arange(_SAMPLED_ELEMENTS) * size // _SAMPLED_ELEMENTS
+    count = _MAX_WHOLE_ELEMENTS if whole else _SAMPLED_ELEMENTS
+    places = None if size <= count else np.arange(count) * size // count
     if isinstance(array, np.ndarray):
         sample = array if places is None else array.flat[places]
         if sample.dtype.kind == "f" and not whole:
             sample = _rounded(torch.from_numpy(sample.astype(np.float32, order="C"))).numpy()
         yield from _parts(sample.tolist(), whole, depth) if sample.dtype.hasobject else [sample.tobytes()]
         return
-    flat = array.detach().as_subclass(Tensor).reshape(-1)
-    values = flat if places is None else flat[torch.from_numpy(places).to(flat.device)]
+    values = array.detach().as_subclass(Tensor)
+    if places is not None:  # flattening first would copy a tensor that is not contiguous
+        values = values[tuple(map(torch.from_numpy, np.unravel_index(places, values.shape)))]
     if values.is_floating_point() and not whole:
         values = _rounded(values)
     dense = values.cpu().contiguous().as_strided((values.numel(),), (1,))  # one element may have any stride
