@@ -195,7 +195,7 @@ class Batches:
         self._latest = 0
         """The number of the mini-batch that was requested last."""
         self._checks_examples = reading == "first" and not legacy and create_pool is LoaderPool
-        """Whether that is yet to be done. A chief's script has its own pool, and its own checks."""
+        """Whether `_check_examples` has yet to run. A chief's script has its own pool and its own checks."""
         self._compares_workers = total * local_rank.processes > 1
         self._has_begun = False
         self._has_read = False

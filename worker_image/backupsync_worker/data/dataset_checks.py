@@ -49,7 +49,7 @@ def fingerprints_of_examples(reader: MapReader, indices: tuple[int, ...]) -> lis
     first, second = reader(ReadTwice(_COMMON_TICKET, indices))
     if first == second:
         return [DataFingerprint("example", digest, number) for number, digest in enumerate(first)]
-    if all(one != other for one, other in zip(first, second, strict=True)):
+    if all(before != after for before, after in zip(first, second, strict=True)):
         return [DataFingerprint("changing", fingerprint([first, second], whole=True))]
     return []
 
@@ -129,13 +129,18 @@ def _advancing_generators(reader: MapReader, collate: Any, task: ReadTwice) -> l
                 collate(copy_example(examples))
         found += watch.look()
     # A name begins with the place of the reader or the collator in the pickle.
-    return [structs.replace(one, name=one.name.removeprefix(".0.").removeprefix(".1.")) for one in found]
+    return [
+        structs.replace(message, name=message.name.removeprefix(".0.").removeprefix(".1."))
+        for message in found
+    ]
 
 
 def _differ(own: TwoReads, of_loader: TwoReads) -> bool:
     if own.first != own.second or of_loader.first != of_loader.second:
         return False
-    different = sum(one != other for one, other in zip(own.first, of_loader.first, strict=True))
+    different = sum(
+        in_worker != in_loader for in_worker, in_loader in zip(own.first, of_loader.first, strict=True)
+    )
     return different >= MIN_DIFFERENT_EXAMPLES
 
 

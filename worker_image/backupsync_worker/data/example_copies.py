@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from backupsync_worker.tensors.references import attributes_of
+from backupsync_worker.tensors.references import fields_of
 from backupsync_worker.tensors.tensor_memory import owns_storage
 
 _IMMUTABLE: Final = frozenset({int, float, bool, str, bytes, type(None), np.int64, np.float32, np.float64})
@@ -95,7 +95,7 @@ def _copy_other(value: Any, is_private: bool, depth: int) -> Any:
     if hasattr(value, "getbands"):  # a PIL image, which is read-only if it is not loaded or not its own
         is_unloaded = bool(getattr(value, "tile", None))
         return value if is_private and (is_unloaded or not value.readonly) else value.copy()
-    data = {name: member for name, member in _attributes(value).items() if _is_example_data(member)}
+    data = {name: member for name, member in fields_of(value).items() if _is_example_data(member)}
     if not data or callable(value):
         return value
     try:
@@ -105,12 +105,6 @@ def _copy_other(value: Any, is_private: bool, depth: int) -> Any:
     except Exception:  # an object of any class may raise anything
         return value
     return same_type
-
-
-def _attributes(value: Any) -> Mapping[str, Any]:
-    if dataclasses.is_dataclass(value):  # it may have slots
-        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
-    return attributes_of(value)
 
 
 def _is_example_data(member: Any) -> bool:

@@ -1,6 +1,5 @@
 """Hashes examples and batches, to compare them between reads and between processes."""
 
-import dataclasses
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -9,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from backupsync_worker.tensors.references import attributes_of
+from backupsync_worker.tensors.references import fields_of
 
 FINGERPRINT_BYTES: Final = 8
 _SAMPLED_ELEMENTS: Final = 251
@@ -84,11 +83,7 @@ def _parts(value: Any, whole: bool, depth: int) -> Iterator[bytes | memoryview]:
 
 
 def _members(value: Any) -> Mapping[Any, Any]:
-    if isinstance(value, Mapping):
-        return value
-    if dataclasses.is_dataclass(value):
-        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
-    return attributes_of(value)
+    return value if isinstance(value, Mapping) else fields_of(value)
 
 
 def _array_parts(

@@ -1,5 +1,6 @@
 """Follows the references of a program's objects, classes and modules, without running any of their code."""
 
+import dataclasses
 import heapq
 import logging
 import random
@@ -139,3 +140,10 @@ def attributes_of(value: Any) -> dict[str, Any]:
     except Exception:  # it has none, or it is a proxy
         return {}
     return attributes if isinstance(attributes, dict) else {}
+
+
+def fields_of(value: Any) -> dict[str, Any]:
+    """Return an object's attributes, also those of a dataclass with slots."""
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    return attributes_of(value)
