@@ -139,7 +139,8 @@ AGGREGATOR_UNREACHABLE = groups.READY.declare(
 BELOW_QUORUM = groups.READY.declare(
     "BelowQuorum",
     "Fewer than N workers are live in the middle of training. The job fails with this reason once too few "
-    "have been live for `belowQuorum.deadlineSeconds`, or at once with `belowQuorum.policy: Fail`.",
+    "have been live for `belowQuorum.deadlineSeconds`, or at once with `belowQuorum.policy: Fail`. A job "
+    "also waits that long for the worker of its last data shard, if that data shard cannot move.",
     remedy="Find the missing workers in `status.ranks` and the events; the message names pods that could "
     "not start. Workers are replaced automatically unless they cannot be scheduled. With "
     "`belowQuorum.policy: Redistribute`, training would continue with fewer.",

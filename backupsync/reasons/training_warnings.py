@@ -8,7 +8,8 @@ DATA_CHANGED = groups.TRAINING_WARNINGS.declare(
     "counts `epochs` fails with this reason and keeps its checkpoint, unless it was stopped between two "
     "epochs and an epoch has as many mini-batches as before. Any other job continues after as many examples, "
     "so the rest of its epoch repeats some examples and leaves out others. A stream of several epochs that "
-    "resumes with another `loader.dropLast` also gets this warning, and continues.",
+    "resumes with another `loader.dropLast` also gets this warning, and continues. So does a sharded "
+    "stream that is [divided again](../advanced/data-shards.md#scaling) for another number of workers.",
     remedy="If the job has failed, continue it with `--resume` and the original data, which loses "
     "nothing, or with `iterations` or `examples`. To use every example of the new data, start a new job with "
     "`training.initFrom`; `--replace` starts over.",
@@ -118,11 +119,18 @@ WORKERS_NEVER_ACCEPTED = groups.TRAINING_WARNINGS.declare(
 )
 SHARE_TAKEN_OVER = groups.TRAINING_WARNINGS.declare(
     "ShareTakenOver",
-    "The stream is sharded with `shard(rank, total)`, and a worker restarted. It estimates its position in "
-    "its shard, or has restored a state without the shuffle buffer, so some examples are repeated or "
-    "skipped.",
-    remedy="If every example matters, give the shard [a complete state](../advanced/streams.md), or remove "
-    "`shard`; every worker then reads the whole stream.",
+    "The stream is sharded with `shard(rank, total)`, and a worker has continued a data shard after a "
+    "restart or a handover. The data shard has no state, or one without its shuffle buffer, so some examples "
+    "may be repeated or skipped.",
+    remedy="If every example matters, give the data shard [a complete state](../advanced/streams.md), or "
+    "remove `shard`; every worker then reads the whole stream.",
+)
+DATA_SHARD_BEHIND = groups.TRAINING_WARNINGS.declare(
+    "DataShardBehind",
+    "A data shard of the stream has been trained on much less than the others, because its worker is slow or "
+    "missing. The message says why no other worker has taken it over.",
+    remedy="[Let the data shards move](../advanced/data-shards.md#what-lets-a-data-shard-move), or replace "
+    "the slow machine. A job with `epochs` still trains on the rest of that data shard, but last.",
 )
 STREAM_READ_AGAIN = groups.TRAINING_WARNINGS.declare(
     "StreamReadAgain",
@@ -147,11 +155,11 @@ NEARLY_ALL_CLIPPED = groups.TRAINING_WARNINGS.declare(
 NOT_REDISTRIBUTED = groups.TRAINING_WARNINGS.declare(
     "NotRedistributed",
     "With `belowQuorum.policy: Redistribute`, the live workers cannot take over the mini-batches of the "
-    "missing ones as usual. If the script reads its own data, the stream has a `shard()` method, or a "
+    "missing ones as usual. If the script reads its own data, a stream's data shards cannot move, or a "
     "worker has an older image, the job waits for them. If the program fails to accumulate several "
     "batches, the workers send one gradient for each.",
-    remedy="The message says which it is. Pass the dataset to `attach()`, remove `shard()`, update the "
-    "workers' image, or raise `training.accumulate` to save memory.",
+    remedy="The message says which it is. Pass the dataset to `attach()`, give the data shards a state, "
+    "update the workers' image, or raise `training.accumulate` to save memory.",
 )
 UPDATES_SHRUNK = groups.TRAINING_WARNINGS.declare(
     "UpdatesShrunk",

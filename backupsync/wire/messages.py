@@ -7,16 +7,16 @@ which omits them, so that older peers understand the rest.
 
 import re
 from enum import StrEnum
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, NamedTuple
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from backupsync.batch_ranges import OrderKind
 from backupsync.busy_threads import ThreadLoad
 
-PROTOCOL: Final = 15
+PROTOCOL: Final = 16
 """The preferred protocol version."""
-SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, PROTOCOL)
+SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, PROTOCOL)
 """All supported versions, oldest first. HELLO carries the one that a worker has chosen."""
 WEIGHTS: Final = 3
 """First version in which a program can set a gradient's weight."""
@@ -71,6 +71,8 @@ STREAM_STATES: Final = 14
 """First version in which a worker reports its place in a stream, and can continue from another's."""
 DATA_LOADING: Final = 15
 """First version in which a worker reads its data as a DataLoader does, and sends fingerprints of it."""
+DATA_SHARDS: Final = 16
+"""First version in which the aggregator tells a worker which mini-batch of which data shard it reads."""
 
 MAX_STREAM_STATE_BYTES: Final = 1 << 20
 MAX_THREADS: Final = 16
@@ -161,6 +163,27 @@ class Region(Struct, frozen=True, forbid_unknown_fields=True):
     number: Index
     """Unique within the creating process, unlike the path, which may be reused."""
     size: Index
+
+
+class DataShard(NamedTuple):
+    """The part of a stream that its method `shard(index, total)` returns."""
+
+    index: Rank  # type: ignore[assignment]  # it hides a method of tuples that is of no use here
+    total: Annotated[int, Meta(ge=1, le=2000)]
+
+
+class DataShardBatch(NamedTuple):
+    """A mini-batch of a data shard. Its number counts on through all epochs."""
+
+    shard: DataShard
+    number: Index
+
+
+Mobility = Literal[
+    "movable", "no-state", "unusable-state", "not-independent", "not-copyable", "other-dataset"
+]
+"""Whether a worker can continue the data shards of others, or why not. `not-independent`: the data shard is
+the stream itself. `other-dataset`: the script has switched its dataset, so the worker counts for itself."""
 
 
 # ---- worker to aggregator ------------------------------------------------------------------------------
@@ -254,6 +277,8 @@ class Ready(Message, tag="ready", frozen=True):
     """The examples in its dataset; None for a stream, and omitted without a dataset. Since version 11."""
     own_shard: bool | UnsetType = UNSET
     """It reads its own shard of a stream; omitted otherwise. Since version 14."""
+    mobility: Mobility | UnsetType = UNSET
+    """With `own_shard`, whether it can also read other data shards. Since version 16."""
 
 
 class ParameterOrder(Message, tag="parameter-order", frozen=True):
@@ -290,11 +315,24 @@ class StreamState(Message, tag="stream-state", frozen=True):
     data: Annotated[bytes, Meta(max_length=MAX_STREAM_STATE_BYTES)]
     """Only workers decode it."""
     is_shard: bool
-    """It is of this rank's shard, and not of a stream that all workers share."""
+    """It is of a data shard, and not of a stream that all workers share."""
+    shard: DataShard | UnsetType = UNSET
+    """Which one; if omitted, the one with the index of the worker's rank. Since version 16."""
+
+
+class ShardRestored(Message, tag="shard-restored", frozen=True):
+    """The worker has loaded a state of a data shard, to continue there or as a trial. Since version 16."""
+
+    shard: DataShard
+    is_exact: bool
+    """Whether the data shard continued with the same examples as before."""
 
 
 class ShardRead(Message, tag="shard-read", frozen=True):
-    """The worker's shard of a stream continues at `position` if `ticket` is applied. Since version 14."""
+    """The worker's own data shard continues at `position` if `ticket` is applied. Since version 14.
+
+    It is sent only for a ticket that did not name its mini-batch.
+    """
 
     ticket: Index
     position: Index
@@ -610,6 +648,21 @@ class ShardMoved(Message, tag="shard-moved", frozen=True):
     """The gradient whose chunks for this part must be sent again."""
 
 
+class DataShardReads(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What a worker reads of a sharded stream for one assignment."""
+
+    batches: dict[Index, DataShardBatch]
+    """The mini-batch of each of the assignment's tickets."""
+    following: DataShardBatch | None = None
+    """The mini-batch to prefetch after those."""
+    held: tuple[DataShard, ...] | None = None
+    """The data shards that the worker keeps open; None for all that it has."""
+    states: dict[Index, bytes] = {}
+    """By ticket, a state before its mini-batch, until the worker has sent a gradient of that data shard."""
+    trial: bytes | None = None
+    """A state of the first ticket's data shard, which the worker restores only to see whether it is exact."""
+
+
 class Assign(Message, tag="assign", frozen=True):
     """Compute the gradient of this ticket on the parameters of this iteration."""
 
@@ -649,6 +702,9 @@ class Assign(Message, tag="assign", frozen=True):
     """With the state of a shard, its first mini-batch that is in no update. Since version 14."""
     legacy_data: bool | UnsetType = UNSET
     """The job began before version 15, and keeps reading its data as it did then. Since version 15."""
+    data_shards: DataShardReads | UnsetType = UNSET
+    """For a sharded stream, what to read. It replaces `stream_state` and `shard_position`. Since version
+    16."""
 
 
 class Verdict(Message, tag="verdict", frozen=True):
@@ -703,6 +759,7 @@ FromWorker = (
     | CatchingUp
     | StreamState
     | ShardRead
+    | ShardRestored
     | DataFingerprint
     | Chunk
     | Buffers

@@ -60,11 +60,11 @@ class Program(ABC):
         """Load the training data.
 
         Every worker reads the whole of an `IterableDataset` and keeps only its share. A stream that is slow
-        to read can define `shard(self, rank, total)`, which returns one worker's shard. Shards overlap once
-        the job is scaled, and a replay gives different results.
+        to read can define `shard(self, rank, total)`, which returns one data shard. If that is a new object
+        with a state, other workers continue the data shard of a slow or lost one.
 
         After a crash or a stop, a stream with `state_dict` and `load_state_dict` continues near its place.
-        Any other is read again from its start, and the position in a shard is then only estimated.
+        Any other is read again from its start.
 
         `spec.training.loader.workers` processes prefetch data and run `collate`. As in torch, changes to the
         dataset, and to the variables of your modules that it reads, reach them in the next pass. They get

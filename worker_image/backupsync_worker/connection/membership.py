@@ -29,6 +29,7 @@ from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import (
     AFTER_LOOP,
     BUFFERS_APART,
+    DATA_SHARDS,
     EXAMPLE_RANGES,
     NOTES,
     NOTICES,
@@ -48,6 +49,7 @@ from backupsync.wire.messages import (
     Initial,
     InitialDone,
     Layout,
+    Mobility,
     Noticed,
     ParameterOrder,
     Parameters,
@@ -104,7 +106,7 @@ class ModelInfo:
         batches_per_epoch: Callable[[], int | None],
         frozen: Buffer = b"",
         dataset_length: Callable[[], int | UnsetType | None] = lambda: UNSET,
-        reads_own_shard: Callable[[], bool] = lambda: False,
+        mobility: Callable[[], Mobility | None] = lambda: None,
     ) -> None:
         self.frozen = frozen
         """The program's own frozen section, kept until the aggregator sends a different one."""
@@ -113,7 +115,8 @@ class ModelInfo:
         self.initial = initial
         self.batches_per_epoch = batches_per_epoch
         self.dataset_length = dataset_length
-        self.reads_own_shard = reads_own_shard
+        self.mobility = mobility
+        """Says whether the worker can read the data shards of others; None unless its stream is sharded."""
         self.moving_bytes = schema.section_bytes(schema.moving)
         self.frozen_bytes = schema.section_bytes(schema.frozen)
 
@@ -343,7 +346,8 @@ class Membership:
             uses_shared_memory = self._mappings.gradient is not None
             frozen_digest = self._model.frozen_digest if self.protocol >= OWN_FROZEN else UNSET
             length = self._model.dataset_length() if self.protocol >= EXAMPLE_RANGES else UNSET
-            own_shard = True if self.protocol >= SHARES and self._model.reads_own_shard() else UNSET
+            mobility = self._model.mobility()
+            own_shard = True if self.protocol >= SHARES and mobility is not None else UNSET
             self.send(
                 Ready(
                     self.inbox.holds,
@@ -352,6 +356,7 @@ class Membership:
                     frozen_digest,
                     length,
                     own_shard,
+                    mobility if self.protocol >= DATA_SHARDS and mobility is not None else UNSET,
                 )
             )
             self._last_ready = now

@@ -5,7 +5,7 @@ Augmentation is seeded per ticket and block of `BLOCK` examples. A dataset's own
 micro-batches instead, unless blocks are of use and give the same batch.
 
 For an `IterableDataset` the ticket is the mini-batch's number in the stream. A stream with a `shard(rank,
-total)` method is read only in part by each worker, so a replacement needs its state to resume exactly.
+total)` method is divided into data shards, and the job says which mini-batch of which one a ticket reads.
 """
 
 import functools
@@ -24,6 +24,7 @@ from backupsync import reasons
 from backupsync.batch_ranges import BatchRange, ExampleRanges, OrderKind, batch_index
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
+from backupsync.wire.messages import DataShard, DataShardBatch, Mobility
 from backupsync_worker.data.collate import Collate, Collated, Collator, Sizes
 from backupsync_worker.data.data_checks import DataChecks, DataSource
 from backupsync_worker.data.dataset_checks import COMPARED_EXAMPLES
@@ -37,15 +38,15 @@ from backupsync_worker.data.readers import (
     MicroBatchTask,
     Reading,
     ReadTwice,
-    ShardPosition,
     Task,
     has_own_getitems,
     length_of,
-    own_shard,
     wrong_split,
 )
+from backupsync_worker.data.sharded_stream import ShardedStream
 from backupsync_worker.data.short_batch import ShortBatch
-from backupsync_worker.data.stream_progress import APPROXIMATE_RESUME, StreamMessage, StreamProgress
+from backupsync_worker.data.stream_opening import open_stream
+from backupsync_worker.data.stream_progress import JobLink, StreamMessage, StreamProgress
 from backupsync_worker.data.stream_reader import StreamReader
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.device import pinned, to_device
@@ -63,6 +64,9 @@ _TRIAL_EXAMPLES: Final = 32
 """The examples that show whether `__getitems__` treats each by itself. They cost one read at the start."""
 _TRIALS: Final = 3
 """How many samples are tried for that, since one may have an unreadable example."""
+
+_Key = int | DataShardBatch
+"""Identifies a mini-batch: its number in the data, or in one of a stream's data shards."""
 
 _log = logging.getLogger(__name__)
 
@@ -117,13 +121,15 @@ class Batches:
         saves_state: bool = False,
         legacy: bool = False,
         checks: DataChecks | None = None,
+        is_other_dataset: bool = False,
     ) -> None:
         """A ticket has `steps` mini-batches, and this process gets `micro_batches` parts of each.
 
         With `balanced`, tickets are those of a job with `minBatchSize`. `send` tells the job about a
         stream, and with `saves_state` also sends its `state_dict`. `legacy` is for a job that began before
         wire version 15, whose tickets must keep their examples and random numbers. With `checks`, which
-        outlive this object, `begin` must come before the first `get`.
+        outlive this object, `begin` must come before the first `get`. `is_other_dataset` means that a script
+        has switched to this dataset from another.
         """
         self._checks = checks
         self._balanced = balanced
@@ -142,39 +148,14 @@ class Batches:
         self._collator = Collator(custom, seed, micro_batches, self._step_size, local_rank, sizes)
         self._length = None if isinstance(dataset, IterableDataset) else length_of(dataset)
         KEPT_GENERATORS.collect(dataset=dataset, collate=custom)
-        self._shard: ShardPosition | None = None
         self._wrong_split: reasons.Remark | None = None
         self._source = DataSource(dataset, None, None, local_rank, False, passes, legacy)
-        self.stream: StreamProgress | None = None
+        self.stream: StreamProgress | ShardedStream | None = None
         self._read: Callable[[Any], Any]
         if self._length is None:
-            place = (0, 1) if reading == "all" else (rank, total)
-            shard = own_shard(dataset, *place, legacy=legacy)
-            self._wrong_split = None if reading == "all" else wrong_split(dataset, rank, total)
-            KEPT_GENERATORS.collect(shard=shard)
-            if shard is not None and reading != "all":
-                self._shard = ShardPosition(total, unread=reading == "first")
-            stream = dataset if shard is None else shard
-            reader = StreamReader(
-                stream,
-                seed,
-                self._batch_size,
-                passes=passes,
-                drop_last=self._loader.drop_last,
-                rank=None if self._shard is None else rank,
-                steps=steps,
-                shards=1 if self._shard is None else total,
-                saves_state=saves_state and reading != "all",
-                legacy=legacy,
-                micro_batch_size=self._micro_batch_size,
-                has_own_collate=custom is not None,
-            )
-            if shard is not None and reading == "again" and not reader.uses_state:
-                notice(*APPROXIMATE_RESUME)
-            own_place = None if self._shard is None else place
-            self._source = self._source._replace(stream=stream, shard=own_place, uses_state=reader.uses_state)
-            self._read = reader
-            self.stream = StreamProgress(reader, self._ask_reader, self._shard, total, send, notice, progress)
+            link = JobLink(send, notice, progress, total)
+            own = DataShard(rank, total)
+            self._open_stream(link, own, reading, saves_state=saves_state, is_other_dataset=is_other_dataset)
         elif not self.batches_per_epoch:
             raise ProgramError(
                 f"spec.training.batchSize = {self._step_size}: the dataset has only {self._length} "
@@ -188,12 +169,12 @@ class Batches:
         self._pool = self._start_pool() if self._loader.workers else None
         self._pin_for = pin_for if pin_for and pin_for.type == "cuda" and self._loader.pin_memory else None
         self._pinning = ThreadPoolExecutor(1, thread_name_prefix="backupsync-pin-memory")
-        self._pending: dict[int, list[Future[Any]]] = {}
+        self._pending: dict[_Key, list[Future[Any]]] = {}
         self._ranges: Mapping[int, ExampleRanges] = {}
         self._epoch = 0
         """The latest epoch that was started."""
-        self._latest = 0
-        """The number of the mini-batch that was requested last."""
+        self._latest: _Key = 0
+        """The mini-batch that was requested last."""
         self._checks_examples = reading == "first" and not legacy and create_pool is LoaderPool
         """Whether `_check_examples` has yet to run. A chief's script has its own pool and its own checks."""
         self._compares_workers = total * local_rank.processes > 1
@@ -205,6 +186,34 @@ class Batches:
         self._unreadable: set[int] = set()
         """Tickets that failed since the last successful read."""
         self._order = EpochOrder(self._length or 0, seed, shuffle=shuffle and self._length is not None)
+
+    def _open_stream(
+        self, link: JobLink, own: DataShard, reading: Reading, *, saves_state: bool, is_other_dataset: bool
+    ) -> None:
+        create_reader = functools.partial(
+            StreamReader,
+            seed=self._collator.seed,
+            batch_size=self._batch_size,
+            passes=self._source.passes,
+            drop_last=self._loader.drop_last,
+            steps=self._batch_size // self._step_size,
+            micro_batch_size=self._micro_batch_size,
+            has_own_collate=self._collator.collate is not None,
+        )
+        stream, self._read, self.stream, uses_state = open_stream(
+            self._dataset,
+            create_reader,
+            self._ask_reader,
+            link,
+            own,
+            reading,
+            saves_state=saves_state,
+            legacy=self._source.is_legacy,
+            is_other_dataset=is_other_dataset,
+        )
+        self._wrong_split = None if reading == "all" else wrong_split(self._dataset, *own)
+        shard = own if self.reads_own_shard else None
+        self._source = self._source._replace(stream=stream, shard=shard, uses_state=uses_state)
 
     @property
     def batches_per_epoch(self) -> int | None:
@@ -220,8 +229,13 @@ class Batches:
 
     @property
     def reads_own_shard(self) -> bool:
-        """Whether the data is this worker's shard of a stream, which no other worker can read."""
-        return self._shard is not None
+        """Whether the data is a sharded stream, of which this worker reads only a part."""
+        return isinstance(self.stream, ShardedStream)
+
+    @property
+    def mobility(self) -> Mobility | None:
+        """For a sharded stream, whether this worker can continue the data shards of others, or why not."""
+        return self.stream.mobility if isinstance(self.stream, ShardedStream) else None
 
     @property
     def is_keyed(self) -> bool:
@@ -240,6 +254,8 @@ class Batches:
             self._refuse_split(self._wrong_split, job_has_trained=job_has_trained)
         self._has_begun = True
         has_copy_in_loader = self._pool is not None and not self._pool.is_forked
+        if may_have_changed and isinstance(self.stream, ShardedStream):
+            self.stream.follow_changes()
         if may_have_changed and has_copy_in_loader:
             self._update_loaders()
         if may_have_changed and job_has_trained:  # the other workers have read it before the change
@@ -263,7 +279,8 @@ class Batches:
 
     def set_ranges(self, ranges: Mapping[int, ExampleRanges]) -> None:
         """Make these tickets read these examples, and all others their usual ones."""
-        self._drop([ticket for ticket in self._pending if ranges.get(ticket) != self._ranges.get(ticket)])
+        tickets = [key for key in self._pending if isinstance(key, int)]
+        self._drop([ticket for ticket in tickets if ranges.get(ticket) != self._ranges.get(ticket)])
         self._ranges = ranges
 
     def _used_examples(self, length: int) -> int:
@@ -304,23 +321,24 @@ class Batches:
         If it continues a gradient of several mini-batches, `first` is the ticket of that gradient.
         Raises EndOfData at the end of a stream, and whatever the dataset raises.
         """
-        number = ticket
-        if self._shard is not None:
-            number, next_ticket = self._shard.take(
-                ticket if first is None else first, continues=first is not None
-            )
-        self._latest = number
+        key: _Key = ticket
+        next_key: _Key | None = next_ticket
+        if isinstance(self.stream, ShardedStream):
+            key, next_key = self.stream.take(ticket, next_ticket, first)
+        self._latest = key
+        number = _number_of(key)
         if self._checks is not None:
             self._checks.before_read(number)
         with fork_rng():
-            collated = self._wait_for(number, next_ticket)
+            collated = self._wait_for(key, next_key)
         if self.stream is not None:
             self.stream.reached(ticket if first is None else first)
         if not collated:
             raise EndOfData
         epoch = collated[0].stream_epoch if self._length is None else self._epoch_of(ticket)
         if self._checks is not None:
-            self._checks.after_read(number, epoch, collated[0])
+            shard = key.shard if isinstance(key, DataShardBatch) else None
+            self._checks.after_read(number, epoch, collated[0], shard)
             self._check_examples(number)
         batches = [
             MicroBatch(to_device(data, self._device, self._loader.pin_memory), count, share, epoch)
@@ -338,10 +356,11 @@ class Batches:
         task = ReadTwice(ticket, tuple(self._sample(0, COMPARED_EXAMPLES)))
         self._checks.check_examples(self._read, task, self._pool, compares_workers=self._compares_workers)
 
-    def _wait_for(self, number: int, next_number: int | None) -> list[Collated]:
+    def _wait_for(self, key: _Key, next_key: _Key | None) -> list[Collated]:
+        number = _number_of(key)
         while True:
             with nullcontext() if self.stream is None else self.stream.reading(number):
-                collated = self._collated(number, next_number)
+                collated = self._collated(key, next_key)
             if collated is not None:
                 return collated
             self._progress()
@@ -357,14 +376,14 @@ class Batches:
 
     def read_again_if_short(self) -> ShortBatch | None:
         """Return the examples of the last `get`, if they are readable and end with a short mini-batch."""
-        number = self._latest
+        number = _number_of(self._latest)
         is_reduced = self._balanced and BatchRange.of(number, self._batch_size).size < self._batch_size
         is_full = self._length is not None and len(self.indices(number)) % self._step_size == 0
         if self._loader.drop_last or is_reduced or is_full:
             return None
         try:
             with fork_rng():
-                examples = self._read_for_collate(number)
+                examples = self._read_for_collate(self._latest)
         except Exception:  # the caller reports the first error
             return None
         size = len(examples) % self._step_size
@@ -380,11 +399,11 @@ class Batches:
             is_whole_epoch=self.batches_per_epoch == 1,
         )
 
-    def _read_for_collate(self, number: int) -> list[Any]:
+    def _read_for_collate(self, key: _Key) -> list[Any]:
         """Return what `_collate_part` takes: the examples, or their indices if it has to read them itself."""
         if not self._in_blocks:
-            return self.indices(number)
-        return [example for task in self._tasks(number) for example in self._read_block(task)]
+            return self.indices(_number_of(key))
+        return [example for task in self._tasks(key) for example in self._read_block(task)]
 
     def _read_block(self, task: Any) -> Any:
         while True:
@@ -425,8 +444,8 @@ class Batches:
 
     def lost(self, tickets: Iterable[int]) -> None:
         """Record tickets whose gradients were not applied, so that a sharded stream repeats them."""
-        if self._shard is not None:
-            self._shard.lost(tickets)
+        if isinstance(self.stream, ShardedStream):
+            self.stream.lost(tickets)
 
     def close(self) -> None:
         """Stop the loader processes."""
@@ -441,15 +460,16 @@ class Batches:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _collated(self, number: int, next_number: int | None) -> list[Collated] | None:
+    def _collated(self, key: _Key, next_key: _Key | None) -> list[Collated] | None:
         """Return a mini-batch's micro-batches: [] at the end of a stream, None if it is not reached yet."""
+        number = _number_of(key)
         if self.batches_per_epoch is not None:
             epoch, _ = self._locate(batch_index(number) if number in self._ranges else number)
             self._start_epoch(epoch)
         if self._in_blocks is None:
             self._in_blocks = self._read_block(self._blocks_question(number))
         try:
-            return self._read_and_collate(number, next_number)
+            return self._read_and_collate(key, next_key)
         except Exception as error:
             is_from_example = getattr(error, UNREADABLE_INDEX, None) is not None
             if not (self._may_need_whole and self._in_blocks) or is_from_example:
@@ -467,13 +487,14 @@ class Batches:
         assert self._length is not None
         return random.Random(number).sample(range(self._length), min(self._length, count))
 
-    def _read_and_collate(self, number: int, next_number: int | None) -> list[Collated] | None:
+    def _read_and_collate(self, key: _Key, next_key: _Key | None) -> list[Collated] | None:
+        number = _number_of(key)
         if not self._loader.workers:
-            return self._collator(number, [self._read(task) for task in self._tasks(number)])
-        futures = self._pending.pop(number, None) or self._submit(number)
-        self._drop([n for n in self._pending if n != next_number])
-        if next_number is not None and next_number not in self._pending:
-            self._pending[next_number] = self._submit(next_number)
+            return self._collator(number, [self._read(task) for task in self._tasks(key)])
+        futures = self._pending.pop(key, None) or self._submit(key)
+        self._drop([other for other in self._pending if other != next_key])
+        if next_key is not None and next_key not in self._pending:
+            self._pending[next_key] = self._submit(next_key)
         if not self._loaders_collate and not self._pins:
             return self._collator(number, [future.result() for future in futures])
         try:
@@ -483,9 +504,10 @@ class Batches:
             return None
         return collated
 
-    def _tasks(self, number: int) -> list[Any]:
+    def _tasks(self, key: _Key) -> list[Any]:
         if self._length is None:
-            return [number]
+            return [key]
+        number = _number_of(key)
         if not self._in_blocks:
             return self._micro_batch_tasks(number)
         indices = self.indices(number)
@@ -559,16 +581,17 @@ class Batches:
                 return changed
         return pool.renew(self._read)
 
-    def _drop(self, numbers: list[int]) -> None:
+    def _drop(self, keys: Iterable[_Key]) -> None:
         """Cancel prefetched mini-batches."""
-        for number in numbers:
-            for future in self._pending.pop(number):
+        for key in keys:
+            for future in self._pending.pop(key):
                 future.cancel()
 
-    def _submit(self, number: int) -> list["Future[Any]"]:
+    def _submit(self, key: _Key) -> list["Future[Any]"]:
         if self._pool is None:
             self._pool = self._start_pool()
-        tasks = self._tasks(number)
+        number = _number_of(key)
+        tasks = self._tasks(key)
         whole = self._loaders_collate
         futures = self._pool.submit_whole(number, tasks) if whole else list(map(self._pool.submit, tasks))
         if not self._pins:
@@ -596,6 +619,15 @@ class Batches:
         return [part._replace(data=pinned(part.data, self._pin_for)) for part in parts]
 
     def _start_pool(self) -> LoaderPool:
+        try:
+            return self._create_loaders()
+        except ProgramError:
+            # The whole stream may not be picklable, although its data shard is.
+            if not isinstance(self.stream, ShardedStream) or not self.stream.give_up_other_shards():
+                raise
+        return self._create_loaders()
+
+    def _create_loaders(self) -> LoaderPool:
         # A stream has one position, hence one process.
         processes = self._loader.workers if self._length is not None else 1
         if self._loaders_collate:
@@ -615,3 +647,7 @@ class Batches:
         )
         self._loaders_collate = False
         self._pending = {}
+
+
+def _number_of(key: _Key) -> int:
+    return key.number if isinstance(key, DataShardBatch) else key

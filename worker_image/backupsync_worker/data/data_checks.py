@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from backupsync import reasons
 from backupsync.reasons import Notice
 from backupsync.wire.data_comparison import MIN_REPEATS, DataComparison
-from backupsync.wire.messages import DataFingerprint
+from backupsync.wire.messages import DataFingerprint, DataShard
 from backupsync_worker.data.collate import Collated
 from backupsync_worker.data.dataset_checks import LoaderCheck, fingerprints_of_examples
 from backupsync_worker.data.fingerprints import fingerprint, has_different_examples
@@ -39,8 +39,8 @@ class DataSource(NamedTuple):
     dataset: Any
     stream: Any
     """The stream or its shard; None for a map-style dataset."""
-    shard: tuple[int, int] | None
-    """The rank and the number of shards, if the stream is this worker's own."""
+    shard: DataShard | None
+    """Set if the stream is the data shard of this worker's rank."""
     local_rank: LocalRank
     uses_state: bool
     passes: int
@@ -98,15 +98,15 @@ class DataChecks:
             self._send_all(self._watch.look())
         self._watched_number = number
 
-    def after_read(self, number: int, epoch: int, part: Collated) -> None:
-        """Check the first micro-batch of a mini-batch, which has this `number` in the data or the shard."""
+    def after_read(self, number: int, epoch: int, part: Collated, shard: DataShard | None = None) -> None:
+        """Check the first micro-batch of a mini-batch, which has this `number` in the data or its `shard`."""
         source = self._source
         assert source is not None
-        rank, shards = source.shard or (0, 1)
-        number_in_job = (number * shards + rank) * source.local_rank.processes + source.local_rank.process
+        index, shards = shard or (0, 1)
+        number_in_job = (number * shards + index) * source.local_rank.processes + source.local_rank.process
         if part.examples:  # otherwise it only pads the short mini-batch of several processes
             self.hash_batch(epoch, number_in_job % _NUMBERS, part.data)
-        if part.findings is not None:
+        if part.findings is not None and shard == source.shard:  # a number does not say of which data shard
             self._report_findings(source, part.findings)
         self._loader_check.after_read(epoch)
 

@@ -224,17 +224,23 @@ def _remedy(dataset: Any) -> str:
 
 
 def own_shard(dataset: Any, rank: int, total: int, *, legacy: bool = False) -> Any:
-    """Return this worker's shard of a stream, or None if every worker reads all of it.
+    """Return this worker's data shard of a stream, or None if every worker reads all of it.
 
-    The `shard(num_shards, index)` of Hugging Face and TensorFlow is ignored: it divides by files, and there
-    may be fewer files than workers. A stream that was split for one node is whole, except in a `legacy` job.
+    A stream that was split for one node is whole, except in a `legacy` job.
     """
     if (split := node_split(dataset)) is not None:
         return dataset if split.world_size > 1 or legacy else None
+    return dataset.shard(rank, total) if has_shard_method(dataset) else None
+
+
+def has_shard_method(dataset: Any) -> bool:
+    """Whether a stream has `shard(rank, total)`.
+
+    The `shard(num_shards, index)` of Hugging Face and TensorFlow does not count: it divides by files, and
+    there may be fewer files than workers.
+    """
     shard = getattr(dataset, "shard", None)
-    if not callable(shard) or {"num_shards", "index"} <= inspect.signature(shard).parameters.keys():
-        return None
-    return shard(rank, total)
+    return callable(shard) and not {"num_shards", "index"} <= inspect.signature(shard).parameters.keys()
 
 
 def wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:
@@ -256,7 +262,7 @@ Reading = Literal["first", "again", "all"]
 
 
 class ShardPosition:
-    """Tracks a worker's position in its shard, where tickets do not identify mini-batches."""
+    """Counts the mini-batches of a worker's own data shard, where the job's tickets do not name them."""
 
     def __init__(self, total: int, *, unread: bool = False) -> None:
         """`unread` means that no worker had this shard before, so reading starts at its beginning."""

@@ -3,7 +3,7 @@
 import dataclasses
 import sys
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -56,22 +56,22 @@ class BatchCache:
     """The most recently read mini-batches, up to `CACHE_BYTES`."""
 
     def __init__(self) -> None:
-        self._batches: OrderedDict[int, tuple[int, StreamExamples]] = OrderedDict()
+        self._batches: OrderedDict[Hashable, tuple[int, StreamExamples]] = OrderedDict()
         self._bytes = 0
 
-    def get(self, number: int) -> StreamExamples | None:
+    def get(self, key: Hashable) -> StreamExamples | None:
         """Return a mini-batch, if the cache has it."""
-        if number not in self._batches:
+        if key not in self._batches:
             return None
-        _, examples = self._batches[number]
+        _, examples = self._batches[key]
         return examples
 
-    def add(self, number: int, examples: StreamExamples) -> None:
+    def add(self, key: Hashable, examples: StreamExamples) -> None:
         """Add a mini-batch, evicting the oldest ones if needed."""
-        if number in self._batches:
+        if key in self._batches:
             return
         size = _ENTRY_BYTES + size_of(examples)
-        self._batches[number] = size, examples
+        self._batches[key] = size, examples
         self._bytes += size
         while self._bytes > CACHE_BYTES:
             _, (size, _) = self._batches.popitem(last=False)

@@ -41,8 +41,8 @@ class Report(NamedTuple):
     """The newest one that it has taken."""
     problem: UnusableStateError | None
     """Why it has stopped using the stream's state."""
-    was_inexact: bool
-    """Whether its shard continues with other examples after a restore."""
+    was_exact: bool | None
+    """Whether it has continued with the same examples after a restore; None if there was none."""
 
 
 class StreamReader:
@@ -63,9 +63,13 @@ class StreamReader:
         legacy: bool = False,
         micro_batch_size: int | None = None,
         has_own_collate: bool = False,
+        cache: BatchCache | None = None,
     ) -> None:
-        """`rank` is set if `dataset` is one of `shards` shards. `batch_size` covers all local `steps`."""
-        self._micro_batch_size = micro_batch_size or batch_size
+        """`batch_size` covers all local `steps`.
+
+        If `dataset` is one of `shards` data shards, `rank` is its index. Their readers may share a `cache`.
+        """
+        self.micro_batch_size = micro_batch_size or batch_size
         self._has_own_collate = has_own_collate
         unit = batch_size // steps if drop_last else 1
         freezes_epoch = not legacy and epoch_changes_examples(dataset)
@@ -83,7 +87,7 @@ class StreamReader:
         self._cursor: Cursor | None = None
         """There is only one, because the iterators of a stream may share their position."""
         self._position = 0
-        self._cache = BatchCache()
+        self._cache = cache or BatchCache()
         self._sampler = StreamSampler()
         self._awaited: dict[int, StreamExamples | None] = {}
         """Mini-batches that were not reached in time. A prefetch may pass them, and they may be large."""
@@ -92,7 +96,10 @@ class StreamReader:
         self._given: Snapshot | None = None
         self._unreported: Snapshot | None = None
         self._problem: UnusableStateError | None = None
-        self._was_inexact = False
+        self._was_exact: bool | None = None
+        self._no_snapshot_before = 0
+        """After an inexact restore, the mini-batch that was wanted. Another restore on the way there would
+        lose a second shuffle buffer."""
 
     def __call__(self, task: int | Exchange) -> Any:
         """Return the examples of a mini-batch: [] past the end, None if it is not reached yet."""
@@ -111,14 +118,26 @@ class StreamReader:
     def _exchange(self, exchange: Exchange) -> Report:
         if exchange.snapshot is not None and exchange.snapshot.epoch < self._passes:
             self._given = exchange.snapshot
-        report = Report(self._position, self._unreported, self._problem, self._was_inexact)
+            if self._has_missed(exchange.snapshot):
+                self._cursor = None
+        report = Report(self._position, self._unreported, self._problem, self._was_exact)
         self._unreported = None
         self._problem = None
-        self._was_inexact = False
+        self._was_exact = None
         return report
 
+    def _has_missed(self, snapshot: Snapshot) -> bool:
+        """Whether another worker has read this data shard further, so that its state is the better start."""
+        is_shard = self.batching.rank is not None
+        return (
+            is_shard
+            and self.uses_state
+            and self._cursor is not None
+            and self._cursor.number < snapshot.number
+        )
+
     def _find(self, number: int) -> StreamExamples | None:
-        if (known := self._awaited.pop(number, None) or self._cache.get(number)) is not None:
+        if (known := self._awaited.pop(number, None) or self._cache.get((self.batching, number))) is not None:
             return known
         deadline = time.monotonic() + PROGRESS_SECONDS
         while self._end is None or number < self._end:
@@ -128,7 +147,7 @@ class StreamReader:
             read_number = cursor.number - 1
             if examples:
                 self._sampler.add(read_number, examples, begins_epoch=read_number == cursor.epoch_start)
-                self._cache.add(read_number, examples)
+                self._cache.add((self.batching, read_number), examples)
                 if read_number == number:
                     return examples
                 if read_number in self._awaited:
@@ -143,11 +162,12 @@ class StreamReader:
             return self._cursor
         epoch = bisect_right(self._epoch_starts, number) - 1
         start = self._epoch_starts[epoch]
+        self._no_snapshot_before = 0
         restored = self._restored(start, number)
         self._taker = SnapshotTaker() if self.uses_state else None
         if restored is None and self._has_one_position:
             self._rewind()
-        self._cursor = restored or Cursor(self._dataset, self.batching, epoch, start, self._micro_batch_size)
+        self._cursor = restored or Cursor(self._dataset, self.batching, epoch, start, self.micro_batch_size)
         return self._cursor
 
     def _rewind(self) -> None:
@@ -168,12 +188,13 @@ class StreamReader:
         latest = max(usable, key=lambda snapshot: snapshot.number)
         try:
             cursor, is_exact = restore(
-                self._dataset, latest, self._micro_batch_size, must_be_exact=self.batching.rank is None
+                self._dataset, latest, self.micro_batch_size, must_be_exact=self.batching.rank is None
             )
         except UnusableStateError as error:
             self._stop_using_state(error)
             return None
-        self._was_inexact = self._was_inexact or not is_exact
+        self._was_exact = is_exact and self._was_exact is not False
+        self._no_snapshot_before = 0 if is_exact else number
         if cursor.epoch >= self._passes:  # a shard has lost the last of its examples
             self._end = cursor.number
         return cursor
@@ -202,7 +223,7 @@ class StreamReader:
 
     def _read_with_snapshots(self, cursor: Cursor) -> StreamExamples:
         try:
-            if self._taker is not None:
+            if self._taker is not None and cursor.number >= self._no_snapshot_before:
                 self._taker.before(cursor)
         except UnusableStateError as error:
             self._stop_using_state(error)

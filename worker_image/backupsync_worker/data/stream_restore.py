@@ -21,7 +21,7 @@ from backupsync_worker.data.state_encoding import decode_state, encode_state, ex
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor
 from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError, has_state
-from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, global_generators
 
 _SHARED_BYTES: Final = 16 << 20
 """An array of this size is taken for data that the stream only reads, and is not copied."""
@@ -64,7 +64,11 @@ def restore(
     for attempt in attempts:
         with _errors_of_stream():
             cursor = Cursor(
-                _copy_of(dataset), snapshot.batching, snapshot.epoch, snapshot.epoch_start, micro_batch_size
+                copy_of_stream(dataset),
+                snapshot.batching,
+                snapshot.epoch,
+                snapshot.epoch_start,
+                micro_batch_size,
             )
             if _reads_the_same(cursor, snapshot, attempt):
                 return cursor, not drops_buffer
@@ -90,10 +94,10 @@ def begin_next_pass(dataset: Any, cursor: Cursor) -> StreamExamples:
         between_passes = encode_state(cursor.state_dict())
         examples = cursor.read()
         content = example_bytes(examples)
-        unread = Cursor(_copy_of(dataset), cursor.batching, epoch, number, cursor.micro_batch_size)
+        unread = Cursor(copy_of_stream(dataset), cursor.batching, epoch, number, cursor.micro_batch_size)
         if example_bytes(unread.read()) == content:
             return examples
-        loaded = Cursor(_copy_of(dataset), cursor.batching, epoch, number, cursor.micro_batch_size)
+        loaded = Cursor(copy_of_stream(dataset), cursor.batching, epoch, number, cursor.micro_batch_size)
         is_explained = (
             example_bytes(loaded.read_from(decode_state(between_passes), number, number)) == content
         )
@@ -134,9 +138,10 @@ def _errors_of_stream() -> Iterator[None]:
         raise UnusableStateError(f"restoring it raised {type(error).__name__}: {error}") from error
 
 
-def _copy_of(dataset: Any) -> Any:
+def copy_of_stream(dataset: Any, *, shares_kept_generators: bool = True) -> Any:
     """Copy a stream, except for its large data, a model, and the generators that the job seeds."""
-    shared = {id(generator): generator for generator in KEPT_GENERATORS.reseeded()}
+    generators = KEPT_GENERATORS.reseeded() if shares_kept_generators else global_generators()
+    shared = {id(generator): generator for generator in generators}
     seen = set(shared)
     pending = [dataset]
     while pending:

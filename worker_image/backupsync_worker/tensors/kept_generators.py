@@ -44,7 +44,7 @@ class KeptGenerators:
         """The generators that have a seed of their own, which are left alone."""
         self._enabled = False
         self._patches = ExitStack()
-        self._digest = b""
+        self.digest = b""
         """Determines the seed of the next `random.Random()`."""
 
     def enable(self) -> None:
@@ -79,7 +79,7 @@ class KeptGenerators:
 
     def reseeded(self) -> list[Any]:
         """Return the generators that `seed_everything` seeds, which a copy of a dataset must share."""
-        return [*self._generators.values(), *_global_generators()]
+        return [*self._generators.values(), *global_generators()]
 
     def forget_seeded(self) -> None:
         """Forget the generators that the program has seeded itself since the last `seed`."""
@@ -96,6 +96,29 @@ class KeptGenerators:
             for path, generator, _ in find_generators({"": value})
             if id(generator) in names or _is_global(generator)
         }
+
+    def own_names_in(self, value: Any) -> dict[str, str]:
+        """Return the names of the kept generators in `value` by path, which also finds them in a copy."""
+        names = {id(generator): name for name, generator in self._generators.items()}
+        found = find_generators({"": value})
+        return {path: names[id(generator)] for path, generator, _ in found if id(generator) in names}
+
+    @contextmanager
+    def including(self, generators: dict[str, Any]) -> Iterator[None]:
+        """Keep these generators for a while, in place of any with the same names.
+
+        `generators` gains those that are collected meanwhile, and loses those that the program seeds.
+        """
+        own = self._generators
+        replaced = own.keys() & generators.keys()
+        self._generators = own | generators
+        try:
+            yield
+        finally:
+            kept = self._generators
+            generators.clear()
+            generators.update({name: one for name, one in kept.items() if own.get(name) is not one})
+            self._generators = {name: one for name, one in own.items() if name in kept or name in replaced}
 
     def adopt(self, value: Any, names: dict[str, str] | None) -> None:
         """Keep the generators in an unpickled `value` under the names that they have in the worker."""
@@ -135,7 +158,7 @@ class KeptGenerators:
 
     def seed(self, digest: bytes) -> None:
         """Seed the kept generators, and the next `random.Random()`."""
-        self._digest = digest
+        self.digest = digest
         self.seed_existing(digest)
 
     def seed_existing(self, digest: bytes) -> None:
@@ -146,11 +169,11 @@ class KeptGenerators:
 
     def save(self) -> Callable[[], None]:
         """Return a function that restores the generators to their current state."""
-        digest = self._digest
+        digest = self.digest
         restorers = {name: save_generator(generator) for name, generator in list(self._generators.items())}
 
         def restore() -> None:
-            self._digest = digest
+            self.digest = digest
             for name, restore_one in restorers.items():
                 if name in self._generators:
                     restore_one()
@@ -163,8 +186,8 @@ class KeptGenerators:
         """Replaces `Random.seed`. A library keeps the system's entropy, since it may need unique names."""
         vars(generator)[_PYTHON_UNSEEDED] = a is None or isinstance(a, Entropy)
         if a is None and _is_created_by_program():
-            self._digest = hashlib.sha256(self._digest).digest()
-            a = self._digest
+            self.digest = hashlib.sha256(self.digest).digest()
+            a = self.digest
         seed(generator, a, version)
 
 
@@ -182,12 +205,13 @@ def _reduce_python_generator(reduce: Callable[..., Any], generator: random.Rando
     return reduce(generator)
 
 
-def _global_generators() -> tuple[Any, ...]:
+def global_generators() -> tuple[Any, ...]:
+    """Return the generators behind the random functions of torch, NumPy and Python."""
     return torch.default_generator, np.random.mtrand._rand, vars(random)["_inst"]
 
 
 def _is_global(generator: Any) -> bool:
-    return generator in _global_generators()
+    return generator in global_generators()
 
 
 def _is_unseeded(generator: Any) -> bool:

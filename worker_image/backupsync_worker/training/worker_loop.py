@@ -187,7 +187,7 @@ class WorkerLoop:
             lambda: self.batches_per_epoch,
             flat.frozen(),
             self._dataset_length,
-            lambda: self._batches is not None and self._batches.reads_own_shard,
+            lambda: None if self._batches is None else self._batches.mobility,
         )
         return info
 
@@ -204,6 +204,7 @@ class WorkerLoop:
                 loader=training.loader,
                 steps=self._steps,
                 balanced=training.min_batch_size is not None,
+                is_other_dataset=self._dataset is not None,
             )
             self._dataset = dataset
 
@@ -480,6 +481,7 @@ class WorkerLoop:
             if task.is_share:
                 task.end_with_data()
             elif not task.has_ended:
+                self._member.inbox.allow_reassignment()  # the ticket may return for another data shard
                 self._member.send(Exhausted(assign.iteration, assign.ticket))
             return False
         except Exception as error:

@@ -1,0 +1,138 @@
+"""Reads several data shards of a stream in turn, in the worker or in its one loader process."""
+
+import random
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from backupsync.wire.messages import DataShard, DataShardBatch
+from backupsync_worker.data.stream_reader import Exchange, StreamReader
+from backupsync_worker.data.stream_restore import copy_of_stream, restore
+from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
+from backupsync_worker.tensors.generator_search import find_generators
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
+from backupsync_worker.tensors.seeding import fork_rng, seed_everything
+
+
+class ShardExchange(NamedTuple):
+    """An `Exchange` with the reader of one data shard."""
+
+    shard: DataShard
+    exchange: Exchange
+
+
+class KeepOnly(NamedTuple):
+    """Asks to close all data shards but these."""
+
+    shards: tuple[DataShard, ...]
+
+
+class TryRestore(NamedTuple):
+    """Asks whether a data shard continues with the same examples after a restore. No reader is changed."""
+
+    shard: DataShard
+    snapshot: Snapshot
+
+
+class OpenShard(NamedTuple):
+    """A data shard, and the unseeded generators that only it refers to, by name."""
+
+    stream: Any
+    generators: dict[str, Any]
+
+
+class ShardOpener:
+    """Opens any data shard as its own worker does at its start.
+
+    A method `shard` may draw random numbers, shuffle the dataset's files in place, or return parts that share
+    a position. So each call gets the random state and a copy of the dataset from before the first call.
+    """
+
+    def __init__(self, dataset: Any) -> None:
+        """Create it before `dataset.shard` is called. Raises whatever copying the dataset raises."""
+        self._python_state = random.getstate()
+        self._numpy_state = np.random.get_state()
+        self._torch_state = torch.get_rng_state()
+        self._digest = KEPT_GENERATORS.digest
+        self.copy_again(dataset)
+
+    def copy_again(self, dataset: Any) -> None:
+        """Open all further data shards from the dataset as it is now."""
+        with fork_rng():  # copying a generator draws a seed
+            self._dataset = copy_of_stream(dataset, shares_kept_generators=False)
+        self._generator_names = KEPT_GENERATORS.own_names_in(dataset)
+
+    def open(self, shard: DataShard) -> OpenShard:
+        """Return a new data shard that shares no position with any other."""
+        with fork_rng():
+            dataset = copy_of_stream(self._dataset, shares_kept_generators=False)
+            seed_everything(0)  # in a new loader process, this also takes over NumPy's entropy
+            KEPT_GENERATORS.seed(self._digest)
+            random.setstate(self._python_state)
+            np.random.set_state(self._numpy_state)
+            torch.set_rng_state(self._torch_state)
+            stream = dataset.shard(*shard)
+        names = self._generator_names
+        generators = {
+            names[path]: generator for path, generator, _ in find_generators({"": dataset}) if path in names
+        }
+        with KEPT_GENERATORS.including(generators):
+            KEPT_GENERATORS.collect(shard=stream)
+        return OpenShard(stream, generators)
+
+
+class ShardReaders:
+    """The readers of the data shards that a worker holds. Each keeps its position; all share one cache."""
+
+    def __init__(
+        self,
+        own: DataShard,
+        stream: Any,
+        create_reader: Callable[..., StreamReader],
+        opener: ShardOpener | None,
+    ) -> None:
+        """`stream` is the worker's `own` data shard. Without an `opener`, it can read no other."""
+        self.opener = opener
+        self._create_reader = create_reader
+        self._readers = {own: self._reader_of(own, stream)}
+        self._generators: dict[DataShard, dict[str, Any]] = {own: {}}
+
+    def __call__(self, task: DataShardBatch | ShardExchange | KeepOnly | TryRestore) -> Any:
+        """Return what the data shard's `StreamReader` returns for the task."""
+        if isinstance(task, KeepOnly):
+            return self._keep_only(task.shards)
+        if isinstance(task, TryRestore):
+            return self._is_exact(task)
+        shard, question = task
+        reader = self.reader(shard)
+        with KEPT_GENERATORS.including(self._generators[shard]):
+            return reader(question)
+
+    def reader(self, shard: DataShard) -> StreamReader:
+        """Return the reader of a data shard, which is opened if necessary."""
+        if shard not in self._readers:
+            assert self.opener is not None
+            stream, self._generators[shard] = self.opener.open(shard)
+            self._readers[shard] = self._reader_of(shard, stream)
+        return self._readers[shard]
+
+    def _reader_of(self, shard: DataShard, stream: Any) -> StreamReader:
+        return self._create_reader(stream, rank=shard.index, shards=shard.total)
+
+    def _keep_only(self, shards: tuple[DataShard, ...]) -> None:
+        for shard in self._readers.keys() - shards:
+            del self._readers[shard]
+            del self._generators[shard]
+
+    def _is_exact(self, task: TryRestore) -> bool:
+        assert self.opener is not None
+        stream, generators = self.opener.open(task.shard)
+        micro_batch_size = self.reader(task.shard).micro_batch_size
+        try:
+            with fork_rng(), KEPT_GENERATORS.including(generators):
+                restore(stream, task.snapshot, micro_batch_size, must_be_exact=True)
+        except UnusableStateError:
+            return False
+        return True

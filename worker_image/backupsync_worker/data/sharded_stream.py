@@ -1,0 +1,221 @@
+"""The worker's side of a sharded stream: which mini-batch a ticket reads, and what the job is told."""
+
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from contextlib import AbstractContextManager
+from typing import Any, Final
+
+from msgspec import UNSET, structs
+
+from backupsync import reasons
+from backupsync.wire.messages import (
+    Assign,
+    DataShard,
+    DataShardBatch,
+    DataShardReads,
+    Mobility,
+    ShardRead,
+    ShardRestored,
+    StreamState,
+)
+from backupsync_worker.data.fingerprints import fingerprint
+from backupsync_worker.data.readers import ShardPosition
+from backupsync_worker.data.shard_readers import KeepOnly, ShardExchange, ShardReaders, TryRestore
+from backupsync_worker.data.stream_progress import JobLink, StreamMessage, StreamProgress
+
+_STATE_REMEDY: Final = (
+    "if every example matters, give the data shard state_dict() and load_state_dict(), or remove the "
+    "dataset's shard() method"
+)
+APPROXIMATE_RESUME: Final = (
+    reasons.SHARE_TAKEN_OVER,
+    "a worker that replaces another has no state of its data shard, so it reads that again from its start; "
+    "some examples are repeated or skipped if the order differs, or if the position is an estimate",
+    _STATE_REMEDY,
+)
+_NOT_REWOUND: Final = (
+    reasons.SHARE_TAKEN_OVER,
+    "the job has returned to a checkpoint that does not say how far each data shard was read, so the "
+    "examples that were trained on since then are skipped",
+    _STATE_REMEDY,
+)
+
+
+class ShardedStream:
+    """Follows the job's tickets through a worker's data shards, whose readers may be in a loader process.
+
+    The aggregator names each ticket's data shard and mini-batch. Where it does not, the worker reads its own
+    data shard and counts the mini-batches itself: with an older aggregator, with a chief, in the replay of an
+    older trace, and in a script that has passed its dataset late or has switched it.
+    """
+
+    def __init__(
+        self,
+        dataset: Any,
+        readers: ShardReaders,
+        own: DataShard,
+        position: ShardPosition,
+        mobility: Mobility,
+        submit: Callable[[Any], "Future[Any]"],
+        link: JobLink,
+        *,
+        reports_reads: bool,
+    ) -> None:
+        """`position` is that of the `own` data shard. With `reports_reads`, the job is told how it moves."""
+        self._dataset = dataset
+        self._fingerprint = fingerprint(dataset)
+        self._readers = readers
+        self._own = own
+        self._position = position
+        self._mobility = mobility
+        self._submit = submit
+        self._link = link
+        self._reports_reads = reports_reads
+        self._batching = readers.reader(own).batching
+        self._uses_state = readers.reader(own).uses_state
+        self._progress: dict[DataShard, StreamProgress] = {}
+        self._held: tuple[DataShard, ...] = (own,)
+        self._current = own
+        """The data shard of the mini-batch that was requested last."""
+        self._reads: DataShardReads | None = None
+        """What the latest assignment has named; None while the worker counts for itself."""
+        self._latest_assign: Assign | None = None
+
+    @property
+    def mobility(self) -> Mobility:
+        """Whether this worker can continue the data shards of others, or why not."""
+        return self._mobility
+
+    def give_up_other_shards(self) -> bool:
+        """Read only the worker's own data shard from now on; return whether that is a change."""
+        if self._readers.opener is None:
+            return False
+        self._readers.opener = None
+        self._mobility = "not-copyable"
+        return True
+
+    def follow_changes(self) -> None:
+        """Open other data shards from the dataset as it is now, if a script has changed it since."""
+        if self._readers.opener is None or fingerprint(self._dataset) == self._fingerprint:
+            return
+        try:
+            self._readers.opener.copy_again(self._dataset)
+        except Exception:  # copying can raise anything
+            self.give_up_other_shards()
+
+    def continue_from(self, assign: Assign) -> None:
+        """Prepare the data shards for the first mini-batch of an assignment."""
+        previous = self._latest_assign
+        self._latest_assign = assign
+        self._reads = self._usable_reads(assign)
+        if self._reads is None:
+            self._continue_own_count(assign, previous)
+            return
+        if self._reads.held is not None and self._readers.opener is not None:
+            self._keep_only(self._reads.held)
+        for ticket, state in self._reads.states.items():
+            self._progress_of(self._shard_for(self._reads.batches[ticket])).give(state)
+        if self._reads.trial is not None and self._readers.opener is not None:
+            self._try_state(self._reads.batches[assign.ticket], self._reads.trial)
+
+    def _usable_reads(self, assign: Assign) -> DataShardReads | None:
+        reads = assign.data_shards
+        if reads is UNSET or self._mobility == "other-dataset":
+            return None
+        are_own = all(batch.shard.index == self._own.index for batch in reads.batches.values())
+        return reads if are_own or self._readers.opener is not None else None
+
+    def _shard_for(self, batch: DataShardBatch) -> DataShard:
+        """A worker that cannot open another data shard keeps its own when the stream is divided again."""
+        return self._own if self._readers.opener is None else batch.shard
+
+    def _keep_only(self, held: tuple[DataShard, ...]) -> None:
+        if held != self._held:
+            self._held = held
+            self._progress = {shard: known for shard, known in self._progress.items() if shard in held}
+            self._submit(KeepOnly(held)).result()
+
+    def _try_state(self, batch: DataShardBatch, state: bytes) -> None:
+        progress = self._progress_of(batch.shard)
+        snapshot = progress.decode(state)
+        is_exact = False
+        if snapshot is not None:
+            with progress.restoring(snapshot, batch.number):
+                is_exact = self._submit(TryRestore(batch.shard, snapshot)).result()
+        self._link.send(ShardRestored(batch.shard, is_exact))
+
+    def _continue_own_count(self, assign: Assign, previous: Assign | None) -> None:
+        """Go to where the job continues, at the start or with a new aggregator, which may have gone back."""
+        position = self._position
+        has_state = self._progress_of(self._own).give(assign.stream_state)
+        has_new_aggregator = previous is not None and previous.epoch != assign.epoch
+        if position.has_begun and not has_new_aggregator:
+            return
+        if has_state and assign.shard_position is not UNSET:
+            position.continue_at(assign.shard_position)
+        elif has_new_aggregator and assign.iteration == 0:
+            position.continue_at(0)
+        elif previous is not None and assign.iteration < previous.iteration:
+            self._link.notice(*_NOT_REWOUND)
+        elif self._uses_state and position.is_estimated:
+            self._link.notice(*APPROXIMATE_RESUME)
+
+    def take(
+        self, ticket: int, next_ticket: int | None, first: int | None
+    ) -> tuple[DataShardBatch, DataShardBatch | None]:
+        """Return the mini-batch of a ticket, and the one to prefetch.
+
+        If the ticket continues a gradient of several mini-batches, `first` is the ticket of that gradient.
+        """
+        reads = self._reads
+        if reads is None:
+            self._current = self._own
+            number, following_number = self._position.take(
+                ticket if first is None else first, continues=first is not None
+            )
+            return DataShardBatch(self._own, number), DataShardBatch(self._own, following_number)
+        batch = reads.batches[ticket]
+        self._current = self._shard_for(batch)
+        following = reads.following if next_ticket is None else reads.batches.get(next_ticket)
+        if following is not None:
+            following = following._replace(shard=self._shard_for(following))
+        return batch._replace(shard=self._current), following
+
+    def lost(self, tickets: Iterable[int]) -> None:
+        """Repeat the mini-batches of these tickets, if the worker has counted them itself."""
+        self._position.lost(tickets)
+
+    def reading(self, number: int) -> AbstractContextManager[None]:
+        """Surround one try to read a mini-batch of the current data shard."""
+        return self._progress_of(self._current).reading(number)
+
+    def not_reached(self, number: int) -> None:
+        """Tell the job how far the reader is, if it is far behind mini-batch `number`."""
+        self._progress_of(self._current).not_reached(number)
+
+    def reached(self, ticket: int) -> None:
+        """Send the job what it needs to continue after the gradient of `ticket`. It never waits."""
+        if self._reads is None and self._reports_reads:
+            self._link.send(ShardRead(ticket, self._position.next_number))
+        progress = self._progress_of(self._current)
+        progress.reached(ticket)
+        if progress.has_unusable_state and self._mobility == "movable":
+            self._mobility = "unusable-state"
+
+    def _progress_of(self, shard: DataShard) -> StreamProgress:
+        if shard not in self._progress:
+            self._progress[shard] = StreamProgress(
+                structs.replace(self._batching, rank=shard.index, shards=shard.total),
+                lambda exchange: self._submit(ShardExchange(shard, exchange)),
+                self._link._replace(send=lambda message: self._send(shard, message)),
+                uses_state=self._uses_state,
+            )
+        return self._progress[shard]
+
+    def _send(self, shard: DataShard, message: StreamMessage) -> None:
+        """Name the data shard only to an aggregator that has named it, as an older one would refuse that."""
+        is_named = self._reads is not None and self._readers.opener is not None
+        if isinstance(message, StreamState) and is_named:
+            self._link.send(structs.replace(message, shard=shard))
+        elif is_named or not isinstance(message, ShardRestored):
+            self._link.send(message)

@@ -1,0 +1,78 @@
+"""Opens a stream for one process: all of it, or the worker's data shard with the means to open others."""
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from backupsync.wire.messages import DataShard, Mobility
+from backupsync_worker.data.readers import Reading, ShardPosition, has_shard_method, own_shard
+from backupsync_worker.data.shard_readers import ShardOpener, ShardReaders
+from backupsync_worker.data.sharded_stream import APPROXIMATE_RESUME, ShardedStream
+from backupsync_worker.data.stream_cache import BatchCache
+from backupsync_worker.data.stream_progress import JobLink, StreamProgress
+from backupsync_worker.data.stream_reader import StreamReader
+from backupsync_worker.data.stream_snapshots import has_state
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
+
+
+class OpenStream(NamedTuple):
+    """A stream that is ready to be read."""
+
+    stream: Any
+    """The stream itself, or the worker's own data shard."""
+    read: StreamReader | ShardReaders
+    """Returns the examples of a mini-batch. A loader process gets a copy of it."""
+    progress: StreamProgress | ShardedStream
+    uses_state: bool
+
+
+def open_stream(
+    dataset: Any,
+    create_reader: Callable[..., StreamReader],
+    submit: Callable[[Any], "Future[Any]"],
+    link: JobLink,
+    own: DataShard,
+    reading: Reading,
+    *,
+    saves_state: bool,
+    legacy: bool,
+    is_other_dataset: bool,
+) -> OpenStream:
+    """Open a stream. `own` is the data shard of the worker's rank, and `submit` passes a task to `read`.
+
+    `is_other_dataset` means that a script has switched to it from another one.
+    """
+    saves_state = saves_state and reading != "all"
+    create_reader = partial(create_reader, saves_state=saves_state, legacy=legacy, cache=BatchCache())
+    opener = None
+    if saves_state and has_shard_method(dataset) and not is_other_dataset:
+        with suppress(Exception):  # copying can raise anything
+            opener = ShardOpener(dataset)
+    shard = own_shard(dataset, *((0, 1) if reading == "all" else own), legacy=legacy)
+    KEPT_GENERATORS.collect(shard=shard)
+    if shard is None or reading == "all":
+        stream = dataset if shard is None else shard
+        reader = create_reader(stream)
+        progress = StreamProgress(reader.batching, submit, link, uses_state=reader.uses_state)
+        return OpenStream(stream, reader, progress, reader.uses_state)
+
+    mobility = "other-dataset" if is_other_dataset else _mobility(dataset, shard, opener)
+    readers = ShardReaders(own, shard, create_reader, opener if mobility == "movable" else None)
+    uses_state = readers.reader(own).uses_state
+    if reading == "again" and not uses_state:
+        link.notice(*APPROXIMATE_RESUME)
+    position = ShardPosition(own.total, unread=reading == "first")
+    sharded = ShardedStream(
+        dataset, readers, own, position, mobility, submit, link, reports_reads=saves_state
+    )
+    return OpenStream(shard, readers, sharded, uses_state)
+
+
+def _mobility(dataset: Any, shard: Any, opener: ShardOpener | None) -> Mobility:
+    if shard is dataset:
+        return "not-independent"
+    if not has_state(shard):
+        return "no-state"
+    return "not-copyable" if opener is None else "movable"
