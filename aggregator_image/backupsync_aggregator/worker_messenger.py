@@ -79,7 +79,8 @@ class Messenger:
         )
         companded = self._spec.packs and not effect.linear_levels and peer.hello.protocol >= wire.COMPANDED
         reads_state = peer.hello.protocol >= wire.CHIEF_STATE
-        stream = effect.stream if peer.hello.protocol >= wire.STREAM_STATES else None
+        data_shards = effect.data_shards if peer.hello.protocol >= wire.DATA_SHARDS else None
+        stream = effect.stream if peer.hello.protocol >= wire.STREAM_STATES and data_shards is None else None
         shard_position = None if stream is None else stream.shard_position
         legacy_data = peer.hello.protocol >= wire.DATA_LOADING and self._has_legacy_data()
         assign = wire.Assign(
@@ -101,6 +102,7 @@ class Messenger:
             stream_state=UNSET if stream is None else stream.state,
             shard_position=UNSET if shard_position is None else shard_position,
             legacy_data=legacy_data or UNSET,
+            data_shards=data_shards or UNSET,
         )
         self._sender.send(peer, assign)
         if sends_parameters and peer.order is not None:  # it starts to compute while they arrive

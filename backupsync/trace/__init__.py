@@ -26,6 +26,8 @@ from backupsync.trace.files import (
     read_trace,
 )
 from backupsync.trace.records import (
+    HANDOVER_EVENT,
+    INEXACT_HANDOVER_EVENT,
     REDISTRIBUTED_NOTE,
     SUMMED_VERSION,
     TRACE_VERSION,
@@ -52,6 +54,8 @@ from backupsync.trace.records import (
 )
 
 __all__ = [
+    "HANDOVER_EVENT",
+    "INEXACT_HANDOVER_EVENT",
     "READABLE",
     "REDISTRIBUTED_NOTE",
     "SUMMED_VERSION",

@@ -15,6 +15,10 @@ SUMMED_VERSION = 3
 """The version of a trace that has a summary."""
 REDISTRIBUTED_NOTE = "Redistributed"
 """The `note` of an update whose N mini-batches were computed by fewer workers."""
+HANDOVER_EVENT = "took-over-data-shard"
+"""The `event` of a worker that continues a data shard which another rank has read."""
+INEXACT_HANDOVER_EVENT = "inexact-data-shard"
+"""The `event` that follows if the data shard's state has left something out, such as a shuffle buffer."""
 
 
 class _Line(Struct, frozen=True, kw_only=True, tag_field="kind", forbid_unknown_fields=True):
@@ -108,6 +112,9 @@ class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
     has its ticket, of which `ticket` is the first, and its `ranges`, or none for its usual examples."""
     pieces: tuple[tuple[int, float], ...] | UnsetType = UNSET
     """The same examples by the ticket of their mini-batch, each with their size in full mini-batches."""
+    data_shards: tuple[tuple[int, int, int], ...] | UnsetType = UNSET
+    """For a sharded stream, what it read for its ticket, or for each of its `batches`: the index of a data
+    shard, the number of data shards, and the number of the mini-batch in that data shard."""
     scale: float = 1.0
     """Factor by which norm clipping scaled it."""
     loss: float | None = None
@@ -352,7 +359,7 @@ class Resized(_Line, tag="resized", frozen=True, kw_only=True):
 
 
 class Membership(_Line, tag="membership", frozen=True, kw_only=True):
-    """A worker joined, or was lost, promoted, fenced or released."""
+    """A worker joined, took over a data shard, or was lost, promoted, fenced or released."""
 
     at: float
     iteration: int

@@ -64,6 +64,7 @@ class Dispatcher:
             wire.CatchingUp: self._on_catching_up,
             wire.StreamState: self._on_stream_state,
             wire.ShardRead: self._on_shard_read,
+            wire.ShardRestored: self._on_shard_restored,
             wire.DataFingerprint: lambda peer, message, _: scripts.compare_data(peer.hello.rank, message),
             wire.Chunk: self._on_chunk,
             wire.Buffers: self._on_chunk,
@@ -184,7 +185,11 @@ class Dispatcher:
         self._feed(events.CatchingUp(peer.member, message.position, message.target))
 
     def _on_stream_state(self, peer: Peer, message: wire.StreamState, _: Buffer | None) -> None:
-        self._feed(events.StreamStateTaken(peer.member, message.first, message.data, message.is_shard))
+        shard = message.shard or None
+        self._feed(events.StreamStateTaken(peer.member, message.first, message.data, message.is_shard, shard))
+
+    def _on_shard_restored(self, peer: Peer, message: wire.ShardRestored, _: Buffer | None) -> None:
+        self._feed(events.ShardRestored(peer.member, message.shard, message.is_exact))
 
     def _on_shard_read(self, peer: Peer, message: wire.ShardRead, _: Buffer | None) -> None:
         self._feed(events.ShardRead(peer.member, message.ticket, message.position))

@@ -82,9 +82,13 @@ class Peer:
 
     def became_ready(self, ready: Ready) -> MemberReady:
         """Return the event for its READY."""
-        reads_own_shard = ready.own_shard is True
         return MemberReady(
-            self.member, ready.holds, ready.batches_per_epoch, ready.dataset_length, reads_own_shard
+            self.member,
+            ready.holds,
+            ready.batches_per_epoch,
+            ready.dataset_length,
+            reads_own_shard=ready.own_shard is True,
+            mobility=ready.mobility or None,
         )
 
     def beat(self, progress: int) -> None:

@@ -8,7 +8,7 @@ from msgspec import UNSET, UnsetType
 from backupsync import reasons
 from backupsync.control_api import DesiredMember
 from backupsync.control_api import MemberId as MemberId  # noqa: PLC0414 -- most events name one
-from backupsync.wire.messages import Commit, Timing, is_exception_reason
+from backupsync.wire.messages import Commit, DataShard, Mobility, Timing, is_exception_reason
 
 DISCONNECTED: Final = "disconnected: "
 """Starts the detail of `MemberLeft` if the worker said goodbye. Its own reason follows."""
@@ -78,6 +78,8 @@ class MemberReady:
     """Its stream has a `shard` method."""
     is_implied: bool = False
     """It comes with a COMMIT, which says nothing about the dataset."""
+    mobility: Mobility | None = None
+    """With `reads_own_shard`, whether it can also read other data shards; None if it is too old to say."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,11 +110,22 @@ class StreamStateTaken:
     first: int
     data: bytes
     is_shard: bool = False
+    shard: DataShard | None = None
+    """With `is_shard`, which data shard; None for the one with the index of the worker's rank."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShardRestored:
+    """A worker has restored a data shard, and has seen whether it continues with the same examples."""
+
+    member: MemberId
+    shard: DataShard
+    is_exact: bool
 
 
 @dataclass(frozen=True, slots=True)
 class ShardRead:
-    """A worker's shard of a stream continues at `position` if the gradient of `ticket` is applied."""
+    """A worker that counts its own mini-batches has read the one before `position` for `ticket`."""
 
     member: MemberId
     ticket: int
@@ -264,6 +277,7 @@ Event = (
     | CatchingUp
     | StreamStateTaken
     | ShardRead
+    | ShardRestored
     | Committed
     | Prepared
     | GradientResent

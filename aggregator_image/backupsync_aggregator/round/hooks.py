@@ -10,7 +10,7 @@ from backupsync_aggregator.round.features import adaptive_wait, chief
 from backupsync_aggregator.round.features.balancing import batch_sizes, small_batches
 from backupsync_aggregator.round.features.evaluation import evaluation_scheduler
 from backupsync_aggregator.round.features.redistribution import redistribution
-from backupsync_aggregator.round.features.streams import streams
+from backupsync_aggregator.round.features.streams import data_shards, shard_reports, streams
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
 
@@ -32,6 +32,7 @@ def on_commit(
     """Time a gradient that has arrived during training, whatever its outcome."""
     adaptive_wait.note_answer(state, worker, assignment)
     batch_sizes.measure(state, worker, assignment, commit, late=late)
+    shard_reports.on_commit(state, worker, assignment, commit)
 
 
 def on_accept(state: State, worker: WorkerState, assignment: Assignment) -> None:
@@ -45,14 +46,15 @@ def on_accept(state: State, worker: WorkerState, assignment: Assignment) -> None
 def after_update(state: State, loss: float | None) -> None:
     """Tell the features of an update with this mean loss, while `state.current` still describes it."""
     chief.await_step(state, loss)
-    streams.note_applied(state)
+    data_shards.note_update(state)
     adaptive_wait.note_late_workers(state)  # first, as it must see whether the iteration was redistributed
     redistribution.close_global_batch(state)
 
 
 def before_iteration(state: State) -> None:
-    """Choose the batch sizes of the iteration that begins, and request an evaluation if one is due."""
+    """Choose the batch sizes and the data shards' readers, and request an evaluation if one is due."""
     batch_sizes.rebalance(state)
+    data_shards.before_iteration(state)
     evaluation_scheduler.request_if_due(state)
 
 
@@ -64,6 +66,7 @@ def before_suspension(state: State) -> None:
 def on_worker_left(state: State, worker: WorkerState) -> None:
     """Tell the features that a worker was lost or dismissed, while it still has its assignment."""
     streams.end_catching_up(state, worker.member)
+    shard_reports.forget(state, worker)
     redistribution.forget(state, worker)
 
 

@@ -3,14 +3,14 @@
 from collections.abc import Iterable
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from msgspec import UNSET, UnsetType
 
 from backupsync.control_api import DesiredMember
 from backupsync.spec import JobSpec
 from backupsync.trace import Gradient, Line
-from backupsync.wire.messages import Commit, Timing
+from backupsync.wire.messages import Commit, Mobility, Timing
 from backupsync_aggregator.round import MemberId, Origin, Round, events
 from backupsync_aggregator.round.effects import (
     AbortEvaluation,
@@ -123,6 +123,7 @@ class Job:
     """A round with invariant checks. A rank means its attempt 1; (rank, attempt) names another."""
 
     dataset_length: int | UnsetType | None = UNSET
+    mobility: Mobility | Literal["older"] | None = None
 
     def __init__(
         self,
@@ -134,10 +135,15 @@ class Job:
         origin: Origin | None = None,
         desire: events.DesiredState | None = None,
         dataset_length: int | UnsetType | None = UNSET,
+        mobility: Mobility | Literal["older"] | None = None,
         **how: Any,
     ) -> None:
-        """`dataset_length` is what the workers report: None for a stream, and UNSET for their own loader."""
-        self.dataset_length = dataset_length
+        """`dataset_length` is what the workers report: None for a stream, and UNSET for their own loader.
+
+        With a `mobility`, they read a sharded stream. Older workers do not say whether it can move.
+        """
+        self.dataset_length = dataset_length if mobility is None else None
+        self.mobility = mobility
         self.spec = spec_of(workers=workers, backups=backups, **how)
         self.origin = origin or Origin()
         wanted = [member(m) for m in (range(workers + backups) if members is None else members)]
@@ -199,7 +205,14 @@ class Job:
         last = self.assignments.get(member(who))
         if holds is None:
             holds = last.iteration if last else -1
-        return self.on(events.MemberReady(member(who), holds, dataset_length=self.dataset_length))
+        ready = events.MemberReady(
+            member(who),
+            holds,
+            dataset_length=self.dataset_length,
+            reads_own_shard=self.mobility is not None,
+            mobility=None if self.mobility == "older" else self.mobility,
+        )
+        return self.on(ready)
 
     def enter(self, *who: int | tuple[int, int]) -> Effects:
         """Let workers join and become ready."""

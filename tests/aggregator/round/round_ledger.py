@@ -3,8 +3,8 @@
 from collections import Counter
 
 from backupsync.spec import JobSpec, Mode
-from backupsync.trace import Ended, Gradient, Iteration, Membership, Resized
-from backupsync.wire.messages import SKIPPED_BATCH, Outcome, Reason
+from backupsync.trace import Ended, Gradient, Iteration, Membership, Noticed, Resized
+from backupsync.wire.messages import SKIPPED_BATCH, DataShardBatch, Outcome, Reason
 from backupsync_aggregator.round import MemberId, Origin
 from backupsync_aggregator.round.effects import (
     Apply,
@@ -43,6 +43,10 @@ class Ledger:
         """Those of the latest update."""
         self.lost: set[int] = set()
         """Tickets whose gradient was dropped or refused."""
+        self.shard_batches: dict[int, DataShardBatch] = {}
+        """The mini-batch of a sharded stream with which each ticket was last assigned."""
+        self.trained_batches: set[DataShardBatch] = set()
+        """Those that were applied, since the stream was last divided."""
         self.finished = False
         self.began = False
         """N is respected, and every change of it is announced."""
@@ -103,6 +107,11 @@ class Ledger:
         )
         assert assign.ticket not in self.spent, "an applied mini-batch must not be reassigned"
         assert self._redistributes or not assign.batches
+        if (reads := assign.data_shards) is not None:
+            assert tuple(reads.batches) == (assign.batches or (assign.ticket,))
+            assert {batch.shard for batch in reads.batches.values()} <= set(reads.held)
+            assert not self.trained_batches & set(reads.batches.values()), "a mini-batch is trained on once"
+            self.shard_batches.update(reads.batches)
         self.assigned[assign.ticket] += 1
         self.open[assign.member] = assign
 
@@ -128,6 +137,9 @@ class Ledger:
         assert [(c.member, c.ticket, c.iteration) for c in apply.contributions] == self.accepted
         assert apply.contributions, "an update without gradients"
         self._tickets = apply.tickets
+        batches = [self.shard_batches.pop(ticket) for ticket in apply.tickets if ticket in self.shard_batches]
+        assert len(set(batches) - self.trained_batches) == len(batches), "a mini-batch is trained on once"
+        self.trained_batches.update(batches)
         self.examples += sum(c.examples for c in apply.contributions)
 
     def _recorded(self, effect: Record, outcomes: list[SendOutcome]) -> None:
@@ -136,6 +148,9 @@ class Ledger:
                 self._gradient(line, outcomes)
             case Iteration() as line:
                 self._iteration(line)
+            case Noticed(reason="DataChanged"):  # the stream is divided again
+                self.shard_batches.clear()
+                self.trained_batches.clear()
             case Resized() as line:
                 self.required = {line.required}
             case Membership(event="exhausted") as line:

@@ -2,7 +2,8 @@
 
 The ledger checks after every event: at most one gradient per rank and iteration unless it is redistributed,
 none stale or partial, exactly N mini-batches unless the trace records why, one outcome per ticket, no ticket
-assigned twice, and no effect after the end. The round must also always be able to make progress.
+assigned twice, and no effect after the end. The round must also always be able to make progress. Of a sharded
+stream, no mini-batch is trained on twice, or passed over without a cause, also by a job that resumes.
 """
 
 from collections import Counter
@@ -13,6 +14,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from hypothesis_examples import examples
 from msgspec import UNSET
 
+from backupsync.trace import Noticed
+from backupsync.wire.messages import DataShard, DataShardBatch
 from backupsync_aggregator.round import MemberId, Origin, events
 
 from .round_dsl import Job
@@ -37,11 +40,25 @@ class HostileWorld(RuleBasedStateMachine):
         origin=st.sampled_from([Origin(), Origin(iteration=3, examples=24, next_ticket=9, returned=(4, 7))]),
         everyone=st.booleans(),
         waits=st.booleans(),
+        mobility=st.sampled_from([None, None, None, "movable", "movable", "no-state"]),
     )
     def begin(
-        self, mode, workers, backups, policy, requeue, ends, batches, evaluates, origin, everyone, waits
+        self,
+        mode,
+        workers,
+        backups,
+        policy,
+        requeue,
+        ends,
+        batches,
+        evaluates,
+        origin,
+        everyone,
+        waits,
+        mobility,
     ):
         backups = backups if mode == "BackupSync" else 0
+        batches = batches if mobility is None else None
         policy = "Wait" if (mode, policy) == ("Async", "Redistribute") else policy
         aggregation = {
             "belowQuorum": {"policy": policy, "deadlineSeconds": 20},
@@ -60,6 +77,7 @@ class HostileWorld(RuleBasedStateMachine):
             training={**ends, "evaluation": evaluation},
             origin=origin,
             dataset_length=(4 * batches - 1 if batches else None) if policy == "Redistribute" else UNSET,
+            mobility=mobility,
         )
         self.attempts = Counter(dict.fromkeys(range(10), 1))
         self.wanted = {MemberId(rank, 1): False for rank in range(workers + backups)}
@@ -246,10 +264,29 @@ class HostileWorld(RuleBasedStateMachine):
         missing = set(allocated) - set(returned) - self.job.ledger.spent - self.job.ledger.lost
         assert not {t for t in missing if self.limit is None or t < self.limit}
 
+    @precondition(lambda self: self.job.mobility and not self.job.origin.next_ticket)
+    @invariant()
+    def a_checkpoint_has_finished_only_the_mini_batches_of_data_shards_that_were_applied_or_given_up(self):
+        job = self.job
+        if any(line.reason == "DataChanged" for line in job.emitted.lines(Noticed)):
+            return
+        stream = job.round.stream
+        finished = {
+            DataShardBatch(DataShard(index, stream.total), number)
+            for index, shard in stream.shards.items()
+            for number in (*range(shard.position), *shard.finished)
+        }
+        applied = {batch for batch in job.ledger.trained_batches if batch.shard.total == stream.total}
+        assert applied <= finished
+        given_up = job.ledger.lost - job.ledger.spent - set(job.round.returned)
+        assert finished - applied <= {job.ledger.shard_batches.get(ticket) for ticket in given_up}
+
     @invariant()
     def enough_live_workers_always_make_progress(self):
         enough = self.job.round.fewest_workers or self.job.round.required
-        if self.job.round.phase == "Training" and self.job.round.live >= enough:
+        # Data shards that cannot move wait for their own workers.
+        is_any_enough = self.job.mobility != "no-state"
+        if self.job.round.phase == "Training" and self.job.round.live >= enough and is_any_enough:
             assert progresses(self.job), "enough workers are live, but the job makes no progress"
 
     @invariant()

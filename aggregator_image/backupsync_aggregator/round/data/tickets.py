@@ -124,6 +124,13 @@ class TicketAllocator:
             return self._returned.pop(0)
         return self._create(_ANY_RANK) if end is None and self.has_new else None
 
+    def take_exactly(self, ticket: int) -> int:
+        """Return a particular ticket, which is either requeued or the next new one."""
+        if ticket == self.next:
+            return self._create(_ANY_RANK)
+        self._returned.remove(ticket)
+        return ticket
+
     def has_tried(self, ticket: int, rank: int) -> bool:
         """Whether the rank was late with a requeued ticket, or could not read it."""
         return rank in self._late.get(ticket, ())

@@ -5,11 +5,18 @@ Evaluation has its state in its own folder. Balancing keeps its state in `SizedT
 """
 
 import math
+from typing import Literal
 
+from backupsync.wire.messages import DataShard, Mobility
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.round.features.redistribution.global_batch import ProgramLimits
-from backupsync_aggregator.round.features.streams.stream_states import SavedStream, StreamStates
+from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions
+from backupsync_aggregator.round.features.streams.shard_readers import ShardReaders
+from backupsync_aggregator.round.features.streams.stream_states import SavedStream, StateHistory
 from backupsync_aggregator.round.workers.worker_state import Assignment
+
+Obstacle = Mobility | Literal["older-image"]
+"""Why a worker cannot read the data shards of others. It is never `movable`."""
 
 
 class AdaptiveWaitState:
@@ -39,8 +46,6 @@ class RedistributionState:
         """When the loss of a worker was last counted against its mini-batches."""
         self.has_own_loader = False
         """Whether a worker has computed a gradient, and still reports no dataset."""
-        self.has_sharded_stream = False
-        """Whether a worker reads its own shard of a stream."""
 
     @property
     def missing(self) -> set[MemberId]:
@@ -62,10 +67,39 @@ class ChiefState:
         """How many steps the script will train, if it has said so."""
 
 
+class DataShardsState:
+    """The data shards of a sharded stream, their readers, and what the workers have reported about them."""
+
+    def __init__(self, positions: ShardPositions, is_exact: bool | None) -> None:
+        self.positions = positions
+        self.readers = ShardReaders(positions.total)
+        self.is_exact = is_exact
+        """Whether a restored data shard continues with the same examples; None until a worker has tried."""
+        self.trial_index: int | None = None
+        """The data shard whose reader is asked to try that, before the first handover for balance."""
+        self.obstacles: dict[MemberId, Obstacle | None] = {}
+        """What each live worker has reported; None if it can read any data shard."""
+        self.obstacle: Obstacle | None = None
+        """The first of those. It stays while no worker is live."""
+        self.opened: dict[MemberId, set[DataShard]] = {}
+        """The data shards in which each worker has found its place, so that it needs no state."""
+        self.last_readers: dict[int, int] = {}
+        """The rank that has had the latest ticket of each data shard from this aggregator."""
+        self.unconfirmed: set[tuple[int, int]] = set()
+        """The rank and the data shard of each handover whose exactness has not been reported."""
+        self.waiting_since: float | None = None
+        """Since when the only data that is left waits for a lost worker."""
+
+
 class StreamsState:
-    """The saved states of the job's stream, and the workers that are behind in it."""
+    """The saved states of the job's stream, its data shards, and the workers that are behind in it."""
 
     def __init__(self, saved: SavedStream) -> None:
-        self.states = StreamStates(saved)
+        self.shared = StateHistory(saved.shared)
+        """The states of a stream that all workers share."""
+        self.shards: DataShardsState | None = None
+        """Set if the stream is sharded, unless the job has a chief."""
+        self.has_reported_shard = False
+        """Whether a worker has told this aggregator that it reads a data shard."""
         self.catching_up: dict[MemberId, tuple[int, int]] = {}
         """The workers that are far behind in their stream, with their position and their target."""

@@ -1,1 +1,1 @@
-"""Streams: their saved states, and the workers that catch up with them."""
+"""Streams: their saved states, their data shards, and the workers that catch up with them."""

@@ -3,39 +3,46 @@
 from itertools import chain
 
 from backupsync_aggregator.round import events
-from backupsync_aggregator.round.features.streams.stream_states import SavedState, StreamStart
+from backupsync_aggregator.round.data.tickets import GivenUp
+from backupsync_aggregator.round.features.streams import shard_reports, shard_tickets
+from backupsync_aggregator.round.features.streams.stream_states import SavedState, SavedStream, StreamStart
 from backupsync_aggregator.round.state import State
-from backupsync_aggregator.round.workers.worker_state import WorkerState
+from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
 
 
 def on_state(state: State, event: events.StreamStateTaken) -> None:
     """Keep a state for later workers and for checkpoints."""
     if state.roster.get(event.member) is None:
         return
-    saved = SavedState(event.first, event.data)
     if event.is_shard:
-        state.streams.states.add_shard(event.member.rank, saved)
+        shard_reports.on_state(state, event)
     else:
-        state.streams.states.add_shared(saved, first_unfinished(state))
+        state.streams.shared.add(SavedState(event.first, event.data), _first_unfinished(state))
 
 
-def on_shard_read(state: State, event: events.ShardRead) -> None:
-    """Note a worker's position in its shard."""
-    if state.roster.get(event.member) is not None:
-        state.streams.states.note_read(event.member.rank, event.ticket, event.position)
-
-
-def first_unfinished(state: State) -> int:
+def _first_unfinished(state: State) -> int:
     """Return the lowest ticket that this aggregator, or one that resumes from it, may still assign."""
     given_up = chain.from_iterable(state.current.given_up)
     return min((state.tickets.next, *state.unfinished_tickets(), *given_up))
 
 
-def start_for(state: State, worker: WorkerState) -> StreamStart | None:
+def saved(state: State, given_up: GivenUp) -> SavedStream:
+    """Return what a checkpoint holds of the stream. A job that resumes tries the `given_up` tickets again."""
+    shards = state.streams.shards
+    if shards is None:
+        return SavedStream(state.streams.shared.before(_first_unfinished(state)))
+    unfinished = {*state.unfinished_tickets(), *chain.from_iterable(given_up)}
+    return SavedStream(None, shards.positions.saved(unfinished), shards.positions.total, shards.is_exact)
+
+
+def start_for(state: State, worker: WorkerState, assignment: Assignment) -> StreamStart | None:
     """Return where a worker continues the stream, until it has computed a gradient since it joined."""
     if not state.batching.streamed or worker.has_computed:
         return None
-    return state.streams.states.start_of(worker.member.rank, first_unfinished(state))
+    if assignment.data_shards:
+        return shard_tickets.start_for_older_worker(state, assignment)
+    shared = state.streams.shared.before(_first_unfinished(state))
+    return None if shared is None else StreamStart(shared.data)
 
 
 def on_catching_up(state: State, event: events.CatchingUp) -> None:
@@ -56,9 +63,3 @@ def end_catching_up(state: State, member: events.MemberId) -> None:
     if state.streams.catching_up.pop(member, None) is not None:
         state.needs_check = True
         state.needs_assignment = True
-
-
-def note_applied(state: State) -> None:
-    """Advance the shards whose gradients are in the current iteration's update."""
-    applied = ((part.member.rank, part.ticket) for part in state.current.contributions)
-    state.streams.states.note_applied(applied)

@@ -1,19 +1,15 @@
 """The round keeps a stream's states for later workers, and does not count on a worker that catches up."""
 
-import json
-
-import msgspec
-
 from backupsync.trace import Membership
 from backupsync.wire.messages import SKIPPED_BATCH
-from backupsync_aggregator.round import Origin, events
+from backupsync_aggregator.round import events
 from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.features.streams.stream_states import (
     MAX_WAITING_STATES,
     SavedState,
     SavedStream,
+    StateHistory,
     StreamStart,
-    StreamStates,
 )
 from backupsync_aggregator.status import catching_up_note
 
@@ -26,8 +22,8 @@ def stream_job(workers=2, backups=0, **how) -> Job:
     return Job(workers, backups, dataset_length=None, **how).start()
 
 
-def send_state(job, rank, first, *, is_shard=False):
-    job.on(events.StreamStateTaken(member(rank), first, b"%d" % first, is_shard))
+def send_state(job, rank, first):
+    job.on(events.StreamStateTaken(member(rank), first, b"%d" % first))
 
 
 def catch_up(job, rank, position=0):
@@ -61,25 +57,11 @@ def test_a_checkpoint_has_a_state_before_the_skipped_mini_batches_that_a_resume_
 
 
 def test_states_that_wait_for_an_unfinished_ticket_are_limited():
-    states = StreamStates(SavedStream())
+    states = StateHistory()
     for first in range(100):
-        states.add_shared(SavedState(first, b""), first_unfinished=3)
-    assert states.saved(3).shared.first == 3
-    assert states.saved(100).shared.first == 3 + MAX_WAITING_STATES
-
-
-def test_a_shard_continues_after_its_last_applied_gradient_also_after_a_resume():
-    job = stream_job()
-    send_state(job, 1, 10, is_shard=True)
-    send_state(job, 1, 12, is_shard=True)
-    job.on(events.ShardRead(member(1), job.assignments[member(1)].ticket, 11))
-    job.push(0, 1)
-    job.on(events.ShardRead(member(1), job.assignments[member(1)].ticket, 12))
-    job.push(1)
-    stored = json.loads(json.dumps(msgspec.to_builtins(job.round.stream, str_keys=True)))
-    resumed = stream_job(origin=Origin(stream=msgspec.convert(stored, SavedStream, str_keys=True)))
-    assert resumed.assignments[member(1)].stream == StreamStart(b"10", shard_position=11)
-    assert resumed.assignments[member(0)].stream is None
+        states.add(SavedState(first, b""), position=3)
+    assert states.before(3).first == 3
+    assert states.before(100).first == 3 + MAX_WAITING_STATES
 
 
 def test_the_status_says_how_far_a_worker_is_until_it_answers():

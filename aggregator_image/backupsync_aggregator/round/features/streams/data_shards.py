@@ -1,0 +1,251 @@
+"""Keeps a stream's data shards in step with the round's workers, and warns of those that are neglected.
+
+`shard_readers.py` decides who reads which data shard, and `shard_positions.py` tracks how far each has come.
+`shard_tickets.py` hands out their mini-batches, and `shard_reports.py` takes what workers say about them.
+"""
+
+from collections import Counter
+from typing import Final
+
+from backupsync import reasons
+from backupsync.formatting import format_count
+from backupsync_aggregator.round.effects import tickets_in
+from backupsync_aggregator.round.features.states import DataShardsState, Obstacle
+from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions, saved_total
+from backupsync_aggregator.round.features.streams.shard_readers import (
+    Policy,
+    ShardReaders,
+    Trained,
+    is_far_behind,
+)
+from backupsync_aggregator.round.job.termination import end
+from backupsync_aggregator.round.state import State
+from backupsync_aggregator.round.trace_lines import warn_once, warning_line
+
+_NEW_OBJECT: Final = "let shard(rank, total) return a new object with state_dict() and load_state_dict()"
+_OBSTACLES: Final[dict[Obstacle, tuple[str, str]]] = {
+    "older-image": (
+        "a worker runs an older version of BackupSync",
+        "use the aggregator's version of BackupSync in the workers' image",
+    ),
+    "no-state": ("the stream's data shards have no state", _NEW_OBJECT),
+    "unusable-state": (
+        "the state of the stream's data shards cannot be used",
+        f"correct what the warning {reasons.STREAM_READ_AGAIN} names",
+    ),
+    "not-independent": ("a worker's data shard is the stream itself, so it cannot open another", _NEW_OBJECT),
+    "not-copyable": (
+        "the stream cannot be copied or sent to a loader process, so a worker cannot open another data shard",
+        "keep open files and connections out of the dataset, and open them in __iter__",
+    ),
+    "other-dataset": ("the script has switched its dataset", "train on one stream"),
+}
+"""For each reason why data shards cannot move, the cause and the remedy in a message."""
+
+
+def set_up(state: State) -> None:
+    """Continue the data shards of a checkpoint, if it has any."""
+    saved = state.origin.stream
+    if saved.total is not None or saved.shards:
+        create(state)
+
+
+def create(state: State) -> DataShardsState:
+    """Begin to track the data shards, from the checkpoint's positions if there are any."""
+    saved = state.origin.stream
+    total = saved_total(saved) or _ranks(state)
+    positions = ShardPositions.restored(saved, total, int(state.finished_at_start))
+    shards = DataShardsState(positions, saved.is_exact)
+    state.streams.shards = shards
+    # A stream is read in order, so a discarded mini-batch would be lost.
+    state.tickets.requeues = state.spec.aggregation.requeues(every_example=True)
+    for worker in state.roster.workers.values():
+        state.release_reserved(worker)
+    state.needs_check = True
+    return shards
+
+
+def _ranks(state: State) -> int:
+    return state.desire.workers + state.desire.backup_workers
+
+
+def obstacle(state: State) -> tuple[str, str] | None:
+    """Return why the job's data shards cannot move, and the remedy."""
+    shards = state.streams.shards
+    if shards is None or shards.obstacle is None:
+        return None
+    # Reading a data shard again from its start is slow, but dividing the stream again would lose examples.
+    if shards.obstacle == "unusable-state" and _ranks(state) < shards.positions.total:
+        return None
+    return _OBSTACLES[shards.obstacle]
+
+
+# ---- Who reads which
+
+
+def note_update(state: State) -> None:
+    """Advance the data shards whose mini-batches are in the current iteration's update, or were left out."""
+    shards = state.streams.shards
+    if shards is None:
+        return
+    batch_of = shards.positions.batch_of
+    applied = set(tickets_in(state.current.contributions))
+    shards.readers.note_training(_training_ranks(state), state.now)
+    counts = Counter(batch_of[ticket].shard.index for ticket in applied if ticket in batch_of)
+    shards.readers.note_update(counts, state.now)
+    shards.positions.note_update(applied, set(state.unfinished_tickets()))
+
+
+def _training_ranks(state: State) -> set[int]:
+    workers = (worker for worker in state.responding() if not worker.evaluating)
+    return {worker.member.rank for worker in workers if worker.member not in state.streams.catching_up}
+
+
+def before_iteration(state: State) -> None:
+    """Let a faster worker take over a data shard that falls behind, or warn that none can."""
+    shards = state.streams.shards
+    if shards is None:
+        return
+    check(state)
+    trained = _trained(shards)
+    policy = _policy(state, shards)
+    exchange = shards.readers.due_exchange(trained, policy, state.now) if shards.obstacle is None else None
+    shards.trial_index = None
+    if exchange is not None and policy.is_exact is None:
+        shards.trial_index = exchange.ahead
+    elif exchange is not None:
+        shards.readers.exchange(exchange, state.now)
+    elif _why_unbalanced(state, shards) is not None:
+        _warn_if_far_behind(state, shards, shards.readers.slow_shard(trained))
+
+
+def check(state: State) -> None:
+    """Adapt the data shards and their readers to the job's workers."""
+    shards = state.streams.shards
+    if shards is None or state.conclusion is not None:
+        return
+    if shards.obstacles:
+        shards.obstacle = next(filter(None, shards.obstacles.values()), None)
+    can_move = obstacle(state) is None
+    total = shards.positions.total
+    if _ranks(state) > total or (_ranks(state) < total and not can_move):
+        _divide_again(state, shards, can_move=can_move)
+    if not state.begun:
+        return
+    readers = shards.readers
+    before = list(readers.rank_of)
+    trained = _trained(shards)
+    live = {worker.member.rank for worker in state.roster.live_workers()}
+    readers.note_training(_training_ranks(state), state.now)
+    if can_move:
+        redistributes = state.quorum.redistributes and state.present() < state.quorum.required
+        readers.cover(trained, live, _ranks(state), _policy(state, shards), state.now, at_once=redistributes)
+    else:
+        readers.return_to_own_ranks()
+    state.needs_assignment = state.needs_assignment or readers.rank_of != before
+    reading = {readers.rank_of[index] for index in trained}
+    for worker in state.roster.live_workers():
+        worker.ends_at = None if worker.member.rank in reading else 0
+        state.exhausted_seen = state.exhausted_seen or worker.exhausted
+    _wait_for_reader(state, shards, is_needed=bool(reading) and reading.isdisjoint(live))
+
+
+def _trained(shards: DataShardsState) -> Trained:
+    return {index: shards.positions.shards[index].trained for index in shards.positions.unfinished()}
+
+
+def _policy(state: State, shards: DataShardsState) -> Policy:
+    return Policy(shards.is_exact, state.spec.training.epochs is not None, state.ticket_size)
+
+
+def _divide_again(state: State, shards: DataShardsState, *, can_move: bool) -> None:
+    """Make one data shard for each rank. A running worker that cannot open another keeps its own."""
+    before = shards.positions.total
+    total = _ranks(state)
+    has_begun = any(shard.position or shard.tickets for shard in shards.positions.shards)
+    shards.positions.divide_again(total, keeps_positions=not can_move and bool(shards.last_readers))
+    shards.readers = ShardReaders(total)
+    shards.last_readers = {index: index for index in shards.last_readers if index < total}
+    shards.trial_index = None
+    state.needs_assignment = True
+    if not has_begun:
+        return
+    cause, remedy = obstacle(state) or (
+        "each worker needs one",
+        "if every example matters, start a job with the most workers that it will have, and scale it down",
+    )
+    fact = f"the stream is divided again, into {total} data shards instead of {before}, because {cause}; "
+    if not can_move and shards.last_readers and total < before:
+        fact += f"the rest of {format_count(before - total, 'data shard')} is not trained on"
+    elif not can_move and shards.last_readers:
+        fact += "the running workers keep theirs, so the examples of the new workers are trained on twice"
+    else:
+        fact += "their positions are estimates, so the current epoch repeats some examples and loses others"
+    state.record(warning_line(state, reasons.DATA_CHANGED, fact, remedy))
+
+
+# ---- Data shards that are not trained on
+
+
+def _wait_for_reader(state: State, shards: DataShardsState, *, is_needed: bool) -> None:
+    """Apply the quorum's deadline while the only data that is left waits for a lost worker."""
+    if not is_needed or obstacle(state) is None:
+        shards.waiting_since = None
+        return
+    if shards.waiting_since is None or state.quorum.excused:
+        shards.waiting_since = state.now
+    deadline_seconds = state.spec.aggregation.below_quorum.deadline_seconds
+    if state.now - shards.waiting_since >= deadline_seconds and not state.current.contributions:
+        waited = f"the job has waited {deadline_seconds:g} s (belowQuorum.deadlineSeconds)"
+        end(state, "Failed", reasons.BELOW_QUORUM, f"{waited} {_describe_awaited(state, shards)}")
+
+
+def describe_wait(state: State) -> str | None:
+    """Say for which worker the job waits at the end of its data, if it does."""
+    shards = state.streams.shards
+    if shards is None or shards.waiting_since is None:
+        return None
+    return f"the job waits {_describe_awaited(state, shards)}"
+
+
+def _describe_awaited(state: State, shards: DataShardsState) -> str:
+    index = shards.positions.unfinished()[0]
+    cause, remedy = obstacle(state) or ("", "")
+    return (
+        f"for worker {index}, since data shard {index} is unfinished; no other worker can take it over, "
+        f"because {cause}; {remedy}"
+    )
+
+
+def _why_unbalanced(state: State, shards: DataShardsState) -> tuple[str, str] | None:
+    """Return why no data shard will be moved for balance, and the remedy."""
+    if shards.obstacle is not None:
+        return _OBSTACLES[shards.obstacle]
+    if shards.is_exact is False and state.spec.training.epochs is not None:
+        return (
+            "a handover would lose examples, such as those in a shuffle buffer, and training.epochs is set",
+            "put the buffer into the data shard's state, or set training.iterations instead",
+        )
+    return None
+
+
+def warn_at_end(state: State) -> None:
+    """Warn if a job that has reached its length has neglected a data shard."""
+    if (shards := state.streams.shards) is not None and (trained := _trained(shards)):
+        _warn_if_far_behind(state, shards, min(trained, key=trained.__getitem__))
+
+
+def _warn_if_far_behind(state: State, shards: DataShardsState, index: int | None) -> None:
+    if index is None or not is_far_behind(_trained(shards), index):
+        return
+    counts = [shard.trained for shard in shards.positions.shards]
+    cause, remedy = _why_unbalanced(state, shards) or (
+        "handovers are made rarely",
+        "replace the slow worker; in a longer job, the data shards even out",
+    )
+    fact = (
+        f"data shard {index} of {len(counts)} has had {counts[index] / sum(counts):.1%} of the training "
+        f"instead of {1 / len(counts):.1%}, as its worker was slow or missing; it has not caught up, because "
+        f"{cause}"
+    )
+    warn_once(state, reasons.DATA_SHARD_BEHIND, fact, remedy)

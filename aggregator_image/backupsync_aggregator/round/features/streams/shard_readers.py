@@ -1,0 +1,208 @@
+"""Decides which rank reads which data shard of a stream. It takes plain data and times.
+
+Each data shard has one reader, which is at first the rank with its index. A handover makes the new reader
+seek, and may lose a shuffle buffer, so a data shard moves only if its reader is gone, if another rank has too
+little to read, or if it has fallen behind. docs/advanced/data-shards.md explains the rules to users.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping
+from typing import Final, NamedTuple
+
+ABSENCE_SECONDS: Final = 60.0
+"""How long a data shard waits for a reader that is lost, evaluates or catches up, while the others train on.
+A process restarts and a pod is replaced within about that time, which saves two handovers."""
+BEHIND_DEVIATIONS: Final = 3.0
+"""A data shard is behind if it lacks this many square roots of the mean number of mini-batches. Among equal
+workers, chance decides who is late, and its standard deviation is at most 0.7 of that square root."""
+FAR_BEHIND_SHARE: Final = 0.75
+"""Below this share of the mean, a data shard is worth a warning."""
+WARNING_DEVIATIONS: Final = 2.0
+"""A warning needs less evidence than a handover, so that a job that ends before its next one gets it."""
+INEXACT_LAG_EXAMPLES: Final = 24_000
+"""An inexact data shard moves for balance only if it lacks this many examples. Exchanges are then so rare
+that shuffle buffers of 1,000 examples cost less than 1 % of the data."""
+SEEK_PAUSE_FACTOR: Final = 25.0
+"""The next exchange waits this many times as long as the last one took, so seeks cost at most 4 %."""
+
+Trained = Mapping[int, int]
+"""The number of applied mini-batches of each data shard that has not ended, by its index."""
+
+
+class Policy(NamedTuple):
+    """What is known about the cost of a handover, and whether the job may pay it only for balance."""
+
+    is_exact: bool | None
+    """Whether a restored data shard continues with the same examples; None until a worker has tried."""
+    needs_every_example: bool
+    batch_size: int
+
+    @property
+    def allows_balancing(self) -> bool:
+        """Whether a data shard may move although its reader could go on."""
+        return self.is_exact is True or not self.needs_every_example
+
+
+class Exchange(NamedTuple):
+    """Two data shards whose readers should change places."""
+
+    behind: int
+    ahead: int
+
+
+class ShardReaders:
+    """The reader of each data shard. The round calls it between events, and sends tickets accordingly."""
+
+    def __init__(self, total: int) -> None:
+        self.rank_of = list(range(total))
+        """The reader of each data shard, which may be absent."""
+        self._absent_since: dict[int, float] = {}
+        """The readers that cannot train at the moment."""
+        self._recent: list[float] = [0.0] * total
+        """The mini-batches that each data shard has gained since the last handover of any. They show the
+        speed of its present reader, which its overall lag does not."""
+        self._seeking: tuple[int, float] | None = None
+        """The data shard that was last moved for balance and when, until its new reader is in position."""
+        self._next_exchange_at = 0.0
+
+    def shards_of(self, rank: int) -> list[int]:
+        """Return the indices of the data shards that a rank reads."""
+        return [index for index, reader in enumerate(self.rank_of) if reader == rank]
+
+    def note_training(self, ranks: Collection[int], now: float) -> None:
+        """Note which ranks can train: they are live, and neither evaluate nor catch up."""
+        absent = set(self.rank_of).difference(ranks)
+        self._absent_since = {rank: self._absent_since.get(rank, now) for rank in absent}
+
+    def note_update(self, applied: Mapping[int, int], now: float) -> None:
+        """Count the mini-batches of each data shard in an update. A short absence counts as average speed."""
+        average = sum(applied.values()) / len(self.rank_of)
+        for index, rank in enumerate(self.rank_of):
+            is_excused = rank in self._absent_since and not self._is_overdue(rank, now)
+            self._recent[index] += max(applied.get(index, 0), average if is_excused else 0)
+
+    def note_position_found(self, index: int, at: float) -> None:
+        """Note when a data shard's new reader had its first mini-batch."""
+        if self._seeking is not None and self._seeking[0] == index:
+            _, moved_at = self._seeking
+            self._next_exchange_at = at + SEEK_PAUSE_FACTOR * (at - moved_at)
+            self._seeking = None
+
+    def return_to_own_ranks(self) -> None:
+        """Give each data shard to the rank with its index, since the workers can read no other."""
+        for index in range(len(self.rank_of)):
+            self._move(index, index)
+
+    def cover(
+        self,
+        trained: Trained,
+        live: Collection[int],
+        ranks: int,
+        policy: Policy,
+        now: float,
+        *,
+        at_once: bool,
+    ) -> None:
+        """Give the data shards of absent ranks to live ones, and even out how many each reads.
+
+        The job has `ranks` ranks. Unless `at_once`, a lost rank's data shard waits for the replacement.
+        """
+        if not live:
+            return
+        load = Counter(dict.fromkeys(sorted(live), 0))
+        load.update(self.rank_of[index] for index in trained if self.rank_of[index] in live)
+        for index in sorted(trained, key=trained.__getitem__):
+            reader = self.rank_of[index]
+            if reader in live:
+                continue
+            if at_once or reader >= ranks or self._is_overdue(reader, now) or not min(load.values()):
+                taker = self._least_loaded(index, load, trained)
+                self._move(index, taker)
+                load[taker] += 1
+        self._even_out(trained, load, policy)
+
+    def _least_loaded(self, index: int, load: Mapping[int, int], trained: Trained) -> int:
+        """Prefer the data shard's own rank, then one that can train now, then one whose data is ahead."""
+        lead = {self.rank_of[other]: count for other, count in trained.items()}
+        return min(
+            load, key=lambda rank: (load[rank], rank != index, rank in self._absent_since, -lead.get(rank, 0))
+        )
+
+    def _even_out(self, trained: Trained, load: Counter[int], policy: Policy) -> None:
+        """Move data shards from the ranks that have most to those that have fewest.
+
+        A rank that has returned needs one. Any further move only serves the balance.
+        """
+        for taker in sorted(load, key=load.__getitem__):
+            while (giver := max(load, key=load.__getitem__)) != taker and load[giver] - load[taker] > 1:
+                if taker in self.rank_of and not policy.allows_balancing:
+                    break
+                offered = [index for index in self.shards_of(giver) if index in trained]
+                own_first = min(offered, key=lambda index: (index != taker, index == giver, trained[index]))
+                self._move(own_first, taker)
+                load[giver] -= 1
+                load[taker] += 1
+
+    def slow_shard(self, trained: Trained) -> int | None:
+        """Return the data shard that is furthest behind, among those that keep falling back."""
+        recent = {index: self._recent[index] for index in trained}
+        behind = set(_behind(trained)) & set(_behind(recent))
+        return min(sorted(behind), key=trained.__getitem__, default=None)
+
+    def due_exchange(self, trained: Trained, policy: Policy, now: float) -> Exchange | None:
+        """Return the exchange that would help the balance now, if it is worth its handovers.
+
+        The slow reader gets the data shard that is furthest ahead, so it still serves as a backup worker.
+        """
+        behind = self.slow_shard(trained)
+        if behind is None or self._seeking is not None or now < self._next_exchange_at:
+            return None
+        lag_examples = (_mean(trained) - trained[behind]) * policy.batch_size
+        if policy.is_exact is False and (policy.needs_every_example or lag_examples < INEXACT_LAG_EXAMPLES):
+            return None
+        usual = _mean({index: self._recent[index] for index in trained})
+        fast = [
+            index
+            for index in trained
+            if self._recent[index] >= usual
+            and self.rank_of[index] != self.rank_of[behind]
+            and self.rank_of[index] not in self._absent_since
+        ]
+        ahead = max(fast, key=trained.__getitem__, default=None)
+        return None if ahead is None or trained[ahead] <= trained[behind] else Exchange(behind, ahead)
+
+    def exchange(self, shards: Exchange, now: float) -> None:
+        """Let the readers of two data shards change places."""
+        slow_rank = self.rank_of[shards.behind]
+        self._move(shards.behind, self.rank_of[shards.ahead])
+        self._move(shards.ahead, slow_rank)
+        self._seeking = (shards.behind, now)
+
+    def _move(self, index: int, rank: int) -> None:
+        if self.rank_of[index] == rank:
+            return
+        self.rank_of[index] = rank
+        self._recent = [0.0] * len(self.rank_of)
+        if self._seeking is not None and self._seeking[0] == index:
+            self._seeking = None
+
+    def _is_overdue(self, rank: int, now: float) -> bool:
+        return now - self._absent_since.get(rank, now) >= ABSENCE_SECONDS
+
+
+def is_far_behind(trained: Trained, index: int) -> bool:
+    """Whether a data shard has been trained on so much less than the others that the user should know."""
+    return index in _behind(trained, WARNING_DEVIATIONS) and trained[index] < FAR_BEHIND_SHARE * _mean(
+        trained
+    )
+
+
+def _behind(batches: Mapping[int, float], deviations: float = BEHIND_DEVIATIONS) -> list[int]:
+    """Return the data shards that lack more mini-batches than chance explains."""
+    mean = _mean(batches)
+    return [index for index, count in batches.items() if mean - count > deviations * math.sqrt(mean)]
+
+
+def _mean(batches: Mapping[int, float]) -> float:
+    return sum(batches.values()) / max(1, len(batches))

@@ -1,0 +1,132 @@
+"""Takes what workers report about their data shards: their states, their ends and whether they can move."""
+
+from backupsync import reasons
+from backupsync.trace import INEXACT_HANDOVER_EVENT
+from backupsync.wire.messages import Commit, DataShard, DataShardBatch
+from backupsync_aggregator.round import events
+from backupsync_aggregator.round.features.states import DataShardsState, Obstacle
+from backupsync_aggregator.round.features.streams import data_shards
+from backupsync_aggregator.round.features.streams.stream_states import SavedState
+from backupsync_aggregator.round.state import State
+from backupsync_aggregator.round.trace_lines import warn_once
+from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
+
+
+def _reported(state: State) -> DataShardsState | None:
+    """Return the data shards after a worker has shown that it has one. A chief's script counts for itself."""
+    if state.spec.has_chief:
+        return None
+    return state.streams.shards or data_shards.create(state)
+
+
+def on_ready(state: State, worker: WorkerState, event: events.MemberReady) -> None:
+    """Learn whether the stream is sharded, and whether the worker can read the data shards of others."""
+    if event.is_implied:
+        return
+    if not event.reads_own_shard:
+        is_other_data = state.dataset_reported and not state.streams.has_reported_shard
+        if is_other_data:  # the job has resumed with a program that has no shard()
+            state.streams.shards = None
+        return
+    state.needs_check = state.needs_check or not state.streams.has_reported_shard
+    state.streams.has_reported_shard = True
+    if (shards := _reported(state)) is None:
+        return
+    own: Obstacle | None = None
+    if event.mobility != "movable":
+        own = event.mobility or "older-image"
+    if worker.member not in shards.obstacles or shards.obstacles[worker.member] != own:
+        shards.obstacles[worker.member] = own
+        _warn_if_estimated(state, shards)
+        data_shards.check(state)
+        state.needs_check = True
+
+
+def _warn_if_estimated(state: State, shards: DataShardsState) -> None:
+    unknown = shards.positions.total - len(state.origin.stream.shards)
+    if unknown > 1 and state.finished_at_start:
+        fact = (
+            "the checkpoint does not say how far each data shard of the stream was read, so the job "
+            "estimates that, and some examples are repeated or skipped"
+        )
+        warn_once(state, reasons.SHARE_TAKEN_OVER, fact, "no action is needed; later checkpoints say it")
+
+
+def on_state(state: State, event: events.StreamStateTaken) -> None:
+    """Keep a state that a data shard's present reader has sent."""
+    shards = _reported(state)
+    if shards is None:
+        return
+    shard = event.shard or DataShard(event.member.rank, shards.positions.total)
+    if _is_reader(shards, event.member.rank, shard):
+        progress = shards.positions.shards[shard.index]
+        progress.states.add(SavedState(event.first, event.data), progress.position)
+
+
+def _is_reader(shards: DataShardsState, rank: int, shard: DataShard) -> bool:
+    total = shards.positions.total
+    return shard.total == total and shard.index < total and shards.readers.rank_of[shard.index] == rank
+
+
+def on_shard_read(state: State, event: events.ShardRead) -> None:
+    """Bind a ticket to the mini-batch that a worker has chosen itself, as one with an older image does."""
+    worker = state.roster.get(event.member)
+    shards = None if worker is None else _reported(state)
+    if worker is None or shards is None or worker.assignment is None:
+        return
+    assignment = worker.assignment
+    index = event.member.rank
+    positions = shards.positions
+    if assignment.ticket != event.ticket or assignment.requeued or index >= positions.total:
+        return
+    batch = DataShardBatch(DataShard(index, positions.total), max(0, event.position - 1))
+    if positions.batch_of.get(event.ticket) != batch:
+        positions.continue_at(index, batch.number)
+        positions.bind(event.ticket, index, batch.number)
+        worker.assignment = assignment._replace(data_shards=(batch,))
+
+
+def on_restored(state: State, event: events.ShardRestored) -> None:
+    """Learn whether the data shards are restored exactly, and record a handover that was not."""
+    worker = state.roster.get(event.member)
+    shards = state.streams.shards
+    if worker is None or shards is None:
+        return
+    shards.is_exact = event.is_exact and shards.is_exact is not False
+    shards.trial_index = None
+    was_handed_over = (event.member.rank, event.shard.index) in shards.unconfirmed
+    shards.unconfirmed.discard((event.member.rank, event.shard.index))
+    if was_handed_over and not event.is_exact:
+        detail = f"the state of data shard {event.shard.index} has left something out"
+        state.note_member(worker, INEXACT_HANDOVER_EVENT, detail)
+
+
+def on_commit(state: State, worker: WorkerState, assignment: Assignment, commit: Commit) -> None:
+    """Note that the worker has found its place in the data shards of a gradient, even a late one."""
+    shards = state.streams.shards
+    if shards is None:
+        return
+    for shard, _ in assignment.data_shards:
+        if _is_reader(shards, worker.member.rank, shard):
+            shards.opened.setdefault(worker.member, set()).add(shard)
+            shards.readers.note_position_found(shard.index, assignment.since + commit.timing.data)
+
+
+def on_exhausted(state: State, worker: WorkerState, assignment: Assignment) -> None:
+    """Note the end of the data shard in which a worker has found no mini-batch for its ticket."""
+    shards = state.streams.shards
+    assert shards is not None
+    ((shard, number),) = assignment.data_shards
+    is_current = (shards.positions.batch_of.get(assignment.ticket),) == assignment.data_shards
+    if is_current and _is_reader(shards, worker.member.rank, shard):
+        shards.positions.end_at(shard.index, number)
+    state.exhausted_seen = True
+    state.needs_check = True
+    state.note_member(worker, "exhausted", f"data shard {shard.index} ends before mini-batch {number}")
+
+
+def forget(state: State, worker: WorkerState) -> None:
+    """Forget what a worker that leaves has open and has reported, since its next process may differ."""
+    if (shards := state.streams.shards) is not None:
+        shards.opened.pop(worker.member, None)
+        shards.obstacles.pop(worker.member, None)

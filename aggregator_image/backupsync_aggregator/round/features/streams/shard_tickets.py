@@ -1,0 +1,132 @@
+"""Hands out the mini-batches of data shards as tickets, each only to the rank that can read it."""
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+
+from backupsync.trace import HANDOVER_EVENT
+from backupsync.wire.messages import DataShard, DataShardBatch, DataShardReads
+from backupsync_aggregator.round.features.states import DataShardsState
+from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions
+from backupsync_aggregator.round.features.streams.stream_states import StreamStart
+from backupsync_aggregator.round.state import State
+from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
+
+
+def take_tickets(state: State, ranks: Collection[int], count: int, held: Iterable[int] = ()) -> list[int]:
+    """Take up to `count` tickets that these ranks can read, in addition to those that are `held` for them.
+
+    The ranks get equally many, and each reads the data shard that it has trained on least.
+    """
+    shards = state.streams.shards
+    assert shards is not None
+    positions = shards.positions
+    rank_of = shards.readers.rank_of
+    load = Counter(reader_of(state, ticket) for ticket in held)
+    readable = [index for index, rank in enumerate(rank_of) if rank in ranks]
+    tickets: list[int] = []
+    while len(tickets) < count:
+        requeued = set(state.tickets.returned)
+        numbers = {index: positions.available(index, requeued) for index in readable}
+        choices = [
+            (load[rank_of[index]], _handed_out(positions, index, requeued), index, number)
+            for index, number in numbers.items()
+            if number is not None
+        ]
+        if not choices:
+            break
+        *_, index, number = min(choices)
+        unbound = min(requeued - positions.batch_of.keys(), default=state.tickets.next)
+        ticket = state.tickets.take_exactly(positions.shards[index].tickets.get(number, unbound))
+        positions.bind(ticket, index, number)
+        load[rank_of[index]] += 1
+        tickets.append(ticket)
+    return tickets
+
+
+def _handed_out(positions: ShardPositions, index: int, requeued: Collection[int] = ()) -> int:
+    """Count a data shard's mini-batches that are in an update, or on their way into one."""
+    shard = positions.shards[index]
+    return shard.trained + sum(ticket not in requeued for ticket in shard.tickets.values())
+
+
+def next_ticket(state: State, worker: WorkerState) -> int | None:
+    """Return the ticket that the worker computes now, if one of its data shards has a mini-batch."""
+    state.release_reserved(worker)  # a ticket that it has asked to repeat
+    return next(iter(take_tickets(state, (worker.member.rank,), 1)), None)
+
+
+def reader_of(state: State, ticket: int) -> int | None:
+    """Return the rank that can read a ticket's mini-batch; None if the ticket stands for none."""
+    shards = state.streams.shards
+    assert shards is not None
+    batch = shards.positions.batch_of.get(ticket)
+    return None if batch is None else shards.readers.rank_of[batch.shard.index]
+
+
+def has_data(state: State, rank: int | None = None) -> bool:
+    """Whether a mini-batch can be handed out from a data shard of this rank, or from any."""
+    shards = state.streams.shards
+    assert shards is not None
+    requeued = set(state.tickets.returned)
+    indices = range(shards.positions.total) if rank is None else shards.readers.shards_of(rank)
+    return any(shards.positions.available(index, requeued) is not None for index in indices)
+
+
+def describe_reads(state: State, worker: WorkerState, assignment: Assignment) -> DataShardReads | None:
+    """Return what the worker reads for an assignment, and record each data shard that it takes over."""
+    shards = state.streams.shards
+    if shards is None:
+        return None
+    positions = shards.positions
+    batches = {ticket: positions.batch_of[ticket] for ticket in assignment.tickets}
+    own = shards.readers.shards_of(worker.member.rank)
+    held = tuple(DataShard(index, positions.total) for index in own)
+    opened = shards.opened.get(worker.member, set()).intersection(held)
+    shards.opened[worker.member] = opened
+    states: dict[int, bytes] = {}
+    for ticket, (shard, number) in batches.items():
+        _record_handover(state, shards, worker, shard.index)
+        saved = positions.shards[shard.index].states.before(number)
+        has_state_already = any(batches[other].shard == shard for other in states)
+        if saved is not None and shard not in opened and not has_state_already:
+            states[ticket] = saved.data
+    return DataShardReads(
+        batches=batches,
+        following=_following(positions, own),
+        held=held,
+        states=states,
+        trial=None if states else _trial_state(shards, batches[assignment.ticket]),
+    )
+
+
+def _following(positions: ShardPositions, indices: list[int]) -> DataShardBatch | None:
+    """Predict which mini-batch of these data shards is handed out next."""
+    for index in sorted(indices, key=lambda index: _handed_out(positions, index)):
+        if (number := positions.shards[index].next_number()) is not None:
+            return DataShardBatch(DataShard(index, positions.total), number)
+    return None
+
+
+def _trial_state(shards: DataShardsState, batch: DataShardBatch) -> bytes | None:
+    if shards.trial_index != batch.shard.index:
+        return None
+    saved = shards.positions.shards[batch.shard.index].states.before(batch.number)
+    return None if saved is None else saved.data
+
+
+def _record_handover(state: State, shards: DataShardsState, worker: WorkerState, index: int) -> None:
+    rank = worker.member.rank
+    previous = shards.last_readers.get(index, rank)
+    shards.last_readers[index] = rank
+    if previous != rank:
+        shards.unconfirmed.add((rank, index))
+        state.note_member(worker, HANDOVER_EVENT, f"it continues data shard {index} of worker {previous}")
+
+
+def start_for_older_worker(state: State, assignment: Assignment) -> StreamStart | None:
+    """Return where a worker that counts its own mini-batches continues its data shard."""
+    shards = state.streams.shards
+    assert shards is not None
+    shard, number = assignment.data_shards[0]
+    saved = shards.positions.shards[shard.index].states.before(number)
+    return None if saved is None else StreamStart(saved.data, number)

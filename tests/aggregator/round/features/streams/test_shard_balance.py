@@ -1,0 +1,113 @@
+"""Data shards advance together, and move rarely. The workers are simulated, with given times."""
+
+import random
+
+import pytest
+from message_facts import mentions
+
+from backupsync_aggregator.round.features.streams.shard_readers import (
+    Policy,
+    ShardReaders,
+    is_far_behind,
+)
+
+from ...round_dsl import Job
+from .simulated_readers import Simulation
+
+ENDLESS = {"iterations": 10**9, "batchSize": 32}
+STEP_SECONDS = 0.5
+HOUR = 3600
+
+
+def simulate(workers=7, slowdown=2.36, training=ENDLESS, mobility="movable", seed=0, **stream):
+    """Worker 1 is slower. All steps vary by 3 %."""
+    rng = random.Random(seed)
+    job = Job(workers, 1, mobility=mobility, dataset_length=10**9, training=training)
+    return Simulation(
+        job, lambda rank: STEP_SECONDS * rng.gauss(1, 0.03) * (slowdown if rank == 1 else 1), **stream
+    )
+
+
+@pytest.mark.parametrize("buffer_size", [1000, pytest.param(0, marks=pytest.mark.extra_seed)])
+def test_an_hour_with_a_slow_worker_is_balanced_nearly_as_fast_as_a_dataset_and_loses_little(buffer_size):
+    sharded = simulate(seek_seconds=5, buffer_size=buffer_size).run(HOUR)
+    map_style = simulate(mobility=None).run(HOUR / 12)
+    time_ratio = 12 * map_style.job.round.examples / sharded.job.round.examples
+    assert sharded.smallest_share() >= 0.85
+    assert time_ratio <= 1.05
+    assert sharded.lost_or_repeated() <= (0.01 if buffer_size else 0)
+    assert (
+        sharded.inexact_handovers >= sharded.handovers - 1 if buffer_size else not sharded.inexact_handovers
+    )
+    assert sharded.warnings == []
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.extra_seed) for n in range(1, 20))])
+def test_equal_workers_keep_their_data_shards(seed):
+    healthy = simulate(slowdown=1, seed=seed).run(300)
+    assert healthy.handovers == 0
+    assert healthy.warnings == []
+
+
+def test_slow_seeks_make_handovers_rarer():
+    quick = simulate(2, seek_seconds=0.1).run(300)
+    slow = simulate(2, seek_seconds=20).run(300)
+    assert quick.handovers > 4
+    assert slow.handovers == 2
+
+
+def test_a_job_with_epochs_moves_exact_data_shards_for_balance():
+    exact = simulate(2, training={"epochs": 1, "batchSize": 32}).run(120)
+    assert exact.handovers
+    assert set(exact.trained.values()) == {1}
+    assert exact.lost_or_repeated() == 0
+
+
+@pytest.mark.parametrize(
+    ("how", "remedy"),
+    [
+        ({"training": {"epochs": 1, "batchSize": 1024}, "buffer_size": 10}, "training.iterations"),
+        ({"mobility": "no-state"}, "state_dict()"),
+        ({"mobility": "older"}, "image"),
+    ],
+)
+def test_a_data_shard_that_may_not_move_stays_behind_with_a_warning(how, remedy):
+    simulation = simulate(2, **how).run(40)
+    assert simulation.handovers == 0
+    (warning,) = simulation.warnings
+    assert warning.reason == "DataShardBehind"
+    assert mentions(warning.fact, "data shard 1 of 3", "0.0%", "33.3%")
+    assert remedy in warning.remedy
+
+
+def test_a_job_that_ends_before_a_handover_is_worth_its_buffer_warns_at_its_end():
+    simulation = simulate(2, training={"iterations": 100, "batchSize": 32}, buffer_size=100).run(HOUR)
+    assert simulation.job.round.reason == "Completed"
+    assert simulation.handovers == 0
+    assert [warning.reason for warning in simulation.warnings] == ["DataShardBehind"]
+
+
+def test_a_short_evaluation_does_not_make_its_worker_look_slow():
+    def slow_shard_after(seconds):
+        readers = ShardReaders(3)
+        for now in range(seconds):
+            readers.note_training({0, 2}, now)
+            readers.note_update({0: 1, 2: 1}, now)
+        return readers.slow_shard({0: seconds, 1: 0, 2: seconds})
+
+    assert slow_shard_after(59) is None
+    assert slow_shard_after(150) == 1
+
+
+def test_a_data_shard_that_is_catching_up_is_not_moved_again():
+    readers = ShardReaders(3)
+    for _ in range(100):
+        readers.note_update({0: 1, 1: 1}, 0)
+    assert readers.due_exchange({0: 100, 1: 300, 2: 300}, Policy(True, False, 32), 0) is None
+
+
+def test_a_lag_is_far_only_if_it_is_both_large_and_beyond_chance():
+    assert not is_far_behind({0: 0, 1: 6}, 0)
+    assert is_far_behind({0: 0, 1: 10}, 0)
+    assert is_far_behind({0: 7400, 1: 12600}, 0)
+    assert not is_far_behind({0: 7600, 1: 12400}, 0)
