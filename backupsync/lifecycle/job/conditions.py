@@ -12,6 +12,7 @@ from backupsync.lifecycle.roles.aggregator import briefly_silent, stopped_respon
 from backupsync.lifecycle.roles.ddp.hangs import describe_hang, may_be_normal
 from backupsync.lifecycle.roles.pending_pods import (
     PendingPod,
+    awaits_data_shard,
     describe_pending,
     describe_sidecars,
     list_pending,
@@ -247,7 +248,7 @@ def _ready_to_train(
     """Return Ready for a job whose aggregator responds."""
     needed = agg.required if agg.live_workers >= agg.required > 0 else draft.quorum
     workers = f"{format_count(agg.live_workers, 'live worker')}; an iteration needs {needed}"
-    if agg.reason == reasons.REDISTRIBUTED:
+    if agg.reason == reasons.REDISTRIBUTED or awaits_data_shard(draft):
         workers = agg.message
     if catching_up := sum(member.is_catching_up for member in agg.members):
         workers += f"; {catching_up} {'is' if catching_up == 1 else 'are'} catching up with the stream"

@@ -260,14 +260,20 @@ def may_be_rejected(draft: PlanBuilder) -> bool:
 
 
 def below_quorum(draft: PlanBuilder) -> bool:
-    """Whether fewer workers are live than an iteration needs."""
+    """Whether fewer workers are live than an iteration needs, or not the one that has the remaining data."""
     agg = draft.aggregator
-    if agg is None:
+    if agg is None or awaits_data_shard(draft):
         return True
     live = agg.live_workers
     if draft.awaits_chief:  # the aggregator lists no workers yet
         live = sum(draft.is_running(m.id) for m in draft.status.members if not m.candidate)
     return live < draft.quorum
+
+
+def awaits_data_shard(draft: PlanBuilder) -> bool:
+    """Whether enough workers are live, but the rest of the data is in a data shard that cannot move."""
+    agg = draft.aggregator
+    return agg is not None and agg.reason == reasons.BELOW_QUORUM and agg.live_workers >= draft.quorum
 
 
 def lacks_replicas(draft: PlanBuilder) -> bool:

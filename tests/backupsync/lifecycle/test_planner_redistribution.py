@@ -129,6 +129,17 @@ def test_below_the_minimum_the_pending_deadline_runs():
     assert world.condition("Failed").reason == "PendingDeadlineExceeded"
 
 
+def test_a_job_that_waits_for_the_worker_of_a_data_shard_says_so_and_has_the_pending_deadline():
+    world = PooledWorld(2, 1).up()
+    lose_workers(world, 2)
+    world.aggregator.reason = reasons.BELOW_QUORUM
+    world.aggregator.message = "the job waits for worker 2, since data shard 2 is unfinished"
+    run(world, HOUR / 2)
+    assert ready(world) == ("False", "Unschedulable")
+    assert mentions(world.condition("Ready").message, "data shard 2", "Insufficient memory")
+    assert world.status.desired.waiting
+
+
 def test_workers_that_cannot_redistribute_are_planned_as_under_wait():
     worlds = [make_job(), make_job()]
     worlds[0].can_redistribute = False
