@@ -13,6 +13,7 @@ from backupsync.report.model import (
     Arrival,
     BatchStatistics,
     CurvePoint,
+    DataShardsReport,
     DdpReport,
     EvaluationPoint,
     LoggedPoint,
@@ -155,6 +156,7 @@ def _report(accumulator: Accumulator, name: str | None) -> Report:
         ideal_seconds=summary(ideal),
         ideal_quantiles=percentiles(ideal),
         redistribution=_redistribution(sums) or UNSET,
+        data_shards=_data_shards(sums) or UNSET,
         examples=examples,
         examples_per_second=examples / training_seconds if training_seconds > 0 else 0.0,
         wall_seconds=wall_seconds,
@@ -197,6 +199,17 @@ def _redistribution(sums: Totals) -> RedistributionReport | None:
         iterations=iterations,
         mean_seconds=sums.redistributed_seconds / sums.redistributed,
         usual_mean_seconds=usual_seconds / usual_count if usual_count else None,
+    )
+
+
+def _data_shards(sums: Totals) -> DataShardsReport | None:
+    examples = sum(sums.data_shard_examples)
+    if not examples:
+        return None
+    return DataShardsReport(
+        shares=[own / examples for own in sums.data_shard_examples],
+        handovers=sums.handovers,
+        inexact_handovers=sums.inexact_handovers,
     )
 
 

@@ -87,6 +87,17 @@ class RedistributionReport(Struct, frozen=True, kw_only=True):
     """The mean duration of the other iterations; None if there were none."""
 
 
+class DataShardsReport(Struct, frozen=True, kw_only=True):
+    """How evenly the data shards of a stream were trained on, and how often they have moved."""
+
+    shares: list[float]
+    """Each data shard's fraction of the trained examples, since the stream was last divided."""
+    handovers: int
+    """How often a worker has continued a data shard that another rank had read."""
+    inexact_handovers: int
+    """Those after which examples were lost or repeated, because the state left out a shuffle buffer."""
+
+
 class Arrival(Struct, frozen=True, kw_only=True):
     """The arrival time of the k-th gradient, in seconds since the start of its iteration."""
 
@@ -169,6 +180,8 @@ class Report(Struct, frozen=True, kw_only=True):
     or if mini-batches were redistributed."""
     redistribution: RedistributionReport | UnsetType = UNSET
     """Omitted unless the job has trained with fewer than N workers, under the policy Redistribute."""
+    data_shards: DataShardsReport | UnsetType = UNSET
+    """Omitted unless the job has trained on a sharded stream."""
     ddp: DdpReport | UnsetType = UNSET
     """Omitted unless it is a DDP job, whose iterations are the gradient all-reduces of all its attempts."""
     chief_seconds: Quantiles | UnsetType = UNSET

@@ -13,6 +13,8 @@ from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
 from backupsync.run_warnings import RunContext, RunCounters
 from backupsync.run_warnings.counters import CANCELLED_EVALUATIONS
 from backupsync.trace import (
+    HANDOVER_EVENT,
+    INEXACT_HANDOVER_EVENT,
     REDISTRIBUTED_NOTE,
     Ended,
     Evaluation,
@@ -213,7 +215,10 @@ class Accumulator:
                 self._flush()
         elif isinstance(line, Iteration):
             self._updates.append(line)
-        elif kind not in (Membership, Waiting):
+        elif isinstance(line, Membership):
+            self._sums.handovers += line.event == HANDOVER_EVENT
+            self._sums.inexact_handovers += line.event == INEXACT_HANDOVER_EVENT
+        elif kind is not Waiting:
             self._flush()
             self._take_rare(line)
 
@@ -259,6 +264,7 @@ class Accumulator:
         if gradients := self._gradients:
             self._gradients = []
             self._count_gradients(gradients)
+            self._count_data_shards(gradients)
             stale = [
                 gradient.applied_at - gradient.iteration
                 for gradient in gradients
@@ -297,6 +303,16 @@ class Accumulator:
                 batches.examples.add([gradient.examples for gradient in group if gradient.examples])
                 batches.loss.add([gradient.loss for gradient in group if gradient.loss is not None])
                 rank.take(group)
+
+    def _count_data_shards(self, gradients: list[Gradient]) -> None:
+        """Count each data shard's examples. The batches of one gradient count as equally large."""
+        for gradient in gradients:
+            if not gradient.data_shards or gradient.outcome != "accepted":
+                continue
+            for index, total, _ in gradient.data_shards:
+                if len(self._sums.data_shard_examples) != total:
+                    self._sums.data_shard_examples = [0.0] * total
+                self._sums.data_shard_examples[index] += gradient.examples / len(gradient.data_shards)
 
     def _count_updates(self, updates: list[Iteration]) -> None:
         sums = self._sums

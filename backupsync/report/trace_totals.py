@@ -113,6 +113,10 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     """The highest ticket with an outcome."""
     unfinished: int = 0
     """Lower tickets that were still in progress when the job ended."""
+    data_shard_examples: list[float] = []
+    """The applied examples of each data shard of a stream, since it was last divided."""
+    handovers: int = 0
+    inexact_handovers: int = 0
     resumes: int = 0
     account: dict[str, Any] = {}
     """The counters from which `backupsync.run_warnings` derives warnings."""
@@ -173,6 +177,7 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
         for counts in (self.fates, *(rank.outcomes for rank in self.ranks.values())):
             for name, count in counts.items():
                 counts[name] = round(count * share)
+        self.data_shard_examples = [examples * share for examples in self.data_shard_examples]
         self.highest = round((self.highest + 1) * share) - 1
         self.sizes = [size for size in self.sizes if size[0] < iteration]
 

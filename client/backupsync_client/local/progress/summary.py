@@ -65,6 +65,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
         parts += [_metrics(summary.report), _workers(summary.report)]
         parts += _idle_workers(summary.report, summary.job.spec.aggregation.total)
         parts += _missing_workers(summary.report)
+        parts += _data_shards(summary.report)
         breakdown = current_breakdown(summary.report.time_breakdown or None, job.ranks)
         parts += render_job_time(time, breakdown and without_minor_remedies(breakdown), rule, remedy)
         backups = summary.report.final_backups
@@ -223,6 +224,19 @@ def _missing_workers(report: Report) -> Iterator[Text]:
         f"{format_count(report.iterations, 'iteration')}, which took {seconds(redistribution.mean_seconds)} "
         f"on average{comparison}",
         style="yellow",
+    )
+
+
+def _data_shards(report: Report) -> Iterator[Text]:
+    """Say how often the data shards of a stream have moved, and how evenly they were trained on."""
+    if not (shards := report.data_shards) or not shards.handovers:
+        return
+    inexact = f" ({count(shards.inexact_handovers)} inexact)" if shards.inexact_handovers else ""
+    yield Text(
+        f"{format_count(len(shards.shares), 'data shard')} had {min(shards.shares):.1%} to "
+        f"{max(shards.shares):.1%} of the examples each, after {format_count(shards.handovers, 'handover')}"
+        f"{inexact}",
+        style="dim",
     )
 
 
