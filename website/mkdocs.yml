@@ -42,6 +42,7 @@ nav:
           - repository/examples/from-a-run-to-a-result.md
           - advanced/spot-machines.md
           - advanced/streams.md
+          - advanced/data-shards.md
           - advanced/save-on-sigterm.md
           - advanced/shared-data.md
           - advanced/volume-size.md
