@@ -43,20 +43,30 @@ class Connector(Generic[M]):
         wire: WireSpec,
         decoder: Decoder[M],
         encryption: str = "None",
+        *,
+        link_wire: WireSpec | None = None,
     ) -> None:
+        """`link_wire` has the timeout of an established connection, if that differs from the handshake's."""
+        self.answer_seconds = wire.timeout_seconds / 2
+        """How long each step of the handshake may take."""
         self.epoch = 0
         """The highest epoch that an aggregator has proved. An aggregator with a lower one is outdated."""
         self.server_key = curve_key(key) if encryption == "Curve" else None
         self._context = context
         self._endpoint = endpoint
         self._key = key
-        self._wire = wire
+        self._wire = link_wire or wire
         self._decoder = decoder
         self._turns = count()
 
     def next_endpoint(self) -> str:
         """Return the next of the aggregator's addresses. Raises ConnectionLost."""
         return resolve(self._endpoint, next(self._turns))
+
+    def open(self, endpoint: str, max_payload: int) -> Link[M]:
+        """Begin to connect to one of those addresses, without a handshake."""
+        address = Address(endpoint, self.server_key)
+        return Link(self._context, address, self._wire, max_payload, self._decoder)
 
     def connect(
         self,
@@ -68,15 +78,13 @@ class Connector(Generic[M]):
         endpoint: str | None = None,
     ) -> tuple[Link[M], S]:
         """Authenticate both sides; `proof` puts a MAC in a message. Raises ConnectionLost, errors.Refused."""
-        address = Address(endpoint or self.next_endpoint(), self.server_key)
-        link = Link(self._context, address, self._wire, max_payload, self._decoder)
-        seconds = self._wire.timeout_seconds / 2
+        link = self.open(endpoint or self.next_endpoint(), max_payload)
         try:
             link.send(hello)
-            challenge, _ = expect(link, Challenge, seconds, check)
+            challenge, _ = expect(link, Challenge, self.answer_seconds, check)
             self._check_epoch(challenge)
             link.send(proof(worker_proof(self._key, hello, challenge)))
-            answer, _ = expect(link, welcome, seconds, check)
+            answer, _ = expect(link, welcome, self.answer_seconds, check)
             self._check_welcome(hello, challenge, answer)
         except BaseException:
             link.close()

@@ -203,6 +203,17 @@ class ShardStatus(ShardMetrics, frozen=True, kw_only=True):
     """Why it is lost."""
 
 
+class ShardSilence(Struct, frozen=True, kw_only=True):
+    """A wait for shards that have been silent for a timeout, and have the last copy of some part."""
+
+    number: int
+    """It is the aggregator's first, second, ... such wait."""
+    shards: tuple[tuple[int, int], ...]
+    """(index, attempt) of all shards that are silent; after the wait, of those that were at its beginning."""
+    seconds: float
+    has_ended: bool = False
+
+
 class PartStatus(Struct, frozen=True, kw_only=True):
     """Where the part that belongs to the shard `index` is."""
 
@@ -307,6 +318,8 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     shards: tuple[ShardStatus, ...] = ()
     parts: tuple[PartStatus, ...] = ()
     """Empty until the shards are filled, and in a job whose shards cannot take over from each other."""
+    shard_silence: ShardSilence | None = None
+    """The current or the latest one. An older aggregator gives silent shards up instead."""
     chief: ChiefStatus | None = None
     refusals: tuple[Refusal, ...] = ()
     left_out: int = 0

@@ -68,6 +68,11 @@ class Mailbox:
             self._fresh = False
             return self._latest if fresh else None
 
+    @property
+    def latest(self) -> Desired:
+        """The latest desired state, whether or not it has been taken."""
+        return self._latest
+
     def publish(self, status: AggregatorStatus) -> None:
         """Replace the status; this also counts as the event loop's heartbeat."""
         self._status = status

@@ -101,6 +101,15 @@ class EventLoop:
             parts.handshake, parts.peers, parts.executor, parts.sender, self.feed, parts.scripts, parts.order
         )
         self._set_desired(desired)
+        if parts.shards is not None:
+            parts.shards.links.on_long_wait = self._serve_backend
+
+    def _serve_backend(self) -> None:
+        """While the loop is blocked by silent shards, report them, and let the backend give them up."""
+        assert self._parts.shards is not None
+        links = self._parts.shards.links
+        links.set_desired(self._parts.mailbox.latest.shards)
+        self._parts.publisher.publish_silence(links.silence)
 
     def publish_status(self) -> None:
         """Publish the current status."""

@@ -16,6 +16,7 @@ from backupsync.control_api import (
     LiveSettings,
     MemberStatus,
     Phase,
+    ShardSilence,
     VirtualStatus,
 )
 from backupsync.ddp.hangs import HANG_SECONDS, MAY_BE_NORMAL
@@ -163,6 +164,7 @@ class StatusPublisher:
         self._identity = identity
         self._sources = sources
         self._mailbox = mailbox
+        self._published: AggregatorStatus | None = None
         self._published_at = float("-inf")
         self._counted = (0, 0, 0)
         self._first: tuple[float, int] | None = None
@@ -182,8 +184,15 @@ class StatusPublisher:
             workers = round_.required + round_.backups
             self._sources.memory.refresh(executor.store.parameters.schema, workers, now)
         status = self.status(round_, now)
+        self._published = status
         self._mailbox.publish(status)
         self._update_metrics(status.for_display())
+
+    def publish_silence(self, silence: ShardSilence | None) -> None:
+        """Add a wait for shards to the last status. Nothing else is read in the middle of an update."""
+        if self._published is not None:
+            waiting = structs.replace(self._published, shard_silence=silence, rate=0.0, eta_seconds=None)
+            self._mailbox.publish(waiting)
 
     def _update_metrics(self, status: AggregatorStatus) -> None:
         sources = self._sources
@@ -283,6 +292,7 @@ class StatusPublisher:
             members=_with_earlier_counts(self._members(round_.members), recorder.counters),
             shards=self._sources.shards.statuses() if self._sources.shards else (),
             parts=self._sources.shards.part_statuses() if self._sources.shards else (),
+            shard_silence=self._sources.shards.links.silence if self._sources.shards else None,
             chief=chief,
             standstill_note=standstill_note(recorder.pause_seconds(now), chief) if should_advance else None,
             catching_up=catching_up,

@@ -29,6 +29,7 @@ from backupsync.lifecycle.moves.straggler_remediation import durable_history
 from backupsync.lifecycle.moves.straggler_rule import choose_rule, time_pod_start
 from backupsync.lifecycle.roles.server_memory import check_server_memory
 from backupsync.lifecycle.roles.sharding.shard_redundancy import report_takeovers
+from backupsync.lifecycle.roles.sharding.shard_silence import report_silence
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, StartTimer
 from backupsync.lifecycle.types.time_account import TimeAccount
@@ -134,9 +135,12 @@ def _record_aggregator_status(draft: PlanBuilder) -> None:
     if agg is None:
         return
     parts_before = draft.status.parts
+    stored = draft.status.progress
+    silence_before = stored.shard_silence if stored is not None and stored.epoch == agg.epoch else None
     draft.update(progress=_status_to_store(draft, agg))
     forward_warnings(draft, agg)
     report_takeovers(draft, parts_before)
+    report_silence(draft, silence_before)
 
 
 def _record_seen_replicas(draft: PlanBuilder) -> None:

@@ -115,7 +115,8 @@ WAITING_FOR_CHIEF = groups.READY.declare(
 WAITING_FOR_SHARDS = groups.READY.declare(
     "WaitingForShards",
     "The shards in the message have not connected, so no worker can join. A shard that runs without "
-    "connecting is replaced after `stragglers.surge.pendingSeconds`, which counts as a crash.",
+    "connecting is replaced after `stragglers.surge.pendingSeconds`, which counts as a crash. Or they have "
+    "fallen silent with the last copy of a part, and the job [waits for them](failures.md#outages).",
     remedy="`backupsync logs NAME --shard I` says why it cannot reach the aggregator.",
 )
 AGGREGATOR_NOT_READY = groups.READY.declare(

@@ -68,6 +68,14 @@ GPUS_IDLE = groups.EVENTS.declare(
     "other GPUs itself. The message names the fields that must change with it, such as `training.batchSize`. "
     "With [a ResourceClaim](../advanced/gpus.md#gpus-from-a-resourceclaim), set it to the number of GPUs.",
 )
+SPREAD_ADDS_NODES = groups.EVENTS.declare(
+    "SpreadAddsNodes",
+    "GPU workers run on Karpenter's nodes, and have the default spread over nodes. Karpenter treats it as a "
+    "requirement, so it can start a machine for each worker, however many GPUs that machine has.",
+    remedy="If a machine has room for several workers, [turn the spread "
+    "off](../advanced/spot-machines.md#with-karpenter). If one machine per worker is intended, put that "
+    "constraint into the workers' template, which also ends the warning.",
+)
 GPU_WORKERS_SHARE_NODE = groups.EVENTS.declare(
     "GpuWorkersShareNode",
     "Several GPU workers of a DDP job run on one node. NCCL connects separate pods through the network "
@@ -228,7 +236,8 @@ SHARD_TAKEN_OVER = groups.EVENTS.declare(
 )
 SHARD_RESTORED = groups.EVENTS.declare(
     "ShardRestored",
-    "The parts in the message are served by their own shards, and with mirrors have two copies again.",
+    "The parts in the message are served by their own shards, and with mirrors have two copies again. Or "
+    "silent shards have answered again, so that training continues without a loss.",
 )
 SHARD_MOVING = groups.EVENTS.declare(
     "ShardMoving",

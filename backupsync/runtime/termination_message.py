@@ -163,7 +163,8 @@ def encode_final_status(status: AggregatorStatus) -> str:
 
     Workers, parts and refusals are omitted. Metrics, warnings and a message's start are dropped as needed.
     """
-    status = _shorten_message(structs.replace(status, members=(), supervisors=(), parts=(), refusals=()))
+    status = structs.replace(status, members=(), supervisors=(), parts=(), shard_silence=None, refusals=())
+    status = _shorten_message(status)
     for name in reversed(_OPTIONAL_FIELDS):
         if len(_line(status)) <= MAX_BYTES:
             break

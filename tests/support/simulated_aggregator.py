@@ -11,6 +11,7 @@ from backupsync.control_api import (
     Desired,
     LiveSettings,
     MemberStatus,
+    ShardSilence,
     ShardStatus,
 )
 from backupsync.reasons import Remark
@@ -51,6 +52,22 @@ class Aggregator:
         self.filled = not desired.shards
         self.refilling = False
         """The last iteration added a copy of a part."""
+        self.silence: ShardSilence | None = None
+
+    @property
+    def silent_shards(self) -> tuple[tuple[int, int], ...]:
+        """Those for which training waits."""
+        return () if self.silence is None or self.silence.has_ended else self.silence.shards
+
+    def await_shards(self, shards) -> None:
+        """Stop training, since these silent shards have the last copy of some part."""
+        number = 0 if self.silence is None else self.silence.number
+        number += not self.silent_shards
+        self.silence = ShardSilence(number=number, shards=tuple(sorted(shards)), seconds=10.0)
+
+    def end_silence(self, seconds: float = 15.0) -> None:
+        if self.silent_shards:
+            self.silence = structs.replace(self.silence, seconds=seconds, has_ended=True)
 
     @property
     def wanted_shards(self) -> set[tuple[int, int]]:
@@ -142,7 +159,7 @@ class Aggregator:
         live = [pair for pair, m in self.members.items() if m.state in ("Live", "Candidate")]
         if self.phase not in ("Joining", "Training") or len(live) < self.quorum:
             return
-        if not self.filled or self.reason == SHARD_LOST:
+        if not self.filled or self.reason == SHARD_LOST or self.silent_shards:
             return
         self._move_shards()
         self.phase = "Training"
@@ -195,4 +212,5 @@ class Aggregator:
             members=tuple(self.members.values()),
             supervisors=self.supervisors,
             shards=tuple(self.shards.values()),
+            shard_silence=self.silence,
         )

@@ -157,15 +157,16 @@ class World:
             agg.reason = TERMINATED
 
     def _check_no_state_is_lost(self, action: Action) -> None:
-        """The planner never takes a shard away from an aggregator that needs it."""
+        """The planner never takes a shard away from an aggregator that needs it, unless it is silent."""
         agg = self.aggregator
         if agg is None or agg.epoch != self.status.aggregator.attempt:
             return
+        needed = {pair for pair in agg.shards if agg.holds(*pair)}.difference(agg.silent_shards)
         if isinstance(action, Stop) and action.replica.role == "shard":
-            assert not agg.holds(action.replica.rank, action.replica.attempt), action
+            assert (action.replica.rank, action.replica.attempt) not in needed, action
         if isinstance(action, SendDesired):
             listed = {(shard.index, shard.attempt) for shard in action.desired.shards}
-            assert not any(agg.holds(*pair) for pair in agg.shards.keys() - listed), action
+            assert needed <= listed, action
 
     # ---- events, spontaneous or injected by the test
 

@@ -14,11 +14,12 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 import zmq
+from msgspec import structs
 
-from backupsync.control_api import DesiredShard
+from backupsync.control_api import DesiredShard, ShardSilence
 from backupsync.runtime.logs import printable
 from backupsync.silence import SilenceTimer
-from backupsync.spec import JobSpec
+from backupsync.spec import JobSpec, WireSpec
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.auth import Authenticator
 from backupsync.wire.frames import Buffer, Rejected, decode, encode
@@ -32,8 +33,24 @@ _MIN_SUSPICION_SECONDS: Final = 1.0
 """A shard is suspected after both this many heartbeats and this time without a message."""
 _LONGEST_GAP: Final = 0.5
 """Seconds between two checks that count as a shard's silence. In a longer gap the aggregator was busy."""
+_DETECTION_SECONDS: Final = 120.0
+"""With Kubernetes' default times, an unreachable node or a frozen pod is known as such well within this."""
+_DETECTION_TIMEOUTS: Final = 6
+"""With a long `wire.timeoutSeconds`, the backend needs four timeouts to give up a frozen shard."""
 
 _log = logging.getLogger(__name__)
+
+
+def last_copy_seconds(spec: JobSpec) -> float:
+    """Return the longest wait for a silent last copy. The backend ends it sooner, unless it is down."""
+    timeout_seconds = spec.aggregation.wire.timeout_seconds
+    detection_seconds = max(_DETECTION_SECONDS, _DETECTION_TIMEOUTS * timeout_seconds)
+    return detection_seconds + spec.run_policy.node_lost_grace_seconds
+
+
+def link_wire(spec: JobSpec) -> WireSpec:
+    """Return the settings for both ends of a shard's connection, with which it outlasts that wait."""
+    return spec.aggregation.wire.model_copy(update={"timeout_seconds": last_copy_seconds(spec)})
 
 
 @dataclass(eq=False, slots=True)
@@ -82,7 +99,11 @@ class PendingReply:
 
 
 class ShardLinks:
-    """All connected shards. Sending never raises, but marks the link as lost."""
+    """All connected shards. Sending never raises, but marks the link as lost.
+
+    A shard that is silent for a timeout is lost, unless training waits for a silent last copy. All shards
+    are then kept, because the aggregator itself may be cut off.
+    """
 
     def __init__(
         self, link: Link, spec: JobSpec, uid: str, key: bytes, epoch: int, *, is_auto: bool = False
@@ -94,10 +115,20 @@ class ShardLinks:
         self.lost: dict[DesiredShard, ShardLink] = {}
         """The desired shards that have lost their connection."""
         self.on_report: Callable[[ShardLink, shard.Report | shard.MirrorReport], None] = lambda *_: None
+        self.awaited: Callable[[], list[ShardLink]] = list
+        """Returns the suspected shards whose parts no responsive shard can take over."""
+        self.on_long_wait: Callable[[], None] = lambda: None
+        """Called again and again if a wait for a reply keeps the event loop from running during a silence."""
+        self.silence: ShardSilence | None = None
+        self._first_silent: tuple[tuple[int, int], ...] = ()
         self._link = link
         self._wire = spec.aggregation.wire
         self._auth = Authenticator(shard.ShardHello, uid, key, epoch, UNAUTHENTICATED_LIMIT)
-        self._suspect_after = max(_MISSED_HEARTBEATS * self._wire.heartbeat_seconds, _MIN_SUSPICION_SECONDS)
+        missed_seconds = max(_MISSED_HEARTBEATS * self._wire.heartbeat_seconds, _MIN_SUSPICION_SECONDS)
+        self._suspect_after = min(missed_seconds, self._wire.timeout_seconds)
+        self._last_copy_seconds = last_copy_seconds(spec)
+        self._keeps_all_until = 0.0
+        """On the clock of `_timer`. After an outage, TCP resumes each connection at another time."""
         self._desired: frozenset[DesiredShard] = frozenset()
         self._admitted: dict[bytes, ShardLink] = {}
         self._commands: deque[shard.Command] = deque()
@@ -133,6 +164,8 @@ class ShardLinks:
         self.lost = {key: link for key, link in self.lost.items() if key in self._desired}
         for link in self.connected:
             if link.id not in self._desired:
+                if self.is_suspected(link):
+                    self._lose_silent(link)
                 self.dismiss(link, Leave("fenced", "the job no longer needs this replica of the shard"))
 
     def dismiss(self, link: ShardLink, leave: Leave) -> None:
@@ -190,6 +223,8 @@ class ShardLinks:
         """Wait briefly for messages, and handle them."""
         self.socket.poll(_POLL_MS)
         self.receive()
+        if self.silence is not None and not self.silence.has_ended:
+            self.on_long_wait()
 
     def receive(self) -> None:
         """Handle every waiting message."""
@@ -212,17 +247,44 @@ class ShardLinks:
         counted_seconds = self._timer.advance(now, _LONGEST_GAP)
         self._link.limiter.enforce_limit()
         for link in self.connected:
-            self._count_silence(link, counted_seconds)
+            link.silent_seconds += counted_seconds
+            link.stalled_seconds += 0.0 if self.is_suspected(link) else counted_seconds
+        if awaited := self.awaited():
+            self._keeps_all_until = self._timer.seconds + self._wire.timeout_seconds
+        self._record_silence(max((link.silent_seconds for link in awaited), default=0.0))
+        for link in self.connected:
+            self._enforce_limits(link)
         if now - self._flushed_at >= self._wire.heartbeat_seconds:  # a send finds a closed connection
             self.flush()
 
-    def _count_silence(self, link: ShardLink, seconds: float) -> None:
-        link.silent_seconds += seconds
-        link.stalled_seconds += seconds
-        if link.silent_seconds > self._wire.timeout_seconds:
-            self.lose(link, f"it sent no message for {self._wire.timeout_seconds:g} s")
+    def _record_silence(self, awaited_seconds: float) -> None:
+        """Begin, continue or end `silence`, given for how long a last copy has been silent."""
+        latest = self.silence
+        is_ongoing = latest is not None and not latest.has_ended
+        if awaited_seconds <= self._wire.timeout_seconds:
+            if latest is not None and is_ongoing:
+                _log.info("the aggregator no longer waits for silent shards")
+                self.silence = structs.replace(latest, shards=self._first_silent, has_ended=True)
+            return
+        silent = [link for link in self.connected if self.is_suspected(link)]
+        shards = tuple(sorted((link.hello.index, link.hello.attempt) for link in silent))
+        number = 0 if latest is None else latest.number
+        if not is_ongoing:
+            number += 1
+            self._first_silent = shards
+            names = ", ".join(link.name for link in silent)
+            _log.warning("training waits, as the last copy of a part is on a silent shard: %s", names)
+        self.silence = ShardSilence(number=number, shards=shards, seconds=awaited_seconds)
+
+    def _enforce_limits(self, link: ShardLink) -> None:
+        keeps_all = self._timer.seconds < self._keeps_all_until
+        if link.silent_seconds > (self._last_copy_seconds if keeps_all else self._wire.timeout_seconds):
+            self._lose_silent(link)
         elif link.stalled_seconds > self._wire.stall_seconds:
             self.lose(link, f"it made no progress for {self._wire.stall_seconds:g} s")
+
+    def _lose_silent(self, link: ShardLink) -> None:
+        self.lose(link, f"it sent no message for {link.silent_seconds:.0f} s")
 
     def _send_frames(self, link: ShardLink, frames: Sequence[Buffer]) -> None:
         if not link.lost:

@@ -5,6 +5,7 @@ import os
 import secrets
 import socket
 from contextlib import ExitStack, closing
+from functools import partial
 from urllib.parse import urlsplit
 
 import torch
@@ -26,11 +27,13 @@ from backupsync.wire.messages import PROTOCOL, RefusalCode
 from backupsync.zmq_client import Address, ConnectionLost
 from backupsync.zmq_client import Link as ClientLink
 from backupsync_aggregator.main import exit_with, job_of, run_with_exit_code
+from backupsync_aggregator.network.shard_links import link_wire
 from backupsync_aggregator.network.transport import Link
 from backupsync_aggregator.shard.chief_state import ChiefShardState
 from backupsync_aggregator.shard.part import ShardContext
 from backupsync_aggregator.shard.server import ShardServer
 from backupsync_aggregator.shard.state import CheckpointWriter, ShardState
+from backupsync_aggregator.shard.successor_probe import SuccessorProbe
 
 _log = logging.getLogger(__name__)
 
@@ -64,7 +67,13 @@ class Shard:
         encryption = self._spec.security.encryption
         self._secret = derive_key(self._key, "curve") if encryption == "Curve" else None
         self._connector = Connector(
-            context, launch.endpoint, self._key, self._wire, shard.AGGREGATOR_TO_SHARD, encryption
+            context,
+            launch.endpoint,
+            self._key,
+            self._wire,
+            shard.AGGREGATOR_TO_SHARD,
+            encryption,
+            link_wire=link_wire(self._spec),
         )
 
     def run(self) -> int:
@@ -101,7 +110,11 @@ class Shard:
                     aggregator, listener, self._wire, self._key, epoch, self._empty_state, self._connect
                 )
             )
-            if (leave := server.run(lambda: self._stop.count > 0)) is None:
+            probe = SuccessorProbe(
+                self._connector, partial(self._hello, listener), self._wire.timeout_seconds
+            )
+            stack.callback(probe.close)
+            if (leave := server.run(lambda: self._stop.count > 0, probe.check)) is None:
                 return Exit.RESTART
             _log.info(
                 "the shard exits at the aggregator's request (%s)%s",
@@ -127,27 +140,29 @@ class Shard:
         if self._stop.count:
             raise _Stopped
 
-    def _join(self, listener: Link) -> ClientLink[shard.AggregatorToShard]:
+    def _hello(self, listener: Link, aggregator_endpoint: str) -> shard.ShardHello:
         launch = self._launch
-        endpoint = self._connector.next_endpoint()
-        advertised = _advertised(launch.listen, listener.endpoint, endpoint)
-        hello = shard.ShardHello(
+        return shard.ShardHello(
             launch.uid,
             launch.index,
             launch.attempt,
             PROTOCOL,
-            advertised,
+            _advertised(launch.listen, listener.endpoint, aggregator_endpoint),
             secrets.token_bytes(32),
             launch.checkpoint_directory is not None,
             os.environ.get(NODE_VARIABLE) or UNSET,
         )
+
+    def _join(self, listener: Link) -> ClientLink[shard.AggregatorToShard]:
+        endpoint = self._connector.next_endpoint()
+        hello = self._hello(listener, endpoint)
         link, _ = self._connector.connect(
             hello, shard.ShardProof, shard.ShardWelcome, shard.TRANSFER_BYTES, self._check_stop, endpoint
         )
         _log.info(
             "the shard has connected to the aggregator (attempt %d), and listens for workers on %s",
             self._connector.epoch,
-            advertised,
+            hello.endpoint,
         )
         return link
 

@@ -34,8 +34,12 @@ class ShardServer:
     def _served(self) -> list[PartServer]:
         return [part for part in self.parts.values() if part.workers is not None]
 
-    def run(self, terminated: Callable[[], bool]) -> Leave | None:
-        """Serve until dismissed, or until `terminated` while the shard is empty. Raises ConnectionLost."""
+    def run(self, terminated: Callable[[], bool], check_silence: Callable[[float], None]) -> Leave | None:
+        """Serve until dismissed, or until `terminated` while the shard is empty. Raises ConnectionLost.
+
+        `check_silence` gets the seconds since the aggregator's last message, and may raise that too.
+        """
+        heard_at = time.monotonic()
         ended = threading.Event()
         heartbeats = threading.Thread(
             target=self._run_heartbeats, args=(ended,), name="heartbeat", daemon=True
@@ -49,6 +53,8 @@ class ShardServer:
                         return received[0]
                     self._take(*received)
                     self._advance()
+                    heard_at = time.monotonic()
+                check_silence(time.monotonic() - heard_at)
                 self._advance()
                 servers = [part.workers for part in self.parts.values() if part.workers is not None]
                 workers.receive(self._listener, self._wire, servers)

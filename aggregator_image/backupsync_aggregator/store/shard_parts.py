@@ -95,6 +95,7 @@ class ShardParts:
         self._mean = 0
         """The number of the last mean that the shards may step with. Only a mirror with it can take over."""
         links.on_report = self._on_report
+        links.awaited = self._silent_last_copies
 
     def assign(self) -> None:
         """Give each shard its own, empty part."""
@@ -115,6 +116,16 @@ class ShardParts:
             for mirror in part.mirrors
             if mirror.filled and mirror.mean >= self._mean and not mirror.link.lost
         ]
+
+    def _silent_last_copies(self) -> list[ShardLink]:
+        """Return the suspected primaries that no mirror can replace now. A chief has a copy of all parts."""
+        if self._spec.has_chief:
+            return []
+        suspected = (part for part in self.all if self.links.is_suspected(part.primary))
+        unserved = (
+            part for part in suspected if not any(map(self.links.is_responsive, self.up_to_date(part)))
+        )
+        return [part.primary for part in unserved]
 
     def served_by(self, link: ShardLink) -> list[Part]:
         """Return the parts whose primary a shard is."""

@@ -20,6 +20,7 @@ from backupsync.lifecycle.roles.pending_pods import (
 )
 from backupsync.lifecycle.roles.sharding.shard_nodes import describe_shard_wait
 from backupsync.lifecycle.roles.sharding.shard_redundancy import set_shards_redundant
+from backupsync.lifecycle.roles.sharding.shard_silence import describe_silence
 from backupsync.lifecycle.state.backoff import RESET_RULE
 from backupsync.lifecycle.state.descriptions import on_node
 from backupsync.lifecycle.state.plan_builder import ConditionValue, PlanBuilder
@@ -256,7 +257,8 @@ def _ready_to_train(
     shards = describe_shard_wait(draft)
     missing = [] if shards else draft.missing_shards
     if missing:
-        shards = f"waiting for shard{'s' if len(missing) > 1 else ''} {format_ranks(missing)}"
+        awaited = f"waiting for shard{'s' if len(missing) > 1 else ''} {format_ranks(missing)}"
+        shards = describe_silence(draft) or awaited
     summary = join_clauses(shards, workers, pending_text, crash_loops)
     phase = reasons.Reason(agg.phase)
     if draft.kind.cannot_train(draft):

@@ -301,8 +301,23 @@ class PlanBuilder:
         return self._shard_states
 
     @property
+    def aggregator_has_shards(self) -> bool:
+        """Whether the current aggregator responds, and has not given up the last copy of any part."""
+        return self.aggregator is not None and self.aggregator.reason != SHARD_LOST
+
+    @property
+    def silent_shards(self) -> list[ReplicaId]:
+        """The shards that are silent, while the current aggregator waits for a last copy among them."""
+        silence = None if self.aggregator is None else self.aggregator.shard_silence
+        if silence is None or silence.has_ended or not self.aggregator_has_shards:
+            return []
+        return [ReplicaId("shard", index, attempt) for index, attempt in silence.shards]
+
+    @property
     def missing_shards(self) -> list[int]:
-        """The indexes for which the current aggregator has no shard, so that it cannot train."""
+        """The indexes for which the current aggregator has no shard that answers, so that it cannot train."""
+        if self.silent_shards:
+            return sorted({shard.rank for shard in self.silent_shards})
         if self.fails_over:
             return []
         connected = {id_.rank for id_, state in self.shard_states.items() if state != "Lost"}
@@ -314,7 +329,7 @@ class PlanBuilder:
             return False
         if self.aggregator is None:
             return self.is_running(shard)
-        return self.aggregator.reason != SHARD_LOST and self.shard_states.get(shard) in ("Live", "Leaving")
+        return self.aggregator_has_shards and self.shard_states.get(shard) in ("Live", "Leaving")
 
     def set_shard(self, shard: ShardIntent) -> None:
         """Add or replace the shard with this index and attempt."""

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
+from msgspec import structs
 
 from backupsync.control_api import AggregatorStatus, Desired
 from backupsync.kube.names import HTTP_PORT
@@ -268,6 +269,7 @@ def relevant_fields(status: AggregatorStatus | None) -> tuple[Any, ...] | None:
         status.timing is None,
         status.timing if status.timing and status.timing.cause else None,  # a slowdown's cost decides a move
         status.parts,
+        status.shard_silence and structs.replace(status.shard_silence, seconds=0.0),
         status.chief and (status.chief.attempt, status.chief.state),
         tuple((refusal.peer, refusal.code) for refusal in status.refusals),
         status.evaluation_problem,

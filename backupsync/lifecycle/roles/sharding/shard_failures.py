@@ -1,6 +1,7 @@
 """Handling of shards that exit, disappear, become unresponsive or never connect.
 
 If the shard held the last copy of a part, the aggregator reports that, and `check_aggregator` replaces it.
+A last copy that is only silent may return, so the aggregator waits until this module gives it up.
 """
 
 from typing import Final
@@ -9,6 +10,7 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.server_memory import describe_server_exit, was_killed_for_memory
+from backupsync.lifecycle.roles.sharding.shard_silence import is_aggregator_cut_off
 from backupsync.lifecycle.roles.sharding.shards import candidate_for, replace_shard
 from backupsync.lifecycle.state.backoff import FailureKind
 from backupsync.lifecycle.state.descriptions import name_of, on_node
@@ -54,6 +56,8 @@ def _check_shard(draft: PlanBuilder, shard: ShardIntent) -> None:
             _replace(draft, shard, *failures.DISAPPEARED)
     elif replica.phase == "Exited":
         _handle_exit(draft, shard, replica)
+    elif shard.id in draft.silent_shards:
+        _await_return(draft, shard, replica)
     elif not (replica.stopping or replica.node_lost):
         _handle_silence(draft, shard, replica)
     elif draft.may_hold_state(shard.id):
@@ -90,6 +94,25 @@ def _handle_exit(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> No
         _replace(draft, shard, "crashed", detail, "crash", replica.node if repeats else "")
 
 
+def _await_return(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:
+    """Keep a silent shard for which training waits, until its pod or its node counts as lost."""
+    assert draft.aggregator is not None
+    assert draft.aggregator.shard_silence is not None
+    since = failures.track_silence(draft, shard.id, silent=True) or draft.now
+    timeout = failures.lost_timeout(draft)
+    if replica.node_lost:
+        _replace(draft, shard, *failures.on_lost_node(replica))
+    elif draft.waits_until(since + timeout) or not replica.node_ready:
+        draft.note(f"{name_of(shard.id)} is silent, and is kept because it may return with its weights")
+    elif is_aggregator_cut_off(draft, draft.aggregator.shard_silence):
+        where = on_node(failures.node_of(draft, draft.aggregator_id))
+        _replace(
+            draft, shard, "was lost", f"the aggregator{where} was cut off for over {timeout:g} s", "loss"
+        )
+    else:
+        _replace_lost(draft, shard, replica, f"it sent no message for over {timeout:g} s")
+
+
 def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:
     """Replace a running shard that the aggregator has lost or that does not connect, after a timeout."""
     agg = draft.aggregator
@@ -102,21 +125,26 @@ def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) ->
     if draft.waits_until(since + timeout):
         draft.note(f"{name_of(shard.id)} is running but is not connected to the aggregator")
     elif state == "Lost":
-        # The cause may be a node that still looks ready, or a pause of the aggregator. So only a loss that
-        # stops training, and repeats before the job has got further, counts as a crash.
-        repeats = draft.history(shard.index, "shard").losses > 0
-        is_crash = repeats and replica.node_ready and not draft.fails_over
         detail = next(
             (s.detail for s in agg.shards if (s.index, s.attempt) == (shard.index, shard.attempt)), ""
         )
-        what = "was lost" if is_crash else f"was lost{on_node(replica.node)}"  # a crash names it anyway
-        _replace(draft, shard, what, detail or agg.message, "crash" if is_crash else "loss", replica.node)
+        _replace_lost(draft, shard, replica, detail or agg.message)
     else:
         detail = (
             f"it has not connected to the aggregator within {timeout:g} s; check its log and the network, or "
             "raise spec.stragglers.surge.pendingSeconds if shards need longer to start"
         )
         _replace(draft, shard, "timed out", detail, "crash" if replica.node_ready else "loss", replica.node)
+
+
+def _replace_lost(draft: PlanBuilder, shard: ShardIntent, replica: Replica, detail: str) -> None:
+    """Replace a shard that still runs but no longer answers. Its successor avoids its node."""
+    # The cause may be a node that still looks ready, or a pause of the aggregator. So only a loss that
+    # stops training, and repeats before the job has got further, counts as a crash.
+    repeats = draft.history(shard.index, "shard").losses > 0
+    is_crash = repeats and replica.node_ready and not draft.fails_over
+    what = "was lost" if is_crash else f"was lost{on_node(replica.node)}"  # a crash names it anyway
+    _replace(draft, shard, what, detail, "crash" if is_crash else "loss", replica.node)
 
 
 def _timeout(draft: PlanBuilder, shard: ShardIntent, *, lost: bool) -> float:

@@ -1,0 +1,106 @@
+"""A job keeps the last copy of its state while that may return, and saves when its loss is foreseeable."""
+
+import pytest
+from message_facts import mentions
+from msgspec import structs
+from simulated_backend import World
+from simulated_failover import MirroredWorld
+
+from backupsync.lifecycle.roles.recovery.failures import LOST_POD_SECONDS
+
+
+def change(world: World, id_, **changes) -> None:
+    world.replicas[id_] = structs.replace(world.replicas[id_], **changes)
+
+
+def on_nodes(world: World) -> World:
+    """Start the job with its aggregator on the node `stable`, and each rank and index on `nRANK`."""
+    world.pods = True
+    world.up().settle()
+    for id_ in world.replicas:
+        change(world, id_, node="stable" if id_.role == "aggregator" else f"n{id_.rank}")
+    world.reconcile()
+    return world
+
+
+@pytest.fixture(params=[True, False], ids=["mirrors", "no mirrors"])
+def world(request) -> World:
+    made = (
+        MirroredWorld(workers=3, backups=0, backoffLimit=0) if request.param else World(3, 0, backoffLimit=0)
+    )
+    made.aggregation["shards"] = 3
+    return on_nodes(made)
+
+
+def run(world: World, seconds: int) -> None:
+    for _ in range(seconds // 5):
+        world.reconcile()
+        world.obey()
+        world.train(1)
+        world.now += 5
+
+
+def attempts(world: World) -> list[int]:
+    return [world.epoch.attempt, *(shard.attempt for shard in world.status.shards)]
+
+
+# ---- Silent shards
+
+LAST_COPIES = [(1, 1), (2, 1)]
+"""With mirrors, these two shards have both copies of part 1."""
+
+
+def test_silent_last_copies_are_awaited_and_nothing_is_replaced_if_they_return(world):
+    world.aggregator.await_shards(LAST_COPIES)
+    run(world, 55)
+    ready = world.condition("Ready")
+    assert (ready.status, ready.reason) == ("False", "WaitingForShards")
+    assert mentions(ready.message, "n1", "n2", "last copy")
+    world.aggregator.end_silence(65)
+    run(world, 300)
+    assert attempts(world) == [1, 1, 1, 1]
+    assert world.condition("Ready").status == "True"
+    (began,) = world.events("WaitingForShards")
+    (ended,) = world.events("ShardRestored")
+    assert mentions(began.message, "n1", "n2")
+    assert mentions(ended.message, "1 min 5 s", "no iteration was lost")
+
+
+def test_a_last_copy_that_stays_silent_on_a_ready_node_is_given_up_without_a_crash(world):
+    world.aggregator.await_shards(LAST_COPIES)
+    run(world, int(LOST_POD_SECONDS) + 10)
+    assert attempts(world) == [2, 1, 2, 2]
+    assert [shard.avoid for shard in world.status.shards[1:]] == [("n1",), ("n2",)]
+    assert world.status.active
+
+
+def test_a_last_copy_on_an_unreachable_node_is_kept_until_that_node_is_lost(world):
+    world.aggregator.await_shards(LAST_COPIES)
+    for index in (1, 2):
+        change(world, world.shard(index), node_ready=False)
+    run(world, 100)
+    assert attempts(world) == [1, 1, 1, 1]
+    for index in (1, 2):
+        change(world, world.shard(index), node_lost=True)
+    run(world, 10)
+    assert attempts(world) == [2, 1, 2, 2]
+
+
+def test_if_all_shards_were_silent_the_event_names_only_the_aggregators_node(world):
+    world.silent = True  # the operator cannot reach it either
+    world.aggregator.await_shards([(0, 1), *LAST_COPIES])
+    run(world, 15)
+    world.silent = False
+    world.aggregator.end_silence()
+    run(world, 120)
+    (event,) = world.events("ShardRestored")
+    assert mentions(event.message, "node stable", "cut off", "15 s")
+    assert "n1" not in event.message
+    assert attempts(world) == [1, 1, 1, 1]
+
+
+def test_shards_that_a_cut_off_aggregator_has_to_give_up_avoid_no_node(world):
+    world.aggregator.await_shards([(0, 1), *LAST_COPIES])
+    run(world, int(LOST_POD_SECONDS) + 10)
+    assert [(shard.attempt, shard.avoid) for shard in world.status.shards] == [(2, ())] * 3
+    assert all("node stable" in event.message for event in world.events("ShardReplaced"))
