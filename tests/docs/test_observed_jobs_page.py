@@ -15,7 +15,7 @@ MANIFESTS = {
 }
 SLURM_STUBS = """
 scontrol() { printf 'gpu-1\\ngpu-2\\n'; }
-srun() { SLURM_NODEID=3 "$@"; }
+srun() { echo "$1" >&2; SLURM_NODEID=3 "${@:2}"; }
 torchrun() { echo "$BACKUPSYNC_OBSERVE $*"; cat "$SLURM_JOB_ID.yaml"; }
 export -f torchrun
 """
@@ -41,9 +41,11 @@ def test_a_pod_has_the_label_the_port_and_the_variables(jobset):
 def test_the_sbatch_script_lists_the_first_node_while_the_job_runs(tmp_path):
     (script,) = re.findall(r"```bash\n(.*?)```", PAGE, re.DOTALL)
     job = {"ID": "7", "NODELIST": "gpu-[1-4]", "NUM_NODES": "4", "PARTITION": "gpus"}
+    (cpus,) = re.findall(r"(?m)^#SBATCH --cpus-per-task=(\d+)$", script)
+    variables = {f"SLURM_JOB_{name}": value for name, value in job.items()} | {"SLURM_CPUS_PER_TASK": cpus}
     done = subprocess.run(
         ["bash", "-c", SLURM_STUBS + script.replace("/shared/prometheus", str(tmp_path))],
-        env=os.environ | {f"SLURM_JOB_{name}": value for name, value in job.items()},
+        env=os.environ | variables,
         cwd=tmp_path,
         capture_output=True,
         text=True,
@@ -51,6 +53,8 @@ def test_the_sbatch_script_lists_the_first_node_while_the_job_runs(tmp_path):
     )
     command, _, targets = done.stdout.partition("\n")
     assert command == "1 --nnodes=4 --nproc-per-node=8 --node-rank=3 --master-addr=gpu-1 train.py"
+    assert done.stderr.split() == [f"--cpus-per-task={cpus}"]
+    assert int(cpus) >= 8, "each rank needs a CPU"
     labels = {"namespace": "gpus", "job_name": "Slurm/7", "role": "aggregator"}
     assert yaml.safe_load(targets) == [{"targets": ["gpu-1:9400"], "labels": labels}]
     assert not list(tmp_path.iterdir())
