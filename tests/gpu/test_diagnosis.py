@@ -32,8 +32,15 @@ if kind == "FSDP2":
         fully_shard(module)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 side = torch.cuda.Stream()
+if kind == "engine":  # as Megatron-LM does, which also communicates during backward
+    model[0].weight.register_post_accumulate_grad_hook(lambda weight: dist.all_reduce(weight.grad))
 for step in range(43):
-    model(x).sum().backward()
+    loss = model(x).sum()
+    if kind == "engine":
+        engine = torch.autograd.Variable._execution_engine
+        engine.run_backward((loss,), (torch.ones_like(loss),), False, False, (), True, True)
+    else:
+        loss.backward()
     for one in model.parameters() if kind == "manual" else ():
         dist.all_reduce(one.grad)
     if kind == "all-to-all":
@@ -106,6 +113,7 @@ def observe(directory, script, *arguments):
         "DDP",
         "FSDP2",
         "manual",
+        "engine",
         pytest.param("all-to-all", marks=pytest.mark.parity),
         pytest.param("side-stream", marks=pytest.mark.parity),
     ],

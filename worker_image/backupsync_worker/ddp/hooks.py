@@ -36,6 +36,7 @@ from backupsync_worker.ddp.graph import (
     tensors_in,
 )
 from backupsync_worker.ddp.measurement.loader_hooks import LoaderHooks
+from backupsync_worker.ddp.measurement.unseen_backward import UnseenBackwardObserver
 from backupsync_worker.ddp.measurement.without_ddp import StepObserver
 from backupsync_worker.ddp.model import READS_ACTIVATIONS, Model, Problem
 from backupsync_worker.ddp.reporter import Reporter
@@ -111,7 +112,8 @@ class Hooks:
         """Whether the script balances its batches, which rules out skipping."""
         self._models: WeakKeyDictionary[DistributedDataParallel, Model] = WeakKeyDictionary()
         self.steps = StepObserver(reporter, on_plain_iteration)
-        self._loaders = LoaderHooks(reporter, self.steps, lambda: self.balances)
+        self._unseen_backward = UnseenBackwardObserver(reporter, self.steps, self._time_without_ddp)
+        self._loaders = LoaderHooks(reporter, self.steps, self._unseen_backward, lambda: self.balances)
         self._in_backward = False
         self._observing = False
         """Whether the current pass is computed to find out if it could have been skipped."""
@@ -151,6 +153,8 @@ class Hooks:
             *((Patch.DDP_OBSERVATION, dist.ProcessGroup, name, self._message) for name in _MESSAGES),
         ):
             self._patches.push(patch.wrap(owner, name, _uncompiled(hook)))
+        self._unseen_backward.install()
+        self._patches.callback(self._unseen_backward.stop)
         Patch.DDP_SKIPPING.wrap(
             DistributedDataParallel, "_register_accum_grad_hook", around(self._use_python_reducer)
         )
@@ -175,6 +179,7 @@ class Hooks:
     def _pre_forward(self, original: Function, ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
         self.used = True
         self.steps.stop()
+        self._unseen_backward.stop()
         self._gradient_watch.close()
         if self._in_backward or not torch.is_grad_enabled() or not self._supports(ddp):
             return original(ddp, *args, **kwargs)
@@ -335,12 +340,17 @@ class Hooks:
         if not (roots and dist.is_initialized()) or (on_gpu and torch.cuda.is_current_stream_capturing()):
             compute()
         else:
-            self._time_host()
-            if on_gpu and not self._times_streams:  # FSDP waits for the streams of its collectives
-                self._times_streams = True
-                Patch.DDP_STEPS.wrap(torch.cuda.Stream, "wait_event", _uncompiled(self._wait_for_stream))
+            self._unseen_backward.stop()
+            self._time_without_ddp(roots[0].device)
             self.steps.backward(roots[0] if unscaled is None else unscaled, compute)
         self._on_plain_backward()
+
+    def _time_without_ddp(self, device: torch.device) -> None:
+        """Install the hooks that time a script without a DDP model, once it has begun to train."""
+        self._time_host()
+        if device.type == "cuda" and not self._times_streams:  # FSDP waits for the streams of its collectives
+            self._times_streams = True
+            Patch.DDP_STEPS.wrap(torch.cuda.Stream, "wait_event", _uncompiled(self._wait_for_stream))
 
     def _wait_for_stream(self, original: Function, stream: Any, event: Any) -> Any:
         if self.used or stream != self.reporter.stream:

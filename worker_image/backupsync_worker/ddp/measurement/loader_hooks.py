@@ -15,6 +15,7 @@ from torch.utils.data.dataloader import (
 
 from backupsync.runtime.patches import Function
 from backupsync_worker.ddp.balancing.global_batches import has_usable_sampler
+from backupsync_worker.ddp.measurement.unseen_backward import UnseenBackwardObserver
 from backupsync_worker.ddp.measurement.without_ddp import StepObserver
 from backupsync_worker.ddp.reporter import Reporter
 
@@ -22,12 +23,19 @@ from backupsync_worker.ddp.reporter import Reporter
 class LoaderHooks:
     """Each hook gets the original method first. Loaders inside a loader or in other threads are not timed."""
 
-    def __init__(self, reporter: Reporter, steps: StepObserver, balances: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        reporter: Reporter,
+        steps: StepObserver,
+        unseen_backward: UnseenBackwardObserver,
+        balances: Callable[[], bool],
+    ) -> None:
         self._balances = balances
         """Whether the script already balances its batches."""
         self._reporter = reporter
         self._host = reporter.host
         self._steps = steps
+        self._unseen_backward = unseen_backward
         self._can_balance: WeakKeyDictionary[_BaseDataLoaderIter, bool] = WeakKeyDictionary()
         self._workers_started_at: float | None = None
 
@@ -72,6 +80,7 @@ class LoaderHooks:
             raise
         self._host.note_batch(dataset)
         self._steps.after_fetch(batch)
+        self._unseen_backward.after_fetch(batch)
         return batch
 
     def _note_start(self, loader: Any, began: float) -> None:

@@ -26,6 +26,15 @@ from backupsync_worker.ddp.connection import observation_failed
 from backupsync_worker.ddp.graph import count_collectives, tensors_in
 from backupsync_worker.ddp.reporter import Reporter
 
+OBSERVATION_ERRORS: Final = (
+    ArithmeticError,
+    AttributeError,
+    LookupError,
+    RuntimeError,
+    TypeError,
+    ValueError,
+)
+"""The errors that end the observation, and must not reach the script."""
 _MAX_PASSES: Final = 256
 """After this many passes without any step, the optimizer is taken to be one whose steps cannot be seen."""
 _UNSEEN_WAITS: Final = Remark(
@@ -122,6 +131,14 @@ class StepObserver:
             self._stepped_in_compiled_code = False
             self._end()
 
+    def report_iteration(self, loss: Tensor | None) -> None:
+        """Report the time since the last iteration as one pass."""
+        self._reporter.switch("other")
+        self._on_iteration()
+        if self._reporter.iteration == WARM_UP and not self._reporter.has_waited and not is_only_rank():
+            self._reporter.connection.warn(_UNSEEN_WAITS)
+        self._reporter.end_pass(loss, last=True, skipped=False, skippable=False, ddp=False)
+
     def stop(self) -> None:
         """Stop for good, as when the script runs a DDP model."""
         if self._active:
@@ -135,7 +152,7 @@ class StepObserver:
     def _guarded(self) -> Iterator[None]:
         try:
             yield
-        except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
+        except OBSERVATION_ERRORS as error:
             self._active = False
             self._stopped = True
             self._host.phase = "waiting"
@@ -236,17 +253,17 @@ class StepObserver:
         """Report the iteration, unless the rank has not yet communicated with the others."""
         if not self._passes:
             return
-        alone = dist.is_initialized() and dist.get_world_size() == 1
         had_collective = self._collectives is None or self._collectives != count_collectives()
-        if not (had_collective or self.messages > self._messages_before or alone):
+        if not (had_collective or self.messages > self._messages_before or is_only_rank()):
             return
         self._messages_before = self.messages
-        self._reporter.switch("other")
-        self._on_iteration()
-        if self._reporter.iteration == WARM_UP and not self._reporter.has_waited and not alone:
-            self._reporter.connection.warn(_UNSEEN_WAITS)
         self._passes = 0
-        self._reporter.end_pass(self._loss, last=True, skipped=False, skippable=False, ddp=False)
+        self.report_iteration(self._loss)
+
+
+def is_only_rank() -> bool:
+    """Whether the process group has no other rank, so that training needs no communication."""
+    return dist.is_initialized() and dist.get_world_size() == 1
 
 
 def _is_being_trained(module: nn.Module) -> bool:
