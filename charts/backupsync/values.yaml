@@ -44,7 +44,8 @@ worker:
     digest: ""
   # -- Defaults for worker pods, with the same fields as jobs.podDefaults, which they override. Workers are spread over
   # nodes, so that losing a node loses few of them. A constraint without labelSelector selects the workers of the same
-  # job.
+  # job. Karpenter starts a machine for each worker that is spread, so set topologySpreadConstraints to [] if its
+  # machines have room for several.
   podDefaults:
     topologySpreadConstraints:
       - maxSkew: 1

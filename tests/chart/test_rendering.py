@@ -106,6 +106,12 @@ def test_the_operator_understands_every_variable_it_is_given(default, everything
         Settings.from_environment(reported)
 
 
+def test_the_default_spread_of_workers_can_be_turned_off(helm):
+    objects = helm.template({"worker": {"podDefaults": {"topologySpreadConstraints": []}}})
+    reported = {k: v for k, v in environment_of(objects).items() if k.startswith("BACKUPSYNC_")}
+    assert Settings.from_environment(reported).worker_pods.topology_spread_constraints == ()
+
+
 def test_role_defaults_override_job_defaults(everything):
     reported = {k: v for k, v in environment_of(everything).items() if k.startswith("BACKUPSYNC_")}
     settings = Settings.from_environment(reported)

@@ -1,17 +1,20 @@
 """The page on spot machines agrees with the operator's placement of pods, and with that of the mirrors."""
 
 import re
+from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
 
 import pytest
 import yaml
-from pod_rendering import render
+from pod_rendering import context_of, render
 
 from backupsync.kube.template_validation import template_problems
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.spec import parse_manifest
 from backupsync_aggregator.store.shard_placement import choose_mirrors
+from backupsync_operator import render as rendering
+from backupsync_operator.render.pod_defaults import PodDefaults
 
 PAGE = (Path(__file__).parents[2] / "docs" / "advanced" / "spot-machines.md").read_text(encoding="utf-8")
 (MANIFEST,) = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
@@ -38,6 +41,17 @@ def test_only_workers_and_shards_are_drawn_to_spot_machines(stable):
         assert (
             pool == "stable" or written["worker"]["template"]["spec"]["tolerations"][0] in pod["tolerations"]
         )
+
+
+def test_the_manifest_turns_off_the_spread_for_which_karpenter_starts_a_machine_per_worker():
+    values = yaml.safe_load((Path(__file__).parents[2] / "charts/backupsync/values.yaml").read_text())
+    defaults = {
+        role: PodDefaults(**values[role]["podDefaults"]) for role in ("worker", "aggregator", "shard")
+    }
+    context = replace(context_of(yaml.safe_load(MANIFEST)["spec"]), defaults=defaults)
+    worker = rendering.pod(context, ReplicaId("worker", 0, 1))["spec"]
+    assert worker["topologySpreadConstraints"] == []
+    assert "podAntiAffinity" not in worker.get("affinity", {})
 
 
 def percent_that_take_both_copies(nodes, lost):

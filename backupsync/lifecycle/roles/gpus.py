@@ -82,6 +82,27 @@ def describe_missing_gpus(draft: PlanBuilder) -> str:
 
 
 def warn_of_idle_gpus(draft: PlanBuilder) -> None:
+    """Warn of settings that leave GPUs unused, in the workers' pods or on their nodes."""
+    _warn_of_single_process(draft)
+    _warn_of_spread_under_karpenter(draft)
+
+
+def _warn_of_spread_under_karpenter(draft: PlanBuilder) -> None:
+    """Warn once. The warning stays while the workers have no nodes, or each lost node could repeat it."""
+    if not draft.observed.spreads_gpu_workers:
+        draft.remove_remark(reasons.SPREAD_ADDS_NODES)
+    elif draft.observed.workers_on_karpenter:
+        remark = Remark(
+            reasons.SPREAD_ADDS_NODES,
+            "Karpenter treats the workers' default spread over nodes as a requirement, so it can start a "
+            "machine for each worker, however many GPUs that machine has",
+            "if a machine has room for several workers, set spec.worker.template.spec."
+            "topologySpreadConstraints to []; the job then depends on fewer machines",
+        )
+        draft.warn_once(remark)
+
+
+def _warn_of_single_process(draft: PlanBuilder) -> None:
     """Warn once if a running worker has several GPUs, and the manifest does not say how to use them."""
     gpus = gpus_in(draft.spec.worker.template)
     if draft.spec.worker.processes is not None or gpus < 2:

@@ -138,6 +138,10 @@ class Observed(Struct, frozen=True, kw_only=True):
     """Nodes from which stragglers of other jobs were recently moved, most suspected first."""
     single_node: bool = False
     """The cluster has only one node for jobs."""
+    spreads_gpu_workers: bool = False
+    """The workers have GPUs, and the operator's default spreads them over several nodes."""
+    workers_on_karpenter: bool = False
+    """Karpenter has provisioned the node of some worker."""
     shards_follow_workers: bool = False
     """The planner chooses the shards' nodes, because no template, queue or gang scheduler does."""
     samples_interval: float = 0.0

@@ -32,9 +32,10 @@ from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import Api
 from backupsync_operator.k8s.informer_cache import InformerCache, Object, owned_by
 from backupsync_operator.k8s.kinds import CLAIMS, PODS
-from backupsync_operator.k8s.nodes import is_single_node, with_notices
+from backupsync_operator.k8s.nodes import has_karpenter, is_single_node, with_notices
 from backupsync_operator.kueue import Grant
 from backupsync_operator.prometheus import JobQuery, PrometheusPoller
+from backupsync_operator.render.pods import spreads_gpu_workers
 from backupsync_operator.render.shard_placement import follows_workers
 from backupsync_operator.settings import Settings
 from backupsync_operator.status.writer import JobRecord
@@ -112,6 +113,10 @@ class JobObserver:
         place = context.place
         replicas = pod_observer.replicas(pods.values(), reported, nodes, self._clock(), grace)
         removed = (pod for pod in self._cache.removed_pods(record.key) if owned_by(pod, record.uid))
+        worker_nodes = {replica.node for replica in replicas if replica.id.role == "worker"}
+        known_worker_nodes = {
+            name: self._cache.nodes[name] for name in worker_nodes if name in self._cache.nodes
+        }
         return Observed(
             replicas=with_notices(replicas, nodes or {}, self._settings.notice_keys),
             removed=pod_observer.replicas(removed, None, None, self._clock(), grace),
@@ -120,6 +125,8 @@ class JobObserver:
             samples=self._samples(record, job),
             suspect_nodes=self.suspected_nodes(),
             single_node=is_single_node(self._cache.nodes),
+            spreads_gpu_workers=spreads_gpu_workers(context),
+            workers_on_karpenter=has_karpenter(known_worker_nodes),
             shards_follow_workers=follows_workers(replace(context, placements=grant.placements)),
             samples_interval=self._settings.prometheus_interval_seconds,
             held=grant.turn.held,

@@ -117,6 +117,24 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     return result
 
 
+def spreads_gpu_workers(context: JobContext) -> bool:
+    """Whether the workers have GPUs, and a default constraint prefers that they do not all share a node."""
+    given = pod_spec_of(context.job, "worker")
+    if given.get("affinity") or "topologySpreadConstraints" in given:
+        return False
+    workers = context.job.spec.aggregation.total
+    separates_workers = any(
+        constraint.get("topologyKey") == HOSTNAME_LABEL
+        and constraint.get("whenUnsatisfiable") == "ScheduleAnyway"
+        and constraint.get("maxSkew", 1) < workers
+        for constraint in context.defaults["worker"].topology_spread_constraints
+    )
+    with suppress(AttributeError, TypeError, ValueError):  # the API server explains a malformed field better
+        resources = _resources(context, "worker")
+        return separates_workers and bool(gpus_of(resources) or resources.get("claims"))
+    return False
+
+
 def leave_nodes(
     context: JobContext,
     spec: dict[str, Any],
