@@ -85,7 +85,7 @@ class UnseenBackwardObserver:
 
     def _ends_iteration(self, optimizer: Optimizer) -> bool:
         """Note a step, and return whether it ends an iteration."""
-        is_captured = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+        is_captured = _uses_gpu() and torch.cuda.is_current_stream_capturing()
         if is_captured or is_inside_backward() or not dist.is_initialized():
             return False
         if self._counted_optimizers and optimizer not in self._counted_optimizers:
@@ -100,7 +100,7 @@ class UnseenBackwardObserver:
     def _report_iteration(self, optimizer: Optimizer) -> None:
         if not self._is_timing:
             self._is_timing = True
-            if torch.cuda.is_initialized():  # the optimizer's own parameters may be offloaded to the CPU
+            if _uses_gpu():  # the optimizer's own parameters may be offloaded to the CPU
                 self._device = torch.device("cuda", torch.cuda.current_device())
             self._on_training(self._device)
             self._begin_iteration()
@@ -113,3 +113,7 @@ class UnseenBackwardObserver:
     def _begin_iteration(self) -> None:
         self._reporter.before_forward(self._device, "")
         self._reporter.switch("backward")
+
+
+def _uses_gpu() -> bool:
+    return bool(torch.cuda.is_initialized())  # type: ignore[no-untyped-call]
