@@ -4,14 +4,14 @@ The operator stores it in the BackupSyncJob. The client derives it for a local j
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import Struct, structs, to_builtins
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, ShardStatus
+from backupsync.control_api import ShardStatus
 from backupsync.formatting import shorten
 from backupsync.kube import names
 from backupsync.lifecycle.state.straggler_status import applied_rule, straggler_ranks
@@ -41,6 +41,27 @@ _MAX_MESSAGE_LENGTH: Final = 32768
 ConditionJson = dict[str, Any]
 MAX_REASON_LENGTH = 500
 """Maximum length of `ranks[].reason`, of which a job may have a thousand."""
+_SILENCE_REASONS: Final = (
+    reasons.AGGREGATOR_NOT_READY,
+    reasons.AGGREGATOR_UNREACHABLE,
+    reasons.AGGREGATOR_SILENT,  # the only one in a DDP job, which stays ready without its aggregator
+)
+
+
+class AnyCondition(Protocol):
+    """A job's condition, as the planner stores it or as the client reads it."""
+
+    @property
+    def type(self) -> str:
+        """Its name, such as Ready."""
+
+    @property
+    def status(self) -> str:
+        """True, False or Unknown."""
+
+    @property
+    def reason(self) -> str:
+        """The reason for its status."""
 
 
 class JobObservation(NamedTuple):
@@ -67,7 +88,7 @@ def observed_status(memory: JobStatus, view: JobObservation, state_before: str, 
         "chief": _chief(memory, view),
         "ranks": _ranks(memory, view),
         "shards": _shards(memory, view) or None,
-        "progress": _progress(memory.progress, view, now),
+        "progress": _progress(memory, view, now),
         "jobTime": to_builtins(job_time(memory, now)),
         "slow": len(straggler_ranks(memory)),
         "stragglerRule": None if rule is None else _stored(rule),
@@ -144,6 +165,24 @@ def condition_json(condition: JobCondition, generation: int) -> ConditionJson:
     }
 
 
+def is_aggregator_silent(conditions: Sequence[AnyCondition]) -> bool:
+    """Whether the aggregator does not respond, so that its last rate and live workers are out of date."""
+    return any(condition.reason in _SILENCE_REASONS for condition in conditions)
+
+
+def live_workers_if_known(last_reported: int, conditions: Sequence[AnyCondition]) -> int | None:
+    """Return the number of live workers, or None if the job may be training without reporting it."""
+    if not is_aggregator_silent(conditions):
+        return last_reported
+    has_stopped = any((condition.type, condition.status) == ("Ready", "False") for condition in conditions)
+    return 0 if has_stopped else None
+
+
+def workers_column(live: int | None, desired: int) -> str:
+    """Format the column WORKERS, with a question mark if the number of live workers is unknown."""
+    return f"{'?' if live is None else live}/{desired}"
+
+
 def _is_current(memory: JobStatus) -> bool:
     """Whether the stored progress comes from the aggregator that is running now."""
     progress = memory.progress
@@ -159,15 +198,17 @@ def _live(memory: JobStatus) -> int:
 def _workers(memory: JobStatus, view: JobObservation) -> dict[str, Any]:
     pods = [r for r in view.replicas if r.id.role == "worker"]
     succeeded = sum(r.phase == "Exited" and r.exit_code == 0 for r in pods)
+    last_reported = _live(memory)
+    live = live_workers_if_known(last_reported, memory.conditions)
     workers = Workers(
         desired=sum(not m.candidate for m in memory.members),
-        live=_live(memory),
+        live=last_reported if live is None else live,
         running=sum(r.phase == "Running" for r in pods),
         pending=sum(r.phase == "Pending" for r in pods),
         failed=sum(r.phase == "Exited" for r in pods) - succeeded,
         succeeded=succeeded,
     )
-    return _stored(workers, ready=f"{workers.live}/{workers.desired}")
+    return _stored(workers, ready=workers_column(live, workers.desired))
 
 
 def _aggregator(memory: JobStatus, view: JobObservation) -> dict[str, Any]:
@@ -305,7 +346,8 @@ def _pod(view: JobObservation, id_: ReplicaId) -> tuple[str, str, str]:
     return replica.phase, names.pod_name(view.job.metadata.name, id_), replica.node
 
 
-def _progress(status: AggregatorStatus | None, view: JobObservation, now: float) -> dict[str, Any] | None:
+def _progress(memory: JobStatus, view: JobObservation, now: float) -> dict[str, Any] | None:
+    status = memory.progress
     if status is None:
         return None
     if status.time_breakdown and not view.job.spec.program.ddp:
@@ -322,6 +364,8 @@ def _progress(status: AggregatorStatus | None, view: JobObservation, now: float)
         window_seconds=status.settings.window_seconds if status.settings else None,
         last_update_time=datetime.fromtimestamp(int(now), UTC),
     )
+    if memory.active and (not _is_current(memory) or is_aggregator_silent(memory.conditions)):
+        return _stored(progress, iterationsPerSecond=None, etaSeconds=None)
     return _stored(progress, rate=f"{status.rate:.3g}/s" if math.isfinite(status.rate) else None)
 
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
+from typing import Final
 
 from backupsync.control_api import AggregatorStatus, ChiefStatus
 from backupsync.formatting import percent
@@ -16,6 +17,8 @@ _MAX_EXACT = 1e12
 _MIN_WAIT_SECONDS = 2.0
 _LONG_WAIT_STEPS = 2
 """A wait for the chief is shown once it exceeds both `_MIN_WAIT_SECONDS` and this many of its usual steps."""
+AGGREGATOR_SILENT_TEXT: Final = "the aggregator is not responding"
+"""Stands in a line of progress in place of the rate and the live workers, which are out of date."""
 _MIN_SHOWN_SECONDS = 1.0
 """`clock` would show a shorter time as 0:00."""
 _MAX_METRICS = 8

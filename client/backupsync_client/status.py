@@ -10,6 +10,7 @@ from rich.text import Text
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, ChiefStatus
 from backupsync.formatting import format_count, name_workers
+from backupsync.kube.job_status import is_aggregator_silent, live_workers_if_known
 from backupsync.spec import Mode
 from backupsync.status_fields import Chief, ChiefMetrics, Member, Shard, values_of
 from backupsync_client.formatting import age, chief_wait, clock, count, seconds
@@ -66,7 +67,8 @@ def render_progress(details: JobDetails, rows: int = MAX_ROWS, width: int | None
         waiting_for = local.waiting_for or ("starting …" if details.is_active else "")
         return Group(*parts, Text(waiting_for, style="dim"))
     if status is not None:
-        parts += [progress_bar(status), metrics_line(status), *hang_lines(status, active=details.is_active)]
+        bar = progress_bar(status, is_rate_known=not is_aggregator_silent(details.job.conditions))
+        parts += [bar, metrics_line(status), *hang_lines(status, active=details.is_active)]
         if local is not None and (details.job.has_chief or status.chief):
             parts += filter(None, [chief_line(status.chief, active=details.is_active)])
     elif not details.job.conditions:
@@ -95,7 +97,8 @@ def _title(details: JobDetails) -> Text:
     title = Title(job.name, state, mode, size.workers, size.backup_workers, size.local_steps or 1, shards)
     if details.local is not None:
         return _local_title(title._replace(phase=details.local.phase), details)
-    text = title.render(None if job.finished else job.workers.live, job.workers.desired)
+    live = live_workers_if_known(job.workers.live, job.conditions)
+    text = title.render(None if job.finished else live, job.workers.desired)
     if job.deleting:
         text.append("  being deleted", "bold yellow")
     took = job.completion_time - job.start_time if job.completion_time and job.start_time else None
@@ -109,7 +112,8 @@ def _local_title(title: Title, details: JobDetails) -> Text:
         return title.render(None, 0)
     if details.job.aggregation.mode != Mode.ASYNC and status.required:
         title = title._replace(workers=status.required, backups=status.backups)
-    text = title.render(status.live_workers if details.is_active else None, title.workers + title.backups)
+    live = live_workers_if_known(status.live_workers, details.job.conditions)
+    text = title.render(live if details.is_active else None, title.workers + title.backups)
     return text.append(f"  aggregator attempt {status.epoch}", "dim") if status.epoch > 1 else text
 
 

@@ -357,8 +357,8 @@ class Title(NamedTuple):
         return text
 
 
-def progress_bar(status: AggregatorStatus) -> RenderableType:
-    """Render the progress bar with the iteration, rate and remaining time."""
+def progress_bar(status: AggregatorStatus, *, is_rate_known: bool) -> RenderableType:
+    """Render the progress bar with the iteration and, if they are known, the rate and remaining time."""
     share = fraction_done(status)
     bar = Table.grid(padding=(0, 1), expand=True)
     bar.add_column(ratio=1)
@@ -367,7 +367,7 @@ def progress_bar(status: AggregatorStatus) -> RenderableType:
     words = Text.assemble("iteration ", (f"{count(status.iteration)}{total}", "bold"))
     if status.data_epochs is not None:
         words.append(f"  epoch {status.data_epochs:,.2f}")
-    if status.phase not in ("Suspended", "Succeeded", "Failed"):
+    if is_rate_known and status.phase not in ("Suspended", "Succeeded", "Failed"):
         words.append(f"  {status.rate:.3g}/s")
         if status.eta_seconds is not None:
             words.append(f"  {clock(status.eta_seconds)} left", "dim")

@@ -11,11 +11,13 @@ from rich.table import Table
 from rich.text import Text
 
 from backupsync import reasons
+from backupsync.kube.job_status import is_aggregator_silent, live_workers_if_known, workers_column
 from backupsync.report.comparison import disambiguate
 from backupsync_client.cluster import Client, ClusterError, Forbidden
 from backupsync_client.cluster.connection import RetryPolicy
 from backupsync_client.display import Display, LiveDisplay, PlainDisplay
 from backupsync_client.formatting import (
+    AGGREGATOR_SILENT_TEXT,
     age,
     clock,
     count,
@@ -57,18 +59,22 @@ def render_jobs(jobs: list[Job], *, namespaces: bool, now: datetime | None = Non
     for job in jobs:
         progress = job.progress
         total = f"/{count(progress.iterations)}" if progress and progress.iterations else ""
-        rate = f"{progress.iterations_per_second:.3g}/s" if progress and job.state == "Running" else "–"
+        rate = f"{progress.iterations_per_second:.3g}/s" if progress and _has_current_rate(job) else "–"
         cells: tuple[RenderableType, ...] = (
             *([job.namespace] if namespaces else []),
             job.name,
             Text(job.state, style=PHASE_STYLES.get(job.state, "bold cyan")),
-            f"{job.workers.live}/{job.workers.desired}",
+            workers_column(live_workers_if_known(job.workers.live, job.conditions), job.workers.desired),
             f"{count(progress.iteration)}{total}" if progress else "–",
             rate,
             age(job.created, now),
         )
         table.add_row(*cells)
     return table
+
+
+def _has_current_rate(job: Job) -> bool:
+    return job.state == "Running" and not is_aggregator_silent(job.conditions)
 
 
 def job_line(job: Job) -> str:
@@ -79,16 +85,19 @@ def job_line(job: Job) -> str:
     total = f"/{count(progress.iterations)}" if progress.iterations else ""
     is_redistributing = any(condition.reason == reasons.REDISTRIBUTED for condition in job.conditions)
     shared_batches = job.aggregation.workers if is_redistributing else 0
+    workers = live_workers_text(job.workers.live, job.workers.desired, shared_batches)
+    if is_aggregator_silent(job.conditions):
+        workers = AGGREGATOR_SILENT_TEXT
     parts = [
         f"{job.name}: {job.state}",
         f"iteration {count(progress.iteration)}{total}",
         f"epoch {progress.data_epochs:,.2f}" if progress.data_epochs is not None else "",
-        f"{progress.iterations_per_second:.3g} it/s" if job.state == "Running" else "",
+        f"{progress.iterations_per_second:.3g} it/s" if _has_current_rate(job) else "",
         f"loss {number(progress.loss)}" if progress.loss is not None else "",
         evaluation_text(
             disambiguate(progress.evaluation, {}), progress.evaluation_iteration, progress.iteration
         ),
-        live_workers_text(job.workers.live, job.workers.desired, shared_batches) if not job.finished else "",
+        workers if not job.finished else "",
         skipping_text(progress, job.aggregation.backup_workers),
         hang_text(progress) if job.state == "Running" else "",
         f"eta {clock(progress.eta_seconds)}"

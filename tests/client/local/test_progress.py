@@ -15,7 +15,7 @@ from rich.console import Console, Group
 from simulated_chief import ChiefWorld
 
 from backupsync.control_api import AggregatorStatus, MemberStatus, ShardStatus
-from backupsync.lifecycle.types import JobCondition, JobStatus, MemberIntent, RankHistory
+from backupsync.lifecycle.types import AggregatorIntent, JobCondition, JobStatus, MemberIntent, RankHistory
 from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.memory_needs import MemoryNeeds
 from backupsync.reasons import Remark
@@ -371,9 +371,14 @@ def test_status_fits_the_terminal_and_omits_default_values(width):
     )
     resumed = structs.replace(shot.aggregator, epoch=2)
     console = Console(width=width, record=True, file=io.StringIO())
-    console.print(
-        render_status(shot.job, JobStatus(phase="Running", progress=resumed, conditions=conditions), 7)
+    status = JobStatus(
+        phase="Running",
+        aggregator=AggregatorIntent(attempt=2),
+        members=tuple(MemberIntent(rank=rank, attempt=1) for rank in range(3)),
+        progress=resumed,
+        conditions=conditions,
     )
+    console.print(render_status(shot.job, status, 7))
     text = console.export_text()
     assert "slow 3.0×" in text
     assert "3/3 workers live" in " ".join(text.split())

@@ -11,9 +11,11 @@ import msgspec
 
 from backupsync import reasons
 from backupsync.formatting import format_count
+from backupsync.kube.job_status import is_aggregator_silent
 from backupsync.report.comparison import disambiguate
 from backupsync_client.display import EVERY_SECONDS, Display, LiveDisplay, PlainDisplay
 from backupsync_client.formatting import (
+    AGGREGATOR_SILENT_TEXT,
     chief_wait,
     clock,
     count,
@@ -210,6 +212,8 @@ def progress_line(snapshot: Snapshot) -> str:
     head = f"{snapshot.job.metadata.name}: {phase_of(snapshot)}"
     if status is None or snapshot.starting:
         return f"{head} {snapshot.starting}".rstrip()
+    if status.iteration and is_aggregator_silent(snapshot.status.conditions):
+        return f"{head}  iteration {count(status.iteration)}  {AGGREGATOR_SILENT_TEXT}"
     if hang_text(status) and snapshot.status.active:
         return f"{head}  iteration {count(status.iteration)}  {hang_text(status)}"
     if not status.iteration and (waiting := kind_of(snapshot.job.spec).before_first_step):
