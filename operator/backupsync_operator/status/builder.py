@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from backupsync import reasons
+from backupsync.formatting import join_clauses, name_workers
 from backupsync.kube import names
 from backupsync.kube.job_status import (
     ConditionJson,
@@ -18,6 +19,7 @@ from backupsync.kube.job_status import (
 )
 from backupsync.kube.template_validation import TEMPLATE_REASONS, template_warnings
 from backupsync.lifecycle.state.descriptions import truncate_middle
+from backupsync.lifecycle.state.straggler_status import straggler_ranks
 from backupsync.lifecycle.types import JobCondition, JobStatus, Replica
 from backupsync.reasons import Remark
 from backupsync.spec import BackupSyncJob
@@ -129,8 +131,16 @@ def _message(memory: JobStatus) -> str:
     kinds.append("Ready")
     for kind in kinds:
         if kind in by_type and by_type[kind].message:
-            return one_line(by_type[kind].message)
+            return one_line(join_clauses(by_type[kind].message, _describe_slow_workers(memory)))
     return ""
+
+
+def _describe_slow_workers(memory: JobStatus) -> str:
+    """Name the workers that the column SLOW counts, while the job runs."""
+    ranks = straggler_ranks(memory)
+    if not ranks or not memory.active:
+        return ""
+    return f"{name_workers(ranks)} {'is' if len(ranks) == 1 else 'are'} slow"
 
 
 def _remarks(view: StatusInputs, old: Mapping[str, Any] | None) -> list[dict[str, Any]] | None:

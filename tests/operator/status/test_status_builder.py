@@ -422,6 +422,26 @@ def test_an_asynchronous_job_has_as_many_replicas_as_workers():
     assert status_of(memory, view()._replace(job=job), None, NOW)["replicas"] == 6
 
 
+@pytest.mark.parametrize(
+    ("phase", "slow_ranks", "ending"),
+    [
+        ("Running", (), ""),
+        ("Running", (2,), "; worker 2 is slow"),
+        ("Running", (0, 2), "; workers 0, 2 are slow"),
+        ("Succeeded", (2,), ""),
+    ],
+)
+def test_the_message_of_a_running_job_names_its_slow_workers(phase, slow_ranks, ending):
+    records = tuple(RankRecord(rank=rank, attempt=1, straggler=True) for rank in slow_ranks)
+    memory = JobStatus(
+        phase=phase,
+        members=tuple(MemberIntent(rank=rank, attempt=1) for rank in range(3)),
+        stragglers=StragglerHistory(ranks=records),
+        conditions=(JobCondition(type="Ready", status="True", reason="R", message="about Ready"),),
+    )
+    assert status(memory)["message"] == f"about Ready{ending}"
+
+
 def test_live_workers_of_an_earlier_epoch_are_not_live():
     member = MemberStatus(rank=0, attempt=1, start=0, state="Live", phase="")
     answer = AggregatorStatus(job="d", uid="u", epoch=1, phase="Training", members=(member,))
