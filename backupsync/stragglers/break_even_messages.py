@@ -38,11 +38,15 @@ def describe_slow(
     if saving >= 1 and misses_saving:
         text += f", so mode Enforce would have saved about {saving:,.0f} s so far"
     elif not any(break_even.due_groups(job, [worker], price)):
-        text += (
-            f", so a replacement pays once it has cost {break_even.PRICE_MULTIPLE * price:,.0f} s and "
-            f"has been slow for {LASTING_SECONDS / 60:g} min"
-        )
+        text += f", so {_when_replacement_pays(price)}"
     return f"{text}; cause: {title}; remedy: {remedy}"
+
+
+def _when_replacement_pays(price: float) -> str:
+    return (
+        f"a replacement pays once it has cost {break_even.PRICE_MULTIPLE * price:,.0f} s and "
+        f"has been slow for {LASTING_SECONDS / 60:g} min"
+    )
 
 
 def describe_not_slow(
@@ -68,8 +72,7 @@ def detected_event(member: MemberView, verdict: WorkerHealth, price: float) -> E
         title, remedy = CAUSES[verdict.cause]
         message = (
             f"{name_worker(member)}: {title}, {verdict.ratio:.3g} times slower, "
-            f"{verdict.lost_seconds:,.0f} s lost (a replacement pays from "
-            f"{break_even.PRICE_MULTIPLE * price:,.0f} s); {remedy}"
+            f"{verdict.lost_seconds:,.0f} s lost ({_when_replacement_pays(price)}); {remedy}"
         )
     return Event(kind="Warning", reason=reasons.STRAGGLER_DETECTED, message=message)
 

@@ -85,6 +85,12 @@ def test_a_slow_pod_that_is_in_the_way_of_its_replacement_stays(settings, missin
     assert missing in message(world, "SurgeCancelled")
 
 
+def test_a_try_that_may_get_no_quota_is_not_announced_as_certain():
+    announcement = message(with_straggler(pod_quota=5), "StragglerSurged")
+    assert mentions(announcement, "worker 2", "only if the replacement becomes ready")
+    assert "Enforce" not in announcement
+
+
 @pytest.mark.parametrize("has_stopped", [False, True])
 def test_a_slow_pod_stays_that_an_earlier_version_was_about_to_delete_first(has_stopped):
     world = with_straggler(pod_quota=5)

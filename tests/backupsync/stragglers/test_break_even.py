@@ -30,6 +30,12 @@ def test_a_worker_is_replaced_when_it_has_cost_twice_the_price(workers):
     ]
 
 
+def test_the_detection_names_both_conditions_for_a_replacement():
+    job = PricedJob().slow_first(1)
+    job.run_until_action()
+    assert mentions(job.message("StragglerDetected"), "cost 120 s", "slow for 4 min")
+
+
 def test_a_later_event_gives_the_measured_gain():
     job = PricedJob().slow_first(1)
     job.run_until_action()

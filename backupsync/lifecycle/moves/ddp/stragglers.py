@@ -102,10 +102,17 @@ def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
     )
     if replacement_pods.is_supervised(draft):
         replacement = _with_pods(draft, replacement)
-        message = f"{cause}; training continues until the replacement is ready"
-        draft.emit_event("Normal", reasons.STRAGGLER_SURGED, message)
+        draft.emit_event("Normal", reasons.STRAGGLER_SURGED, _describe_request(remedy, ranks))
     update_group(draft, replacement=replacement)
     draft.update(stragglers=waiting_for(draft.status.stragglers, ""))
+
+
+def _describe_request(remedy: Remediation, ranks: tuple[int, ...]) -> str:
+    """Announce a replacement without promising it, because its pod may get no room or quota."""
+    request = remedy.reason
+    if remedy.facts:
+        request = f"{remedy.facts}, so a replacement is requested for {name_workers(ranks)}"
+    return f"{request}; training continues, and the ranks restart only if the replacement becomes ready"
 
 
 def _with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
