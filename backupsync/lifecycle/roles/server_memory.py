@@ -12,6 +12,8 @@ from backupsync.runtime.exit_codes import ExitKind
 
 _MEMORY_PRESSURE: Final = "low on resource: memory"
 """Part of the kubelet's message when it evicts a pod to free memory."""
+_ABOVE_REQUEST: Final = "Container {} was using"
+"""The kubelet adds this to that message for each container that has used more than its request."""
 _POD_NAMES: Final = {"aggregator": "the aggregator", "shard": "a shard"}
 
 
@@ -39,6 +41,13 @@ def describe_server_exit(draft: PlanBuilder, replica: Replica) -> str:
     fact = f"{what}, with {replica.memory.describe()}"
     if _lacks_memory(needs, replica):
         return f"{fact}; {needs.describe()}; {_remedy(needs)}"
+    if replica.exit is ExitKind.DISRUPTED:
+        if _ABOVE_REQUEST.format(replica.id.role) not in replica.message:
+            return (
+                f"{fact}; that request is enough, as {needs.describe()}; look for other containers on the "
+                "node that use more memory than they request"
+            )
+        fact += "; it used more than it requested"
     return (
         f"{fact}, although by the job's estimate {needs.describe()}; give it more memory in "
         f"spec.{replica.id.role}.template, or raise spec.aggregation.shards"

@@ -126,3 +126,25 @@ def test_a_pod_that_had_more_than_the_estimate_is_not_told_to_lower_it():
     message = world.events("ShardReplaced")[-1].message
     assert mentions(message, "limit of 4Gi", "2400Mi", "more memory", "spec.shard.template")
     assert "requests:" not in message
+
+
+@pytest.mark.parametrize(
+    ("large_container", "needs_more"), [("", False), ("sidecar", False), ("aggregator", True)]
+)
+def test_an_evicted_pod_with_enough_memory_needs_more_only_if_it_exceeded_its_request(
+    large_container, needs_more
+):
+    world = SizedWorld(default=ContainerMemory("4Gi")).up()
+    eviction = "The node was low on resource: memory. Threshold quantity: 100Mi, available: 50Mi. "
+    if large_container:
+        eviction += f"Container {large_container} was using 5Gi, request is 4Gi, has larger consumption"
+    world.replicas[world.epoch] = structs.replace(world.replicas[world.epoch], disruption="Evicted")
+    world.exit(world.epoch, 137, eviction)
+    world.reconcile()
+    message = world.events("AggregatorReplaced")[-1].message
+    assert mentions(message, "request of 4Gi", "320Mi")
+    if needs_more:
+        assert mentions(message, "more than it requested", "spec.aggregator.template")
+    else:
+        assert mentions(message, "is enough", "other containers")
+        assert "spec." not in message
