@@ -4,6 +4,7 @@ import importlib.util
 from pathlib import Path
 
 import pytest
+import yaml
 
 from backupsync.kube.checkpoint_storage import checkpoint_location
 from backupsync.kube.names import program_name
@@ -76,6 +77,13 @@ def test_the_template_has_the_measured_settings(tmp_path):
     assert spec.stragglers.mode == "Enforce"
     assert spec.checkpoint.storage
     assert (spec.checkpoint.every_seconds, spec.checkpoint.every_iterations) == (600, None)
+
+
+def test_the_workers_of_the_slow_pod_job_request_as_much_cpu_as_its_shards():
+    values = yaml.safe_load((EXAMPLES.parent / "charts/backupsync/values.yaml").read_text())
+    (worker,) = load_manifest(EXAMPLES / "slow-pod.yaml").spec.worker.template["spec"]["containers"]
+    shard_requests = values["shard"]["podDefaults"]["resources"]["requests"]
+    assert worker["resources"]["requests"]["cpu"] == shard_requests["cpu"]
 
 
 def test_the_slow_pod_job_has_under_25_lines():
