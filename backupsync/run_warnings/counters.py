@@ -178,11 +178,13 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         if breakdown is None:
             return None
         option = None if manifest is None else server_option(manifest, batches_per_epoch)
+        traffic = self.timing.traffic
         job = JobFacts(
             spec=None if is_ddp or manifest is None else manifest.get("spec", {}),
             iteration_seconds=median([seconds for seconds, _ in self.steps.updates] or [math.inf]),
             has_length=batches_per_epoch is not None,
-            is_on_one_host=self.timing.traffic is not None and self.timing.traffic.one_host,
+            is_on_one_host=traffic is not None and traffic.one_host,
+            exchanged_bytes=None if traffic is None else traffic.worker_bytes * max(1, self.timing.machines),
             has_current_values=self.waiting_since_resume is None or not is_first_manifest,
         )
         recent = breakdown

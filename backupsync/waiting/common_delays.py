@@ -29,6 +29,9 @@ _MIN_LOADING_SECONDS: Final = 0.005
 """Per iteration. A faster batch takes about as long to arrive from a loader process as to load."""
 _MIN_COMMUNICATION_SECONDS: Final = 0.05
 """Per iteration. A shorter exchange may be latency or a busy node, which sending less does not lower."""
+_MIN_EXCHANGED_BYTES: Final = 62_500
+"""Per iteration, of all workers together. Even a link of 10 Mbit/s carries less within
+`_MIN_COMMUNICATION_SECONDS`, so a longer exchange is not caused by its size."""
 _TARGET_SHARE: Final = 0.05
 """The recommended interval between pauses brings them down to about this share."""
 _MAX_LOADER_WORKERS: Final = 16
@@ -47,6 +50,8 @@ class JobFacts(NamedTuple):
     is_on_one_host: bool = False
     has_current_values: bool = True
     """False if the job may have resumed with other settings than `spec`. Remedies then name no value."""
+    exchanged_bytes: int | None = None
+    """What all workers together send and receive in an iteration, if that is known."""
 
 
 def with_common_delays(breakdown: TimeBreakdown, job: JobFacts, recent: TimeBreakdown) -> TimeBreakdown:
@@ -79,7 +84,7 @@ def _common_delays(breakdown: TimeBreakdown, job: JobFacts) -> Iterator[Finding]
         message = "waiting for data on all workers"
         yield Finding(cause="data", ratio=ratio, message=message, remedy=_loading_remedy(job, ratio))
     ratio = breakdown.communication_ratio
-    if ratio * job.iteration_seconds >= _MIN_COMMUNICATION_SECONDS and not job.is_on_one_host:
+    if ratio * job.iteration_seconds >= _MIN_COMMUNICATION_SECONDS and _may_be_limited_by_bandwidth(job):
         message = "exchanging gradients and parameters"
         yield Finding(cause="communication", ratio=ratio, message=message, remedy=_network_remedy(spec))
     if spec is None:
@@ -98,6 +103,11 @@ def _common_delays(breakdown: TimeBreakdown, job: JobFacts) -> Iterator[Finding]
         message = "computing the mini-batches of missing workers"
         remedy = "give the missing workers nodes to run on, or raise aggregation.backupWorkers"
         yield Finding(cause="missing", ratio=ratio, message=message, remedy=remedy)
+
+
+def _may_be_limited_by_bandwidth(job: JobFacts) -> bool:
+    sends_little = job.exchanged_bytes is not None and job.exchanged_bytes < _MIN_EXCHANGED_BYTES
+    return not job.is_on_one_host and not sends_little
 
 
 def _loading_remedy(job: JobFacts, ratio: float) -> str:

@@ -6,7 +6,7 @@ from message_facts import mentions
 
 from backupsync.run_warnings import RunCounters
 from backupsync.spec import parse_manifest
-from backupsync.trace import Resumed, Waiting
+from backupsync.trace import Iteration, Resumed, Traffic, Waiting
 from backupsync.waiting.common_delays import JobFacts, with_common_delays
 from backupsync.waiting.totals import Finding, TimeBreakdown
 
@@ -88,6 +88,20 @@ def test_the_advice_for_the_network_is_a_setting_that_the_job_lacks():
     assert "overlapForward" in remedies(sharded, communication_ratio=0.5)[0]
     overlapping = spec_with(aggregation={"shards": 2, "overlapForward": True})
     assert "Int8" in remedies(overlapping, communication_ratio=0.5)[0]
+
+
+@pytest.mark.parametrize(
+    ("model_bytes", "workers", "is_advised"), [(1000, 3, False), (15_624, 2, False), (15_625, 2, True)]
+)
+def test_the_network_is_not_blamed_for_a_slow_exchange_of_few_bytes(model_bytes, workers, is_advised):
+    counters = RunCounters()
+    counters.take(Traffic(at=0, iteration=0, gradient_bytes=model_bytes, parameter_bytes=model_bytes))
+    sizes = {"required": workers, "accepted": workers, "live": workers, "examples": 0}
+    counters.take(Iteration(at=0, iteration=0, seconds=1.0, apply_seconds=0.0, **sizes))
+    counters.take(Waiting(at=0, iteration=1, seconds=100, communication_seconds=50, loading_seconds=0))
+    manifest = {"spec": spec_with(aggregation={"shards": 2, "overlapForward": True})}
+    advice = " ".join(finding.remedy for finding in counters.breakdown(manifest, 100).findings)
+    assert ("Int8" in advice, "faster network" in advice) == (is_advised, is_advised)
 
 
 def test_a_ddp_job_is_advised_to_change_its_script():
