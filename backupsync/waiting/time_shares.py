@@ -16,7 +16,12 @@ PARTS: Final = {
     "restarts": "restarting",
     "repeated_work": "repeating lost iterations",
 }
-"""The words for each part, by its label in the metrics."""
+"""The words for each part in a legend, by its label in the metrics."""
+PART_DESCRIPTIONS: Final = PARTS | {
+    "other_waiting": f"{PARTS['other_waiting']} (late but not persistently slow)",
+    "restarts": f"{PARTS['restarts']} or waiting for nodes",
+}
+"""The words for each part in a sentence, which has room to say what the legend leaves out."""
 
 
 def time_shares(
@@ -35,7 +40,7 @@ def time_shares(
 
 def describe_shares(shares: Mapping[str, float], *, is_analyzed: bool = True) -> str:
     """Return one line with the parts of at least 1 %. Without an analysis, "training" includes the rest."""
-    labels = PARTS if is_analyzed else {**PARTS, "computing": "training"}
+    labels = PART_DESCRIPTIONS if is_analyzed else {**PART_DESCRIPTIONS, "computing": "training"}
     percentages = {part: round(100 * share) for part, share in shares.items()}
     rounding_error = 100 - sum(percentages.values())
     # Findings repeat the other parts, so computing takes the error if it can.

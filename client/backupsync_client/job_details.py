@@ -54,9 +54,9 @@ class JobDetails(Struct, frozen=True, kw_only=True):
 
     @property
     def breakdown(self) -> TimeBreakdown | None:
-        """Where the time has gone, without the remedies that come too late."""
+        """Where the time has gone, without the remedies that come too late or would gain too little."""
         measured = self.job.progress.time_breakdown if self.job.progress else None
-        return current_breakdown(measured, self.job.ranks, has_ended=self.job.finished)
+        return current_breakdown(measured, self.job.ranks, self.job.job_time, has_ended=self.job.finished)
 
     @property
     def metrics(self) -> AggregatorStatus | None:

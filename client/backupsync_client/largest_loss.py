@@ -8,7 +8,7 @@ from backupsync.spec import suggestions
 from backupsync.spec.features import Changes
 from backupsync.status_fields import JobTime
 from backupsync.waiting.common_delays import CAUSE_OF_PART, LARGE_SHARE
-from backupsync.waiting.time_shares import PARTS
+from backupsync.waiting.time_shares import PART_DESCRIPTIONS
 from backupsync.waiting.totals import Finding
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Job
@@ -32,7 +32,7 @@ def largest_loss(details: JobDetails) -> Loss | None:
     part = max(shares, key=shares.__getitem__)
     if shares[part] <= LARGE_SHARE:
         return None
-    description = f"it has spent {shares[part]:.0%} of its time {PARTS[part]}"
+    description = f"it has spent {shares[part]:.0%} of its time {PART_DESCRIPTIONS[part]}"
     if part == "restarts":
         return Loss(description, _restart_remedy(details.job))
     if part == "repeated_work":
@@ -56,7 +56,7 @@ def redistribution_advice(job: Job) -> Changes:
 
 
 def _restart_remedy(job: Job) -> str:
-    remedy = "remove the causes of the restarts, which `backupsync events NAME` lists"
+    remedy = "remove the causes of the interruptions, which `backupsync events NAME` lists"
     has_lost_workers = any(worker.crashes_total or worker.losses or worker.evictions for worker in job.ranks)
     if has_lost_workers and (changes := redistribution_advice(job)):
         remedy += f"; to keep training while a worker is replaced, {suggestions.instruction(changes)}"

@@ -246,7 +246,15 @@ def _blocked(details: JobDetails) -> Answer | None:
         has_trained = job.progress is not None and job.progress.iteration > 0
         starting = "is resuming" if has_trained else "has not begun to train"
         answer = _from_condition(starting if job.state == "Pending" else "is not training", ready)
+    if ready.reason == reasons.AGGREGATOR_NOT_READY and details.local is None and not job.aggregator.ready:
+        answer = answer._replace(next_step=_check_aggregator_pod(job))
     return _with_quorum_advice(answer._replace(longest_why=_LONGEST_WHY), job, ready)
+
+
+def _check_aggregator_pod(job: Job) -> str:
+    """Do not point to the log, which cannot be read if the pod has not started or its node is down."""
+    pod = f"the aggregator's pod{on_node(job.aggregator.node)}"
+    return f"wait; if this lasts, read `backupsync events NAME`, and check {pod}"
 
 
 def _waiting_for_room(job: Job, ready: Condition) -> Answer:
@@ -255,9 +263,17 @@ def _waiting_for_room(job: Job, ready: Condition) -> Answer:
         return answer
     # Its pods have fitted before, so their requests are not at fault.
     next_step = "add or free a node that has what its pods lack; the job then continues by itself"
-    if any(worker.crashes_total and worker.phase != "Running" for worker in job.ranks):
+    if _has_lost_pod_to_crash(job):
         next_step += "; also remove the cause of the crash, or it will happen again"
     return answer._replace(next_step=next_step)
+
+
+def _has_lost_pod_to_crash(job: Job) -> bool:
+    """Whether a missing worker has crashed recently, or at any time if the job has had no disruption."""
+    missing = [worker for worker in job.ranks if worker.phase != "Running"]
+    if any(worker.losses or worker.evictions for worker in job.ranks):
+        return any(worker.crashes for worker in missing)
+    return any(worker.crashes_total for worker in missing)  # a DDP job keeps only the totals
 
 
 def _crashing(details: JobDetails) -> Answer | None:

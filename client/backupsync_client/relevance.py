@@ -7,8 +7,9 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.kube.job_status import STALLED
-from backupsync.status_fields import Member
+from backupsync.status_fields import JobTime, Member
 from backupsync.waiting.causes import CAUSES, CURABLE, SLOW_MACHINE
+from backupsync.waiting.common_delays import CAUSE_OF_PART
 from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client.job_types import Condition
 
@@ -67,15 +68,32 @@ def without_minor_remedies(breakdown: TimeBreakdown) -> TimeBreakdown:
     return structs.replace(breakdown, findings=tuple(findings))
 
 
+def _without_dwarfed_remedies(breakdown: TimeBreakdown, time: JobTime) -> TimeBreakdown:
+    """Drop the remedy for a delay of all workers that is minor beside the restarts and lost iterations."""
+    findings = []
+    shown_findings = breakdown.scaled_findings(time.restart_ratio, time.repeated_ratio)
+    for finding, shown in zip(breakdown.findings, shown_findings, strict=True):
+        is_common = not finding.ranks and finding.cause in CAUSE_OF_PART.values()
+        is_dwarfed = shown.ratio < _MIN_REMEDY_SHARE <= finding.ratio
+        findings.append(structs.replace(finding, remedy="") if is_common and is_dwarfed else finding)
+    return structs.replace(breakdown, findings=tuple(findings))
+
+
 def current_breakdown(
-    breakdown: TimeBreakdown | None, workers: Sequence[Member], *, has_ended: bool = False
+    breakdown: TimeBreakdown | None,
+    workers: Sequence[Member],
+    time: JobTime | None,
+    *,
+    has_ended: bool = False,
 ) -> TimeBreakdown | None:
-    """Return a breakdown for display, without the remedies that come too late.
+    """Return a breakdown for display, without the remedies that come too late or would gain too little.
 
     Waiting that has neither a rank nor a cause is left out too, because every job has some.
     """
     if breakdown is None:
         return None
+    if time is not None:
+        breakdown = _without_dwarfed_remedies(breakdown, time)
     if has_ended:
         breakdown = without_minor_remedies(breakdown)
     renewed_ranks = {worker.rank for worker in workers if worker.attempt > 1 or worker.restarts}

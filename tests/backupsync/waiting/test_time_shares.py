@@ -27,8 +27,8 @@ def test_a_finding_has_the_same_figure_as_its_part_also_after_restarts():
     breakdown = TimeBreakdown(waiting_ratio=0.55, communication_ratio=0.1, findings=(slow,))
     time = JobTime(training_seconds=45, slow_worker_seconds=35, restart_seconds=20)
     assert breakdown.lines(time.restart_ratio) == [
-        "the job's time: 28% computing, 40% waiting for slow workers, 4% waiting for other workers, "
-        "8% communicating, 20% restarting",
+        "the job's time: 28% computing, 40% waiting for slow workers, 4% waiting for other workers "
+        "(late but not persistently slow), 8% communicating, 20% restarting or waiting for nodes",
         "  40% waiting for rank 2",
     ]
 

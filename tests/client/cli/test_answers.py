@@ -196,6 +196,47 @@ def test_a_job_without_a_node_says_what_it_lacks_and_why_it_needs_a_new_pod():
     assert "worker 2 (now pod first-job-worker-2-5): 1 crash" in rest
 
 
+@pytest.mark.parametrize(
+    ("history", "blames_crash"),
+    [
+        ({"losses": 1}, False),
+        ({"losses": 1, "crashesTotal": 1}, False),
+        ({"evictions": 1, "crashesTotal": 1}, False),
+        ({"losses": 1, "crashesTotal": 1, "crashes": 1}, True),
+    ],
+)
+def test_after_a_lost_node_only_a_recent_crash_is_blamed(history, blames_crash):
+    _, _, next_step, *_ = explained(job(NO_NODE, last_worker={"phase": "Pending", **history}))
+    assert mentions(next_step, "add or free a node")
+    assert ("crash" in next_step) == blames_crash
+
+
+def test_the_time_without_nodes_is_not_only_called_restarting():
+    shown = structs.replace(job(), job_time=JobTime(training_seconds=60, restart_seconds=40))
+    _, why, *_ = explained(shown)
+    assert mentions(why, "40%", "waiting for nodes")
+
+
+@pytest.mark.parametrize("is_pod_ready", [False, True])
+def test_the_aggregators_log_is_recommended_only_while_its_pod_and_node_are_up(is_pod_ready):
+    shown = job(("Ready", "False", "AggregatorNotReady", "the aggregator has stopped responding"))
+    shown = structs.replace(shown, aggregator=structs.replace(shown.aggregator, ready=is_pod_ready))
+    _, _, next_step, *_ = explained(shown)
+    assert ("backupsync logs" in next_step) == is_pod_ready
+    assert is_pod_ready or mentions(next_step, "backupsync events first-job", "node n1")
+
+
+@pytest.mark.parametrize(("restart_seconds", "has_remedy"), [(0, True), (390, True), (410, False)])
+def test_an_exchange_that_is_minor_beside_the_restarts_gets_no_remedy(restart_seconds, has_remedy):
+    exchange = {"cause": "communication", "ratio": 0.25, "message": "exchanging", "remedy": "set Int8"}
+    shown = job(timeBreakdown={"communicationRatio": 0.25, "findings": [exchange]})
+    shown = structs.replace(shown, job_time=JobTime(training_seconds=100, restart_seconds=restart_seconds))
+    console = Console(file=io.StringIO(), width=200)
+    console.print(render_job(shown))
+    for text in ("\n".join(explained(shown)), console.file.getvalue()):
+        assert ("Int8" in text) == has_remedy
+
+
 def test_events_do_not_repeat_a_cause_that_stands_above_them():
     remedy = "lower spec.training.batchSize, raise spec.training.accumulate, or give it more memory"
     other_remedy = "correct the script, which has raised an exception in its first step"

@@ -66,7 +66,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
         parts += _idle_workers(summary.report, summary.job.spec.aggregation.total)
         parts += _missing_workers(summary.report)
         parts += _data_shards(summary.report)
-        breakdown = current_breakdown(summary.report.time_breakdown or None, job.ranks)
+        breakdown = current_breakdown(summary.report.time_breakdown or None, job.ranks, time)
         parts += render_job_time(time, breakdown and without_minor_remedies(breakdown), rule, remedy)
         backups = summary.report.final_backups
         balanced = any(worker.batch_size for worker in summary.report.workers)  # such a job skips no passes
@@ -75,7 +75,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
             parts.append(Text(describe_saving(ddp.saved_seconds, ddp.seconds, backups, ddp.work_left_out)))
     else:
         measured = summary.status.progress.time_breakdown if summary.status.progress else None
-        parts += render_job_time(time, current_breakdown(measured, job.ranks), rule, remedy)
+        parts += render_job_time(time, current_breakdown(measured, job.ranks, time), rule, remedy)
     parts += _crashes(job, has_remedy=bool(remedy))
     parts += device_line(summary.status.progress.members if summary.status.progress else ())
     parts += [_labelled("note", remark.message, "yellow") for remark in _remarks(summary)]
