@@ -4,8 +4,6 @@ Once a placeholder runs elsewhere, the desired state asks the aggregator to hand
 has written a checkpoint, and `check_aggregator` then allocates the next epoch.
 """
 
-from typing import Final
-
 from backupsync import reasons
 from backupsync.lifecycle.job.job_key import membership_is_frozen
 from backupsync.lifecycle.moves.relocation import (
@@ -15,12 +13,10 @@ from backupsync.lifecycle.moves.relocation import (
     reserve_room,
 )
 from backupsync.lifecycle.roles.aggregator import durable
+from backupsync.lifecycle.roles.aggregator_desired_state import HANDOVER_VERSION
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Role
 from backupsync.moves import Cause
-
-HANDOVER_VERSION: Final = 6
-"""The control version that added `Desired.hand_over`."""
 
 
 def why_aggregator_stays(draft: PlanBuilder) -> str:

@@ -8,6 +8,7 @@ trains without its aggregator, and therefore never fails because of it.
 from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, TERMINATED
 from backupsync.lifecycle import structs
+from backupsync.lifecycle.roles.aggregator_desired_state import is_asked_to_leave, is_removed_without_sigterm
 from backupsync.lifecycle.roles.membership import waits_for_backoff
 from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.server_memory import describe_server_exit
@@ -142,7 +143,7 @@ def check_aggregator(draft: PlanBuilder) -> None:
         _complete_move(draft, handover.cause)
     elif replica.phase == "Exited":
         _handle_exit(draft, replica)
-    elif replica.node_lost:
+    elif replica.node_lost and not _outlives_its_kubelet(draft, replica):
         _handle_lost_node(draft, replica)
     elif replica.stopping:
         # Wait: it is writing a checkpoint, and a new aggregator would fence it off.
@@ -246,6 +247,21 @@ def _why_handed_over(draft: PlanBuilder) -> str:
     return draft.kind.why_aggregator_left
 
 
+def _outlives_its_kubelet(draft: PlanBuilder, replica: Replica) -> bool:
+    """Whether an aggregator on a lost node stays, as it still answers and has iterations to lose.
+
+    It stays until Kubernetes evicts it, and then until it has tried to write a checkpoint.
+    """
+    agg = draft.aggregator
+    if agg is None or not agg.is_training or draft.kind.checkpoint_owner != "aggregator":
+        return False
+    if not is_removed_without_sigterm(replica):
+        return True
+    desired = draft.status.desired
+    has_tried = desired is not None and desired.hand_over and draft.desired_applied
+    return is_asked_to_leave(draft) and not has_tried
+
+
 def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
     """Replace an aggregator on an unreachable node. The checkpoint directory fences it off if it returns."""
     failure = failures.on_lost_node(replica)
@@ -304,8 +320,10 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
 def _describe_latest_checkpoint(draft: PlanBuilder) -> str:
     """Name the checkpoint's iteration if later ones are missing, so that more is lost than usual."""
     last = draft.last_aggregator_status or draft.status.progress
-    if last is None or not last.checkpoint_iteration:
-        return "the latest checkpoint, if one was written"
+    if last is None or last.checkpoint_iteration is None:
+        return "the beginning, as it has reported no checkpoint"
+    if not last.checkpoint_iteration:
+        return "the beginning, as it has reported no checkpoint after iteration 0"
     was_not_saved_at_exit = last.phase == "Suspended" and last.checkpoint_iteration < last.iteration
     if last.reason != reasons.CHECKPOINT_FAILED and not was_not_saved_at_exit:
         return "the latest checkpoint"

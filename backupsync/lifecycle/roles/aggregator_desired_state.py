@@ -7,7 +7,7 @@ from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.ddp.supervisors import desired_group
 from backupsync.lifecycle.roles.pending_pods import list_pending
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import SendDesired
+from backupsync.lifecycle.types import Replica, SendDesired
 
 RESEND_SECONDS = 2.0
 """The pause before the desired state is sent again, because a request that is lost causes no new plan."""
@@ -20,6 +20,10 @@ _WAITING_VERSION: Final = 2
 """The control version that added `Desired.waiting`."""
 _NOTICE_VERSION: Final = 3
 """The control version that added `Desired.notice`."""
+HANDOVER_VERSION: Final = 6
+"""The control version that added `Desired.hand_over`."""
+_UNREACHABLE: Final = "node.kubernetes.io/unreachable"
+"""The taint of a node whose kubelet is silent."""
 
 
 def update_desired(draft: PlanBuilder) -> None:
@@ -41,7 +45,7 @@ def update_desired(draft: PlanBuilder) -> None:
         restart=tuple((r.rank, r.attempt) for r in draft.status.restarts),
         waiting=_is_waiting_for_pods(draft),
         notice=_termination_notice(draft),
-        hand_over=draft.status.handover is not None,
+        hand_over=draft.status.handover is not None or is_asked_to_leave(draft),
         settings=_edited_settings(draft),
         group=desired_group(draft),
     )
@@ -63,16 +67,51 @@ def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:
 
 
 def _termination_notice(draft: PlanBuilder) -> str:
-    """Return the termination notice of the aggregator's node, if this aggregator's version supports it.
+    """Return a taint that announces the loss of some training state, if this aggregator's version takes it.
 
-    SIGTERM may never follow: Karpenter does not evict a `do-not-disrupt` pod, even from a spot node.
+    SIGTERM may never follow: Karpenter does not evict a `do-not-disrupt` pod, even from a spot node, a
+    PodDisruptionBudget protects the shards, and a silent kubelet sends none.
     """
     agg = draft.aggregator
-    replica = draft.replicas.get(draft.aggregator_id)
     current = draft.status.desired
     if agg is None:
         return current.notice if draft.has_responded and current is not None else ""
-    return replica.notice if replica is not None and agg.speaks >= _NOTICE_VERSION else ""
+    if agg.speaks < _NOTICE_VERSION:
+        return ""
+    doomed = (copies for copies in _copies_of_state(draft) if copies and all(map(_taint_of, copies)))
+    return next((_taint_of(copies[0]) for copies in doomed), "")
+
+
+def _taint_of(replica: Replica) -> str:
+    return replica.notice if replica.node_ready else _UNREACHABLE
+
+
+def _copies_of_state(draft: PlanBuilder) -> list[list[Replica]]:
+    """Return the replicas that have the aggregator's own state, and those that have each part."""
+    aggregator = draft.replicas.get(draft.aggregator_id)
+    copies = [[] if aggregator is None else [aggregator]]
+    if draft.kind.checkpoint_owner != "aggregator":
+        return copies
+    shards = [shard for shard in draft.running_replicas("shard") if draft.may_hold_state(shard.id)]
+    if not draft.status.parts:
+        return copies + [[shard] for shard in shards]
+    holders = ((part.primary, part.mirror) for part in draft.status.parts)
+    return copies + [[shard for shard in shards if shard.id.rank in indexes] for indexes in holders]
+
+
+def is_removed_without_sigterm(replica: Replica) -> bool:
+    """Whether Kubernetes is deleting a pod whose kubelet cannot tell it so."""
+    return replica.stopping and not replica.node_ready
+
+
+def is_asked_to_leave(draft: PlanBuilder) -> bool:
+    """Whether the aggregator should save and exit, in place of a SIGTERM that cannot reach it."""
+    agg = draft.aggregator
+    replica = draft.replicas.get(draft.aggregator_id)
+    if agg is None or replica is None or agg.speaks < HANDOVER_VERSION:
+        return False
+    saves = draft.kind.checkpoint_owner == "aggregator" and draft.kind.keeps_checkpoints(draft)
+    return saves and is_removed_without_sigterm(replica)
 
 
 def _is_waiting_for_pods(draft: PlanBuilder) -> bool:

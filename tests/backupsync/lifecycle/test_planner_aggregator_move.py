@@ -7,7 +7,7 @@ from simulated_backend import World
 from simulated_chief import ChiefWorld
 from simulated_failover import MirroredWorld
 
-from backupsync.lifecycle.moves.aggregator_move import HANDOVER_VERSION
+from backupsync.lifecycle.roles.aggregator_desired_state import HANDOVER_VERSION
 from backupsync.lifecycle.types import EmitEvent, Start, Stop
 from backupsync.moves import NOTICE_RETRY_SECONDS
 

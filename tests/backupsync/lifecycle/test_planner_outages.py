@@ -104,3 +104,74 @@ def test_shards_that_a_cut_off_aggregator_has_to_give_up_avoid_no_node(world):
     run(world, int(LOST_POD_SECONDS) + 10)
     assert [(shard.attempt, shard.avoid) for shard in world.status.shards] == [(2, ())] * 3
     assert all("node stable" in event.message for event in world.events("ShardReplaced"))
+
+
+# ---- Foreseeable losses
+
+
+def asks_for_checkpoints(world: World) -> bool:
+    world.reconcile()
+    return bool(world.aggregator.desired.notice)
+
+
+@pytest.mark.parametrize("sign", [{"notice": "spot"}, {"node_ready": False}])
+def test_the_job_saves_once_every_copy_of_a_part_is_on_a_node_that_may_go(world, sign):
+    world.stuck = {("shard", index): ("Unschedulable", "Insufficient memory") for index in range(3)}
+    change(world, world.worker(0), **sign)
+    assert not asks_for_checkpoints(world)
+    change(world, world.shard(1), **sign)
+    assert asks_for_checkpoints(world) is not isinstance(world, MirroredWorld)
+    change(world, world.shard(2), **sign)
+    assert asks_for_checkpoints(world)
+    for index in (1, 2):
+        change(world, world.shard(index), notice="", node_ready=True)
+    assert not asks_for_checkpoints(world)
+
+
+def test_the_job_saves_if_the_only_copy_that_a_drain_has_left_has_a_notice():
+    world = on_nodes(MirroredWorld(workers=3, backups=0))
+    world.stuck = {("shard", 1): ("Unschedulable", "Insufficient memory")}
+    world.vanish(world.shard(1))
+    assert not asks_for_checkpoints(world)
+    change(world, world.shard(0), notice="spot")
+    assert asks_for_checkpoints(world)
+
+
+def silence_kubelet(world: World) -> None:
+    change(world, world.epoch, node_ready=False, node_lost=True, ready=False)
+
+
+def test_an_aggregator_that_trains_without_its_kubelet_saves_and_stays(world):
+    silence_kubelet(world)
+    assert asks_for_checkpoints(world)
+    run(world, 300)
+    assert attempts(world) == [1, 1, 1, 1]
+    assert world.condition("Ready").status == "True"
+
+
+def test_when_kubernetes_evicts_it_it_hands_over_although_no_sigterm_arrives(world):
+    first = world.aggregator
+    silence_kubelet(world)
+    world.evict(world.epoch)
+    world.reconcile()
+    assert (world.epoch.attempt, first.desired.hand_over, first.reason) == (1, True, "Terminated")
+    world.reconcile()
+    assert world.epoch.attempt == 2
+    assert not world.status.desired.hand_over
+
+
+@pytest.mark.parametrize("obstacle", [{"reason": "CheckpointFailed"}, {"speaks": 5}])
+def test_an_evicted_aggregator_that_cannot_save_is_replaced_all_the_same(world, obstacle):
+    vars(world.aggregator).update(obstacle)
+    silence_kubelet(world)
+    world.evict(world.epoch)
+    run(world, 10)
+    assert world.epoch.attempt == 2
+
+
+def test_it_is_replaced_as_soon_as_it_stops_answering(world):
+    silence_kubelet(world)
+    run(world, 60)
+    world.silent = True
+    world.reconcile()
+    assert world.epoch.attempt == 2
