@@ -10,6 +10,7 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.new_pods import (
     backs_off,
+    blocked_replica,
     describe_blocked_pod,
     exceeds_quota,
     follow,
@@ -43,9 +44,9 @@ def move_shards(draft: PlanBuilder) -> None:
     _report_slow(draft)
     for shard in draft.current_shards:
         cancel_if_stuck(draft, shard, leaving=_reason_to_move(draft, shard) is not None)
-    blocked = describe_blocked_pod(draft)
     for shard in draft.current_shards:
         reason = _reason_to_move(draft, shard)
+        blocked = _describe_rival(draft, reason)
         candidate = candidate_for(draft, shard)
         if candidate is None:
             current = _without_old_tries(draft, shard, reason)
@@ -68,6 +69,19 @@ def move_shards(draft: PlanBuilder) -> None:
             )
             if isinstance(decision := follow(draft, move), Withdraw):
                 _withdraw(draft, shard, candidate, decision)
+
+
+def _describe_rival(draft: PlanBuilder, reason: _Reason | None) -> str:
+    """Say which pod that training needs could use the room of a shard's new pod, if there is one.
+
+    A worker that the scheduler cannot place gains nothing from a shard that must leave its node. The shard
+    holds no GPU, and needs its new room anyway once that node has gone.
+    """
+    blocked = blocked_replica(draft)
+    is_unscheduled_worker = blocked is not None and blocked.role == "worker" and blocked in draft.replicas
+    if is_unscheduled_worker and reason is not None and reason.cause is Cause.NOTICE:
+        return ""
+    return describe_blocked_pod(draft)
 
 
 def _without_old_tries(draft: PlanBuilder, shard: ShardIntent, reason: _Reason | None) -> ShardIntent:

@@ -175,3 +175,22 @@ def test_it_is_replaced_as_soon_as_it_stops_answering(world):
     world.silent = True
     world.reconcile()
     assert world.epoch.attempt == 2
+
+
+# ---- Room
+
+
+@pytest.mark.parametrize("has_begun", [True, False])
+def test_shards_leave_a_node_with_a_notice_although_its_workers_find_no_gpu(world, has_begun):
+    world.stuck = {("worker", rank): ("Unschedulable", "Insufficient nvidia.com/gpu") for rank in range(3)}
+    workers = [world.worker(rank) for rank in range(3)]
+    if has_begun:
+        world.give_notice(*map(world.shard, range(3)))
+        world.reconcile()
+    for worker in workers:
+        world.vanish(worker)
+    run(world, 10)
+    world.give_notice(*map(world.shard, range(3)))
+    run(world, 10)
+    assert [shard.index for shard in world.status.shards if shard.candidate] == [0, 1, 2]
+    assert not world.events("ShardMoveCancelled")
