@@ -22,7 +22,7 @@ from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION, i
 from backupsync.lifecycle.roles.recovery.failures import node_of
 from backupsync.lifecycle.roles.sharding.shard_failures import cancel_move
 from backupsync.lifecycle.roles.sharding.shards import allocate_shard, candidate_for
-from backupsync.lifecycle.state.descriptions import duration, name_of, on_node
+from backupsync.lifecycle.state.descriptions import describe_lost_node, duration, name_of, on_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import ShardIntent
 from backupsync.moves import MAX_RETRY_SECONDS, POLICIES, Cause, Move, Withdraw, budget_refusal
@@ -115,7 +115,7 @@ def _reason_to_move(draft: PlanBuilder, shard: ShardIntent) -> _Reason | None:
     if replica.stopping or draft.shard_states.get(shard.id) == "Leaving":
         return _Reason(Cause.TERMINATING, "it is being terminated")
     if replica.node_lost:
-        return _Reason(Cause.NOTICE, f"node {replica.node} is unreachable")
+        return _Reason(Cause.NOTICE, describe_lost_node(replica))
     if replica.notice:
         return _Reason(Cause.NOTICE, notice_text(replica))
     return _Reason(Cause.SLOW, "it is slow") if is_enforcing(draft) and shard.told else None

@@ -101,7 +101,7 @@ def _copies_of_state(draft: PlanBuilder) -> list[list[Replica]]:
 
 def is_removed_without_sigterm(replica: Replica) -> bool:
     """Whether Kubernetes is deleting a pod whose kubelet cannot tell it so."""
-    return replica.stopping and not replica.node_ready
+    return replica.node_deleted or (replica.stopping and not replica.node_ready)
 
 
 def is_asked_to_leave(draft: PlanBuilder) -> bool:

@@ -64,6 +64,11 @@ def describe_size(workers: int, backups: int) -> str:
     return f"{format_count(workers, 'worker')} and {format_count(backups, 'backup worker')}"
 
 
+def describe_lost_node(replica: Replica) -> str:
+    """Say what has become of the node of a replica that is lost with it."""
+    return f"node {replica.node} {'was removed' if replica.node_deleted else 'is unreachable'}"
+
+
 def on_node(node: str) -> str:
     """Return " on node NODE", or nothing for a replica without a node."""
     return f" on node {node}" if node else ""

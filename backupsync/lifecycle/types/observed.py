@@ -48,7 +48,9 @@ class Replica(Struct, frozen=True, kw_only=True):
     """Empty for a process, and for a pod that is not scheduled yet."""
     node_ready: bool = True
     node_lost: bool = False
-    """Its node has been unreachable for longer than nodeLostGraceSeconds."""
+    """Its node has been unreachable for longer than nodeLostGraceSeconds, or was deleted."""
+    node_deleted: bool = False
+    """The backend has seen its Node, which has been deleted since."""
     notice: str = ""
     """Key of the taint that announces its node's termination, if any."""
     frozen: bool = False

@@ -179,7 +179,9 @@ class GarbageCollector:
 
     def _is_on_lost_node(self, pod: Object) -> bool:
         nodes = self._store.nodes if self._cluster_wide else None
-        replicas = pod_observer.replicas([pod], None, nodes, self._clock(), LOST_SECONDS)
+        replicas = pod_observer.replicas(
+            [pod], None, nodes, self._clock(), LOST_SECONDS, self._store.deleted_nodes
+        )
         return any(replica.node_lost for replica in replicas)
 
 

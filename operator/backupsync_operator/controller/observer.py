@@ -111,7 +111,8 @@ class JobObserver:
         grace = job.spec.run_policy.node_lost_grace_seconds
         context = job_context(self._settings, record, job, record.memory)
         place = context.place
-        replicas = pod_observer.replicas(pods.values(), reported, nodes, self._clock(), grace)
+        deleted_nodes = self._cache.deleted_nodes
+        replicas = pod_observer.replicas(pods.values(), reported, nodes, self._clock(), grace, deleted_nodes)
         removed = (pod for pod in self._cache.removed_pods(record.key) if owned_by(pod, record.uid))
         worker_nodes = {replica.node for replica in replicas if replica.id.role == "worker"}
         known_worker_nodes = {

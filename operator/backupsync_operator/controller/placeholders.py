@@ -127,7 +127,7 @@ class Placeholders:
 
     def _state_of(self, number: int, pod: Object, now: float) -> Placeholder:
         status = pod["status"]
-        node = node_state(pod, self._store.nodes, now, grace_seconds=0.0)
+        node = node_state(pod, self._store.nodes, now, 0.0, self._store.deleted_nodes)
         container = pod_status.container_status(status, names.PLACEHOLDER_CONTAINER)
         ended = pod_status.state(container, "terminated")
         problem = ""

@@ -47,6 +47,8 @@ class InformerCache:
 
     def __init__(self) -> None:
         self.nodes: dict[str, Object] = {}
+        self.deleted_nodes: set[str] = set()
+        """The nodes that were deleted while a cached pod was on them. Others may just not be cached yet."""
         self._objects: dict[Kind, dict[Key, dict[str, Object]]] = {
             kind: {} for kind in (JOBS, *CHILDREN, WORKLOADS)
         }
@@ -97,8 +99,7 @@ class InformerCache:
         meta = resource["metadata"]
         self._unannounced.pop(meta.get("uid", ""), None)
         if kind is NODES:
-            self.nodes.pop(meta["name"], None)
-            return tuple(self._on_node(meta["name"]))
+            return self._remove_node(meta)
         key = key_of(kind, resource)
         if key is None:
             return ()
@@ -159,8 +160,19 @@ class InformerCache:
         name = trimmed["metadata"]["name"]
         old = self.nodes.get(name)
         self.nodes[name] = trimmed
+        self.deleted_nodes.discard(name)
         if old is not None and _without_version(old) == _without_version(trimmed):
             return ()
+        return tuple(self._on_node(name))
+
+    def _remove_node(self, meta: Object) -> tuple[Key, ...]:
+        name = meta["name"]
+        cached = self.nodes.get(name)
+        if cached is None or cached["metadata"].get("uid") != meta.get("uid"):
+            return ()  # a late event must not remove a node that has returned under its name
+        del self.nodes[name]
+        used_nodes = {pod["spec"].get("nodeName") for pod in self.objects(PODS)}
+        self.deleted_nodes = {*self.deleted_nodes, name}.intersection(used_nodes)
         return tuple(self._on_node(name))
 
     def _on_node(self, name: str) -> Iterable[Key]:

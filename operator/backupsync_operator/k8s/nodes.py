@@ -43,10 +43,17 @@ class NodeState(NamedTuple):
     """Empty while the pod is unscheduled."""
     ready: bool
     lost: bool
-    """The node has been unreachable for the grace period, or the pod is stuck terminating."""
+    """The node was deleted or has been unreachable for the grace period, or the pod is stuck terminating."""
+    deleted: bool = False
 
 
-def node_state(pod: Mapping[str, Any], nodes: Nodes | None, now: float, grace_seconds: float) -> NodeState:
+def node_state(
+    pod: Mapping[str, Any],
+    nodes: Nodes | None,
+    now: float,
+    grace_seconds: float,
+    deleted_nodes: Collection[str] = (),
+) -> NodeState:
     """Return the state of the pod's node at `now` (Unix seconds).
 
     `nodes` is None for a namespaced operator, which can only detect a pod that is stuck terminating.
@@ -54,6 +61,8 @@ def node_state(pod: Mapping[str, Any], nodes: Nodes | None, now: float, grace_se
     name = (pod.get("spec") or {}).get("nodeName") or ""
     if not name:
         return NodeState("", ready=True, lost=False)
+    if name in deleted_nodes:
+        return NodeState(name, ready=False, lost=True, deleted=True)
     status = pod.get("status") or {}
     overdue = _overdue(pod, now)
     if status.get("reason") == "NodeLost" or status.get("phase") == "Unknown":

@@ -4,7 +4,7 @@ The state of the role's container counts, not the pod's phase, because sidecars 
 """
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
 from msgspec import structs
@@ -22,7 +22,7 @@ from backupsync.runtime.termination_message import OUT_OF_MEMORY, decode_final_s
 from backupsync.spec.quantities import cpu_limit_of
 from backupsync_operator.k8s.api import Api, ApiError, Object
 from backupsync_operator.k8s.kinds import EVENTS
-from backupsync_operator.k8s.nodes import Nodes, node_state, seconds_of
+from backupsync_operator.k8s.nodes import Nodes, NodeState, node_state, seconds_of
 
 _ALIASES: Final = {"ErrImagePull": reasons.IMAGE_PULL_BACK_OFF}
 """The kubelet alternates between the two for one and the same image."""
@@ -54,6 +54,7 @@ def replicas(
     nodes: Nodes | None,
     now: float,
     grace_seconds: float,
+    deleted_nodes: Collection[str] = (),
 ) -> tuple[Replica, ...]:
     """Convert `pods` into replicas, given the latest status of the job's `aggregator`.
 
@@ -61,20 +62,19 @@ def replicas(
     """
     members = aggregator.members if aggregator is not None else ()
     starts = {(member.rank, member.attempt): member.start for member in members}
-    converted = (_replica(pod, starts, nodes, now, grace_seconds) for pod in pods)
+    converted = (
+        _replica(pod, starts, node_state(pod, nodes, now, grace_seconds, deleted_nodes)) for pod in pods
+    )
     return tuple(sorted((r for r in converted if r is not None), key=lambda replica: replica.id))
 
 
-def _replica(
-    pod: Pod, starts: Mapping[tuple[int, int], int], nodes: Nodes | None, now: float, grace_seconds: float
-) -> Replica | None:
+def _replica(pod: Pod, starts: Mapping[tuple[int, int], int], node: NodeState) -> Replica | None:
     metadata = pod["metadata"]
     status = pod.get("status") or {}
     id_ = replica_named(metadata["name"])  # not from labels, which anyone can edit
     if id_ is None:
         return None
     container = pod_status.container_status(status, id_.role)
-    node = node_state(pod, nodes, now, grace_seconds)
     reported = starts.get((id_.rank, id_.attempt), 0) if id_.role == "worker" else 0
     base = Replica(
         id=id_,
@@ -86,6 +86,7 @@ def _replica(
         node=node.name,
         node_ready=node.ready,
         node_lost=node.lost,
+        node_deleted=node.deleted,
         pod=metadata["name"],
         created=seconds_of(metadata.get("creationTimestamp")),
         cpu_limit=cpu_limit_of(pod, id_.role),

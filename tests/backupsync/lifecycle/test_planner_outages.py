@@ -169,6 +169,15 @@ def test_an_evicted_aggregator_that_cannot_save_is_replaced_all_the_same(world, 
     assert world.epoch.attempt == 2
 
 
+def test_an_aggregator_that_still_answers_from_a_deleted_node_saves_before_it_is_replaced(world):
+    first = world.aggregator
+    silence_kubelet(world)
+    change(world, world.epoch, node_deleted=True)
+    world.reconcile()
+    world.reconcile()
+    assert (first.reason, world.epoch.attempt) == ("Terminated", 2)
+
+
 def test_it_is_replaced_as_soon_as_it_stops_answering(world):
     silence_kubelet(world)
     run(world, 60)

@@ -122,6 +122,19 @@ def test_a_node_change_enqueues_its_jobs_but_a_heartbeat_does_not() -> None:
     assert store.remove(NODES, node("n1", "Unknown")) == (KEY,)
 
 
+def test_only_a_node_that_was_seen_counts_as_deleted_and_only_until_it_returns() -> None:
+    store = InformerCache()
+    store.put(PODS, child("p", status={"phase": "Running"}))
+    store.remove(NODES, node("n1", "True"))
+    assert not store.deleted_nodes
+    for name in ("n1", "without pods"):
+        store.put(NODES, node(name, "True"))
+    store.prune(NODES, None, {"n1", "without pods"}, set())
+    assert store.deleted_nodes == {"n1"}
+    store.put(NODES, node("n1", "True"))
+    assert not store.deleted_nodes
+
+
 def test_objects_missing_from_a_list_are_pruned_unless_added_meanwhile() -> None:
     store = InformerCache()
     for name in ("old", "kept"):

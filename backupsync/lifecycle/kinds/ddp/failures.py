@@ -361,7 +361,8 @@ def _failures(draft: PlanBuilder) -> Iterator[_Failure]:
         if replica is None:
             yield _Failure(worker, f"{who} disappeared: it was deleted, or its node was lost", counts=False)
         elif replica.phase != "Exited" and replica.node_lost:
-            yield _Failure(worker, f"{who} is on node {replica.node}, which is unreachable", counts=False)
+            fate = "was removed" if replica.node_deleted else "is unreachable"
+            yield _Failure(worker, f"{who} is on node {replica.node}, which {fate}", counts=False)
         elif replica.phase != "Exited" and member.rank in draft.status.group.finished:
             continue
         elif replica.stopping or replica.exit is ExitKind.DISRUPTED:

@@ -13,6 +13,7 @@ from backupsync.lifecycle.state.backoff import FailureKind, count_failure, count
 from backupsync.lifecycle.state.descriptions import (
     MESSAGE_LIMIT,
     describe_exit,
+    describe_lost_node,
     name_of,
     on_node,
     summarize_cause,
@@ -48,7 +49,7 @@ DISAPPEARED: Final = Failure("disappeared", "it was deleted, or its node was los
 
 def on_lost_node(replica: Replica) -> Failure:
     """Describe the loss of a replica's node."""
-    return Failure("is on a lost node", f"node {replica.node} is unreachable", "loss")
+    return Failure("is on a lost node", describe_lost_node(replica), "loss")
 
 
 def hung(replica: Replica, timeout: float) -> Failure:
