@@ -133,6 +133,7 @@ def _record_active_time(draft: PlanBuilder) -> None:
 def _record_aggregator_status(draft: PlanBuilder) -> None:
     agg = draft.last_aggregator_status
     if agg is None:
+        _record_last_progress(draft)
         return
     parts_before = draft.status.parts
     stored = draft.status.progress
@@ -141,6 +142,16 @@ def _record_aggregator_status(draft: PlanBuilder) -> None:
     forward_warnings(draft, agg)
     report_takeovers(draft, parts_before)
     report_silence(draft, silence_before)
+
+
+def _record_last_progress(draft: PlanBuilder) -> None:
+    """Record how far an aggregator had come that no longer answers. Progress alone causes no plan."""
+    answer = draft.observed.last_answer
+    stored = draft.status.progress
+    if answer is None or stored is None or answer.epoch != stored.epoch:
+        return
+    if stored.is_training and answer.iteration >= stored.iteration:  # a final status is newer
+        draft.update(progress=structs.replace(stored, **values_of(TrainingMetrics, answer)))
 
 
 def _record_seen_replicas(draft: PlanBuilder) -> None:

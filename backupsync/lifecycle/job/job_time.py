@@ -48,10 +48,13 @@ def _with_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
     A DDP job's aggregator cannot see from which step the script has resumed.
     """
     agg = draft.last_aggregator_status
-    if agg is None or not draft.kind.needs_aggregator:
+    latest = agg or draft.status.progress
+    if latest is None or not draft.kind.needs_aggregator:
         return account
-    if agg.epoch == account.trained_epoch:
-        return structs.replace(account, reached_iteration=agg.iteration)
+    if latest.epoch == account.trained_epoch:
+        return structs.replace(account, reached_iteration=latest.iteration)
+    if agg is None:
+        return account
     if not (agg.is_training or agg.phase == "Succeeded") or draft.awaits_chief:
         return account
     has_chief = draft.status.chief is not None

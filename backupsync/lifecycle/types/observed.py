@@ -106,6 +106,8 @@ class Observed(Struct, frozen=True, kw_only=True):
     placeholders: tuple[Placeholder, ...] = ()
     aggregator: AggregatorStatus | None = None
     """The running aggregator's latest status, if it responds."""
+    last_answer: AggregatorStatus | None = None
+    """The latest status of any aggregator, which may have arrived since the last plan and before a crash."""
     aggregator_overdue: bool = False
     """It has not responded for `overdue_seconds`, so `aggregator` is old if it is set. Affects only Ready."""
     stop_requested: bool = False

@@ -85,6 +85,11 @@ class AggregatorPollers:
         poller = self._pollers.get(key)
         return None if poller is None else poller.latest
 
+    def last_answer(self, key: Key) -> AggregatorStatus | None:
+        """Return the latest status, however old it is; None before the first response."""
+        poller = self._pollers.get(key)
+        return None if poller is None else poller.last_answer
+
     def overdue(self, key: Key) -> bool:
         """Whether requests have gone unanswered for the target's `overdue_seconds`."""
         poller = self._pollers.get(key)
@@ -126,6 +131,7 @@ class _Poller:
     ) -> None:
         self.target = target
         self.latest: AggregatorStatus | None = None
+        self.last_answer: AggregatorStatus | None = None
         self._session = session
         self._enqueue = wake
         self._poll_seconds = poll_seconds
@@ -231,6 +237,7 @@ class _Poller:
             if self._failed_polls == MAX_FAILED_POLLS:
                 self._silenced()
         else:
+            self.last_answer = status
             self._failed_polls = 0
             self._cancel_timer()
             self._set_overdue(False)

@@ -105,6 +105,7 @@ class JobObserver:
         return self._cache.owned(PODS, record.key, record.uid).get(name)
 
     def _from_caches(self, record: JobRecord, job: BackupSyncJob, grant: Grant) -> Observed:
+        record.last_answer = self._pollers.last_answer(record.key) or record.last_answer
         reported = self._aggregator_status(record, job)
         pods = self._cache.owned(PODS, record.key, record.uid)
         nodes = self._cache.nodes if self._settings.cluster_wide else None
@@ -122,6 +123,7 @@ class JobObserver:
             replicas=with_notices(replicas, nodes or {}, self._settings.notice_keys),
             removed=pod_observer.replicas(removed, None, None, self._clock(), grace),
             aggregator=reported,
+            last_answer=record.last_answer,
             aggregator_overdue=self._pollers.overdue(record.key),
             samples=self._samples(record, job),
             suspect_nodes=self.suspected_nodes(),

@@ -73,6 +73,8 @@ class JobRecord:
         """The planner's state after the last plan; its differences from `written` can be observed again."""
         self.view: StatusInputs | None = None
         """The other inputs of the status after the last plan, which progress updates use again."""
+        self.last_answer: AggregatorStatus | None = None
+        """The latest status of any of its aggregators, which outlives that one's poller."""
         self.lock = asyncio.Lock()
         self.secret_at: float | None = None
         """Loop time at which the key Secret was last ensured."""

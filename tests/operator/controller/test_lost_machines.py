@@ -1,6 +1,7 @@
 """What the whole operator counts and reports when a machine or the aggregator goes without warning."""
 
 import pytest
+from fake_cluster import StubAggregator
 from message_facts import mentions
 from operator_cluster import Cluster, forever, job
 
@@ -29,5 +30,24 @@ def test_a_pod_on_a_deleted_node_is_replaced_at_once_and_without_a_crash(run, po
             assert mentions(message, "node spot was removed")
             await cluster.until("its deletion", lambda: pod not in cluster.pods())
             assert cluster.state() == "Running"
+
+    run(body)
+
+
+def test_a_crash_after_quiet_training_reports_all_the_iterations_that_it_has_cost(run, monkeypatch):
+    only_the_first_checkpoint = property(lambda _: 0, lambda *_: None)
+    monkeypatch.setattr(StubAggregator, "saved", only_the_first_checkpoint, raising=False)
+
+    async def body(cluster):
+        async with cluster.operator(progress_seconds=0.1):
+            await cluster.api.put("backupsyncjobs", job(**forever(durable=True)))
+            await cluster.until("training", lambda: cluster.state() == "Running")
+            aggregator = cluster.kubelet.aggregator("digits-aggregator-1")
+            await cluster.until("nothing but progress", lambda: aggregator.iteration > 5)
+            aggregator.iteration = 2000
+            await cluster.until("shown", lambda: cluster.status()["progress"]["iteration"] >= 2000)
+            await cluster.kubelet.exit("digits-aggregator-1", 137)
+            (message,) = await cluster.until("the event", lambda: said(cluster, "TrainingResumed"))
+            assert any(f"{count:,} iterations" in message for count in range(2000, aggregator.iteration + 1))
 
     run(body)
