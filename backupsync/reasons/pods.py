@@ -151,9 +151,8 @@ CLAIM_ENDING = groups.PODS.declare(
 )
 CHECKPOINT_VOLUME_STUCK = groups.PODS.declare(
     "CheckpointVolumeStuck",
-    "A replacement aggregator has been scheduled but has not started for a minute. Most likely its volume "
-    "is still attached to the previous aggregator's lost node.",
-    remedy="`kubectl describe pod NAME-aggregator-EPOCH` names the volume. A ReadWriteOnce volume is "
-    "detached minutes after its node was lost, or once the node is tainted "
-    "`node.kubernetes.io/out-of-service`. A ReadWriteMany volume can be mounted at once.",
+    "A new aggregator or chief cannot start, because its volume is still attached to its predecessor's lost "
+    "node, which the message names. Kubernetes detaches it after six minutes.",
+    remedy="Wait, or if that machine is off, release the volume with the `kubectl taint` command in the "
+    "message. [Other storage](../advanced/node-maintenance.md#lost-nodes) has no such wait.",
 )

@@ -6,6 +6,12 @@ from typing import Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.formatting import join_clauses, list_names
+from backupsync.lifecycle.roles.checkpoint_volume import (
+    FAILED_ATTACH,
+    ROLES_WITH_CLAIM,
+    describe_held_volume,
+    record_volume_holder,
+)
 from backupsync.lifecycle.roles.gpus import describe_missing_gpus
 from backupsync.lifecycle.roles.membership import give_way
 from backupsync.lifecycle.state.descriptions import name_of
@@ -15,8 +21,6 @@ from backupsync.lifecycle.types import Rejection, Replica, ReplicaId
 from backupsync.lifecycle.types.quota_order import describe_wait
 from backupsync.stragglers.surges import follow_ups_in_progress
 
-VOLUME_SECONDS = 60.0
-"""After this time, a scheduled aggregator that has not started is assumed to be waiting for its volume."""
 _MAX_LISTED = 3
 """Maximum number of pods or reasons that a message lists."""
 _USUAL_MESSAGES: Final = re.compile(
@@ -26,7 +30,7 @@ _USUAL_MESSAGES: Final = re.compile(
 """The scheduler's messages for a PVC that is not bound yet, and the kubelet's while its caches fill."""
 _PREEMPTION: Final = re.compile(r"\.? (no new claims to deallocate, )?preemption: .*")
 """The end of the scheduler's message, which only repeats that no node has room."""
-_RETRIED_REASONS: Final = ("FailedAttachVolume", "FailedCreatePodSandBox", "NetworkNotReady", "Unhealthy")
+_RETRIED_REASONS: Final = (FAILED_ATTACH, "FailedCreatePodSandBox", "NetworkNotReady", "Unhealthy")
 """Warnings that are common on a new or busy node, and that a retry usually resolves."""
 TRANSIENT_REASONS: Final = (reasons.STILL_THERE, reasons.CLAIM_ENDING)
 """The operator's reasons for conflicts with objects that are about to be deleted."""
@@ -40,7 +44,6 @@ _NO_CLASS: Final = (
     "spec.checkpoint.volumeClaimTemplate.spec.storageClassName (a template replaces checkpoint.storage)"
 )
 _HOST_PORTS: Final = "with hostNetwork, pods use the node's ports, so each node fits only"
-_ROLES_WITH_CLAIM: Final = ("aggregator", "chief")
 OVER_QUOTA_SECONDS = 20.0
 """How long the aggregator, the chief or a shard must be over quota before each spare worker is stopped."""
 
@@ -92,7 +95,7 @@ def _not_started(draft: PlanBuilder) -> list[PendingPod]:
             continue
         replica = draft.replicas.get(id_)
         if replica is not None and replica.phase == "Pending":
-            pending.append(_volume_stuck(draft, replica) or _pending_pod(draft, replica))
+            pending.append(_pending_pod(draft, replica))
         elif replica is None and id_ in rejected:
             pending.append(PendingPod(name_of(id_), rejected[id_].reason, rejected[id_].message))
     if None in rejected:
@@ -119,6 +122,8 @@ def _waits_only_for_replacements(draft: PlanBuilder) -> bool:
 
 
 def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
+    if held := describe_held_volume(draft, replica):
+        return PendingPod(name_of(replica.id), reasons.CHECKPOINT_VOLUME_STUCK, held, replica.pod)
     message = ": ".join(filter(None, (replica.container, _PREEMPTION.sub("", replica.message))))
     role_spec = getattr(draft.spec, replica.id.role)
     template = getattr(role_spec, "template", None) or {}
@@ -126,7 +131,7 @@ def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
         fits = "one shard" if replica.id.role == "shard" else "one worker and one aggregator"
         message = f"{message.rstrip('.')}; {_HOST_PORTS} {fits}"
     claim = draft.spec.checkpoint.volume_claim_template
-    mounts_claim = replica.id.role in (*_ROLES_WITH_CLAIM, draft.kind.checkpoint_owner)
+    mounts_claim = replica.id.role in (*ROLES_WITH_CLAIM, draft.kind.checkpoint_owner)
     if mounts_claim and claim is not None and "unbound immediate" in message:
         storage_class = (claim.get("spec") or {}).get("storageClassName")
         if not storage_class:
@@ -151,23 +156,6 @@ def _is_usual(pod: PendingPod) -> bool:
     if not pod.reason:
         return bool(pod.message)
     return pod.reason in (*TRANSIENT_REASONS, *SLOW_REASONS, *_RETRIED_REASONS)
-
-
-def _volume_stuck(draft: PlanBuilder, replica: Replica) -> PendingPod | None:
-    """Detect a replacement that is scheduled but blocked, as the old node may hold the checkpoint volume."""
-    since = draft.status.pending_since
-    claim = draft.spec.checkpoint.volume_claim_template
-    is_replacement = replica.id.role in _ROLES_WITH_CLAIM and replica.id.attempt > 1
-    if not is_replacement or replica.reason or not replica.node or claim is None or since is None:
-        return None
-    if draft.waits_until(max(since, replica.created or since) + VOLUME_SECONDS):
-        return None
-    message = (
-        f"it has not started on node {replica.node}, probably because its ReadWriteOnce volume is still "
-        "attached to a lost node, which can last minutes or indefinitely; see `kubectl describe pod`, and "
-        "use ReadWriteMany if it is available"
-    )
-    return PendingPod(name_of(replica.id), reasons.CHECKPOINT_VOLUME_STUCK, message, replica.pod)
 
 
 def describe_pending(pending: list[PendingPod]) -> str:
@@ -211,6 +199,7 @@ def watch_pending(draft: PlanBuilder) -> None:
     """Report why pods are pending, and fail the job at the deadline, which runs only while training waits."""
     if not draft.observed.pods:
         return
+    record_volume_holder(draft)
     pending = list_pending(draft)
     _emit_pending_events(draft, pending)
     if (

@@ -463,6 +463,14 @@ class JobCondition(Struct, frozen=True, kw_only=True):
     last_transition_time: float = 0.0
 
 
+class VolumeHolder(Struct, frozen=True):
+    """An unreachable node to which the volume of a replaced aggregator or chief may still be attached."""
+
+    node: str
+    since: Timestamp
+    """When that pod was replaced."""
+
+
 class JobStatus(Struct, frozen=True, kw_only=True):
     """The planner's stored state of one job."""
 
@@ -514,6 +522,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     """What happened to the replica that failed last, for as long as training waits."""
     pending_told: tuple[str, ...] = ()
     """Reasons already reported for the pods that are currently pending."""
+    volume_holder: VolumeHolder | None = None
     quota_wait: QuotaWait | None = None
     """Set while a ResourceQuota keeps the job from starting."""
     suspend_refused: bool = False

@@ -280,24 +280,47 @@ def test_a_job_that_failed_below_quorum_lists_the_missing_pods(make_world):
     assert "Insufficient cpu" in failed.message
 
 
-def test_a_scheduled_replacement_aggregator_that_does_not_start_is_reported_as_waiting_for_its_volume(
-    make_world,
-):
+MULTI_ATTACH = ("FailedAttachVolume", "Multi-Attach error: Volume is already exclusively attached")
+
+
+def with_pending_aggregator(make_world, stuck, *, node_is_lost):
     world = pods(make_world, {})
     world.checkpoint = {"volumeClaimTemplate": {"spec": {}}}
-    world.vanish(world.epoch)
-    world.stuck = {("aggregator", 0): ("", "")}
+    world.policy["pendingDeadlineSeconds"] = 3600
+    world.stuck = {("aggregator", 0): stuck}
+    if node_is_lost:
+        world.silence_node(world.epoch, lost=True)
+    else:
+        world.vanish(world.epoch)
     world.reconcile()
     world.replicas[world.epoch] = structs.replace(world.replicas[world.epoch], node="n2")
-    result = world.reconcile()
-    assert result.requeue_after is not None
-    assert result.requeue_after <= 60
-    assert world.condition("Ready").reason == "AggregatorNotReady"
-    world.now += 61
     world.reconcile()
+    return world
+
+
+def test_a_job_that_waits_for_its_disk_names_the_node_the_time_and_the_command(make_world):
+    world = with_pending_aggregator(make_world, MULTI_ATTACH, node_is_lost=True)
     ready = world.condition("Ready")
     assert ready.reason == "CheckpointVolumeStuck"
-    assert "ReadWriteMany" in ready.message
+    until = "00:22 UTC"  # the clock began at 1,000 s
+    assert mentions(ready.message, until, "kubectl taint nodes n1 node.kubernetes.io/out-of-service")
+    world.now += 360
+    world.reconcile()
+    assert until not in world.condition("Ready").message
+    assert len(world.events("CheckpointVolumeStuck")) == 1
+    world.stuck = {}
+    world.settle()
+    assert world.status.volume_holder is None
+
+
+@pytest.mark.parametrize(
+    ("stuck", "node_is_lost"), [(("", ""), True), (("", ""), False), (MULTI_ATTACH, False)]
+)
+def test_no_lost_node_is_blamed_for_a_volume_otherwise(make_world, stuck, node_is_lost):
+    world = with_pending_aggregator(make_world, stuck, node_is_lost=node_is_lost)
+    world.now += 300
+    world.reconcile()
+    assert world.condition("Ready").reason == (stuck[0] or "AggregatorNotReady")
 
 
 def test_many_reasons_stay_readable():

@@ -9,7 +9,6 @@ from msgspec import structs
 from simulated_namespace import KINDS, Job, Namespace
 
 from backupsync.lifecycle.job.quota_wait import QUOTA_LAG_SECONDS
-from backupsync.lifecycle.roles.pending_pods import VOLUME_SECONDS
 from backupsync.lifecycle.types import EmitEvent, Stop
 from backupsync.lifecycle.types.quota_order import (
     RESTART_SECONDS,
@@ -140,7 +139,7 @@ def test_the_aggregator_of_a_late_try_is_not_taken_for_one_whose_volume_is_stuck
     job = namespace.add("job", 3)
     job.checkpoint = {"volumeClaimTemplate": {"spec": {}}}
     job.stuck = {("aggregator", 0): ("", "")}
-    namespace.run(int(VOLUME_SECONDS) + 1)
+    namespace.run(61)
     while job.epoch not in job.replicas:
         namespace.run(1)
     job.replicas[job.epoch] = structs.replace(job.replicas[job.epoch], node="n1", created=namespace.now)
