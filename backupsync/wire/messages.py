@@ -180,10 +180,17 @@ class DataShardBatch(NamedTuple):
 
 
 Mobility = Literal[
-    "movable", "no-state", "unusable-state", "not-independent", "not-copyable", "other-dataset"
+    "movable",
+    "no-state",
+    "unusable-state",
+    "not-independent",
+    "not-copyable",
+    "not-repeatable",
+    "other-dataset",
 ]
 """Whether a worker can continue the data shards of others, or why not. `not-independent`: the data shard is
-the stream itself. `other-dataset`: the script has switched its dataset, so the worker counts for itself."""
+the stream itself. `not-repeatable`: another call of `shard` would see other data. `other-dataset`: the script
+has switched its dataset, so the worker counts for itself."""
 
 
 # ---- worker to aggregator ------------------------------------------------------------------------------

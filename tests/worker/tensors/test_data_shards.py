@@ -2,6 +2,7 @@
 
 import random
 import threading
+from typing import ClassVar
 
 import numpy as np
 import pytest
@@ -260,11 +261,65 @@ def test_a_data_shard_that_the_worker_no_longer_holds_is_closed():
     assert len(READ) == 2 * BATCH
 
 
-def test_other_data_shards_have_what_a_script_has_changed_before_its_first_ticket():
+@pytest.mark.parametrize(("factor", "mobility"), [(1, "movable"), (-1, "not-repeatable")])
+def test_data_shards_cannot_move_if_a_script_changes_the_stream_after_it_has_passed_it(factor, mobility):
     worker = Worker(Plain)
-    worker.dataset.rows = [-row for row in worker.dataset.rows]
+    worker.dataset.rows = [factor * row for row in worker.dataset.rows]
     worker.batches.begin(job_has_trained=False, may_have_changed=True)
-    assert max(worker.read(1, 0)) < 0
+    assert worker.batches.mobility == mobility
+
+
+FILES = list(range(LENGTH))
+GENERATOR = random.Random(0)
+
+
+class ShufflesAModulesList(Plain):
+    def shard(self, rank, total):
+        random.Random(0).shuffle(FILES)
+        return Part(FILES[rank::total])
+
+
+class DrawsFromAModulesGenerator(Plain):
+    def shard(self, rank, total):
+        return Part(GENERATOR.sample(self.rows, LENGTH)[rank::total])
+
+
+class ShufflesItsClassesList(Plain):
+    files: ClassVar = list(range(LENGTH))
+
+    def shard(self, rank, total):
+        random.Random(0).shuffle(self.files)
+        return Part(self.files[rank::total])
+
+
+class ShufflesALargeArray(Plain):
+    def __init__(self):
+        self.rows = np.arange(1 << 21)
+
+    def shard(self, rank, total):
+        np.random.default_rng(0).shuffle(self.rows)
+        return Part(self.rows[rank::total])
+
+
+class ReadsAModulesList(Plain):
+    def shard(self, rank, total):
+        return Part(sorted(FILES)[rank::total])
+
+
+@pytest.mark.parametrize(
+    "kind", [ShufflesAModulesList, DrawsFromAModulesGenerator, ShufflesItsClassesList, ShufflesALargeArray]
+)
+def test_data_shards_cannot_move_if_a_second_call_of_shard_would_see_other_data(kind):
+    assert Worker(kind).batches.mobility == "not-repeatable"
+    assert Worker(ReadsAModulesList).batches.mobility == "movable"
+
+
+@pytest.mark.parametrize(("number", "warnings"), [(0, []), (2, ["ShareTakenOver"])])
+def test_a_worker_warns_if_it_continues_a_data_shard_of_which_there_is_no_state_yet(number, warnings):
+    worker = Worker(Plain)
+    worker.read(1, number, held=(DataShard(1, TOTAL),))
+    worker.read(1, number + 1, held=(DataShard(1, TOTAL),))
+    assert worker.warnings == warnings
 
 
 class ReturnsItself(Part):

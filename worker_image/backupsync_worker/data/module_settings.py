@@ -88,10 +88,20 @@ def settings_for(*roots: Any) -> tuple[object, ...]:
     )
 
 
+def variables_read_by(root: Any) -> list[Any]:
+    """Return the data in the program's modules and classes that the code of `root` names, also a script's."""
+    code = _UsedCode(includes_script=True)
+    code.search((root,))
+    owners: list[ModuleType | type] = [*(sys.modules[name] for name in sorted(code.modules)), *code.classes]
+    values = (value for owner in owners for name, value in vars(owner).items() if name in code.names)
+    return [value for value in values if not callable(value) and not issubclass(type(value), ModuleType)]
+
+
 class _UsedCode:
     """The program's modules and classes that some objects lead to, and the names that their code uses."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, includes_script: bool = False) -> None:
+        self._includes_script = includes_script
         self.names: set[str] = set()
         self.assigned_names: set[str] = set()
         self.modules: set[str] = set()
@@ -127,8 +137,9 @@ class _UsedCode:
                 self.assigned_names.update(_assigned_in(code))
 
     def _add_module(self, name: Any) -> bool:
-        """Add a module if it is one of the program's that a loader process can import, and say if it is."""
-        module = sys.modules.get(name) if isinstance(name, str) and name != "__main__" else None
+        """Add a module if it is one of the program's, and say if it is. Loaders cannot import a script."""
+        is_wanted = isinstance(name, str) and (name != "__main__" or self._includes_script)
+        module = sys.modules.get(name) if is_wanted else None
         if module is None or is_library(attributes_of(module)):
             return False
         self.modules.add(name)

@@ -1,5 +1,6 @@
 """Reads several data shards of a stream in turn, in the worker or in its one loader process."""
 
+import pickle
 import random
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -8,11 +9,13 @@ import numpy as np
 import torch
 
 from backupsync.wire.messages import DataShard, DataShardBatch
+from backupsync_worker.data.fingerprints import fingerprint
+from backupsync_worker.data.module_settings import variables_read_by
 from backupsync_worker.data.stream_reader import Exchange, StreamReader
 from backupsync_worker.data.stream_restore import copy_of_stream, restore
 from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
 from backupsync_worker.tensors.generator_search import find_generators
-from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, global_generators
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 
@@ -47,7 +50,8 @@ class ShardOpener:
     """Opens any data shard as its own worker does at its start.
 
     A method `shard` may draw random numbers, shuffle the dataset's files in place, or return parts that share
-    a position. So each call gets the random state and a copy of the dataset from before the first call.
+    a position. So each call gets the random state and a copy of the dataset from before the first call. The
+    copies share large arrays and the variables of modules and classes, so `shard` must not change those.
     """
 
     def __init__(self, dataset: Any) -> None:
@@ -56,13 +60,21 @@ class ShardOpener:
         self._numpy_state = np.random.get_state()
         self._torch_state = torch.get_rng_state()
         self._digest = KEPT_GENERATORS.digest
-        self.copy_again(dataset)
-
-    def copy_again(self, dataset: Any) -> None:
-        """Open all further data shards from the dataset as it is now."""
         with fork_rng():  # copying a generator draws a seed
             self._dataset = copy_of_stream(dataset, shares_kept_generators=False)
         self._generator_names = KEPT_GENERATORS.own_names_in(dataset)
+        self._shared_fingerprints = self._fingerprint_shared_data()
+
+    def has_shared_data_changed(self) -> bool:
+        """Whether another call of `shard` would see other data than the first one has seen."""
+        return self._fingerprint_shared_data() != self._shared_fingerprints
+
+    def _fingerprint_shared_data(self) -> list[bytes]:
+        variables = variables_read_by(self._dataset)
+        found = (generator for _, generator, _ in find_generators({"": variables}))
+        seeded = (one for one in found if not isinstance(one, random.SystemRandom))
+        states = [pickle.dumps(one) for one in seeded if one not in global_generators()]
+        return [*map(fingerprint, (self._dataset, *variables)), *states]
 
     def open(self, shard: DataShard) -> OpenShard:
         """Return a new data shard that shares no position with any other."""

@@ -29,8 +29,8 @@ _STATE_REMEDY: Final = (
 )
 APPROXIMATE_RESUME: Final = (
     reasons.SHARE_TAKEN_OVER,
-    "a worker that replaces another has no state of its data shard, so it reads that again from its start; "
-    "some examples are repeated or skipped if the order differs, or if the position is an estimate",
+    "a worker that continues for another has no state of its data shard, so it reads that again from its "
+    "start; some examples are repeated or skipped if the order differs, or if the position is an estimate",
     _STATE_REMEDY,
 )
 _NOT_REWOUND: Final = (
@@ -86,22 +86,21 @@ class ShardedStream:
         """Whether this worker can continue the data shards of others, or why not."""
         return self._mobility
 
-    def give_up_other_shards(self) -> bool:
+    def give_up_other_shards(self, why: Mobility = "not-copyable") -> bool:
         """Read only the worker's own data shard from now on; return whether that is a change."""
         if self._readers.opener is None:
             return False
         self._readers.opener = None
-        self._mobility = "not-copyable"
+        self._mobility = why
         return True
 
     def follow_changes(self) -> None:
-        """Open other data shards from the dataset as it is now, if a script has changed it since."""
-        if self._readers.opener is None or fingerprint(self._dataset) == self._fingerprint:
-            return
-        try:
-            self._readers.opener.copy_again(self._dataset)
-        except Exception:  # copying can raise anything
-            self.give_up_other_shards()
+        """Open no other data shard if a script has changed its dataset since the call of `shard`.
+
+        Nothing shows whether the workers' own data shards have the change.
+        """
+        if self._readers.opener is not None and fingerprint(self._dataset) != self._fingerprint:
+            self.give_up_other_shards("not-repeatable")
 
     def continue_from(self, assign: Assign) -> None:
         """Prepare the data shards for the first mini-batch of an assignment."""
@@ -113,10 +112,21 @@ class ShardedStream:
             return
         if self._reads.held is not None and self._readers.opener is not None:
             self._keep_only(self._reads.held)
+        if self._continues_without_state(self._reads):
+            self._link.notice(*APPROXIMATE_RESUME)
         for ticket, state in self._reads.states.items():
             self._progress_of(self._shard_for(self._reads.batches[ticket])).give(state)
         if self._reads.trial is not None and self._readers.opener is not None:
             self._try_state(self._reads.batches[assign.ticket], self._reads.trial)
+
+    def _continues_without_state(self, reads: DataShardReads) -> bool:
+        """Whether a data shard is opened in its middle, although no state of it has reached the job yet."""
+        if not self._uses_state or reads.held is None:  # a replay reads everything in order
+            return False
+        with_state = {reads.batches[ticket].shard for ticket in reads.states}
+        first_numbers = dict(sorted(reads.batches.values(), reverse=True))
+        new = (shard for shard in first_numbers.keys() - with_state if shard not in self._progress)
+        return self._readers.opener is not None and any(first_numbers[shard] for shard in new)
 
     def _usable_reads(self, assign: Assign) -> DataShardReads | None:
         reads = assign.data_shards

@@ -75,4 +75,6 @@ def _mobility(dataset: Any, shard: Any, opener: ShardOpener | None) -> Mobility:
         return "not-independent"
     if not has_state(shard):
         return "no-state"
-    return "not-copyable" if opener is None else "movable"
+    if opener is None:
+        return "not-copyable"
+    return "not-repeatable" if opener.has_shared_data_changed() else "movable"

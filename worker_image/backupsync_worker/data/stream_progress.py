@@ -156,4 +156,6 @@ class StreamProgress:
             f"the stream's state cannot be used, because {str(problem)[:500]}; after a stop or a lost "
             "worker, the stream is read again from its start"
         )
+        if self._batching.rank is not None:
+            fact += ", which repeats or skips examples of a data shard whose order differs each time"
         self._link.notice(reasons.STREAM_READ_AGAIN, fact, remedy)
