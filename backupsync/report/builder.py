@@ -46,6 +46,8 @@ MAX_POINTS: Final = 500
 _PERCENTS: Final = [percent / 100 for percent in range(101)]
 _MIN_UNCENSORED: Final = 5
 """Uncensored mini-batches needed to estimate a worker's compute time."""
+_INEXACT_DATA_SHARDS: Final = (reasons.DATA_CHANGED, reasons.SHARE_TAKEN_OVER)
+"""After these warnings, a sharded stream may have lost examples that no mini-batch stood for."""
 
 
 def ideal_step_times(header: Header, sums: Totals) -> list[tuple[int, list[float]]]:
@@ -135,7 +137,8 @@ def _report(accumulator: Accumulator, name: str | None) -> Report:
     applied = sums.accepted - accumulator.account.missing_batches + accumulator.account.regrouped_batches
     coverage = min(1.0, applied / handed_out) if handed_out else 0.0
     coverage_by_pass = [count / batches_per_epoch for count in sums.passes] if batches_per_epoch else []
-    has_same_data = reasons.DATA_DIFFERS not in accumulator.account.noticed
+    doubts = (reasons.DATA_DIFFERS, *(_INEXACT_DATA_SHARDS if sums.data_shard_examples else ()))
+    has_same_data = not any(reason in accumulator.account.noticed for reason in doubts)
     required, backups = _initial_size(aggregation)
     final_size = sums.sizes[-1][1:] if sums.sizes else (required, backups)
     return Report(

@@ -208,7 +208,7 @@ class Report(Struct, frozen=True, kw_only=True):
     """Dropped gradients as a fraction of all gradients with an outcome."""
     coverage: float | None
     """Fraction of the assigned mini-batches that were applied at least once. It is None if workers have read
-    different data, since a mini-batch then stands for no particular examples."""
+    different data, or if data shards may have lost examples, since mini-batches then do not show that."""
     passes: float | None
     """Applied mini-batches, in epochs; None if the dataset has no length."""
     coverage_by_pass: list[float] = []

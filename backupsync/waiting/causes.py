@@ -23,7 +23,7 @@ CAUSES: Final = {
         "data loading",
         "use more loader processes (training.loader.workers, or num_workers in your own DataLoader), "
         "prefetch more batches, or move the data to faster storage; a stream has at most one loader "
-        "process, so shard it",
+        "process, so shard it if you have not",
     ),
     "batches": Wording(
         "uneven batches",

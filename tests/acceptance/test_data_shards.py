@@ -56,7 +56,7 @@ def test_parquet_files_are_trained_on_twice_although_two_of_four_workers_are_los
         rows.shard(8, index).to_parquet(job.directory / f"{index}.parquet")
     aggregation = {"workers": 4, "belowQuorum": REDISTRIBUTE}
     write(job, aggregation, args={"kind": "parquet"}, epochs=2)
-    for name in ("kill.12.first", "kill.20.second", "crawl.45"):
+    for name in ("kill.24.first", "kill.32.second", "crawl.45"):
         (job.directory / name).touch()
     job.start().wait_for_iteration(45)
     job.stop()
@@ -97,6 +97,7 @@ def test_a_job_waits_for_the_worker_of_a_data_shard_without_a_state(job):
     (job.directory / "no-machine").unlink()
     assert job.finish() == 0, job.explain()
     assert Counter(times_trained(job)) == {1: EXAMPLES}
+    assert job.report["coverage"] is None  # only this test knows that the order repeats
 
 
 def test_a_slow_workers_data_shard_is_taken_over(job):

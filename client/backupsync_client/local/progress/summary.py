@@ -232,10 +232,10 @@ def _data_shards(report: Report) -> Iterator[Text]:
     if not (shards := report.data_shards) or not shards.handovers:
         return
     inexact = f" ({count(shards.inexact_handovers)} inexact)" if shards.inexact_handovers else ""
+    extremes = dict.fromkeys(f"{share:.1%}" for share in (min(shards.shares), max(shards.shares)))
     yield Text(
-        f"{format_count(len(shards.shares), 'data shard')} had {min(shards.shares):.1%} to "
-        f"{max(shards.shares):.1%} of the examples each, after {format_count(shards.handovers, 'handover')}"
-        f"{inexact}",
+        f"{format_count(len(shards.shares), 'data shard')} had {' to '.join(extremes)} of the examples each, "
+        f"after {format_count(shards.handovers, 'handover')}{inexact}",
         style="dim",
     )
 

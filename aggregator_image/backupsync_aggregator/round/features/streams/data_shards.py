@@ -38,6 +38,11 @@ _OBSTACLES: Final[dict[Obstacle, tuple[str, str]]] = {
         "the stream cannot be copied or sent to a loader process, so a worker cannot open another data shard",
         "keep open files and connections out of the dataset, and open them in __iter__",
     ),
+    "not-repeatable": (
+        "shard() changes a large array or a variable of a module or class, or the script changes the stream "
+        "after it has passed it, so another call could return other examples",
+        "let shard(rank, total) shuffle a copy, and finish setting up the stream before you pass it",
+    ),
     "other-dataset": ("the script has switched its dataset", "train on one stream"),
 }
 """For each reason why data shards cannot move, the cause and the remedy in a message."""
@@ -45,9 +50,13 @@ _OBSTACLES: Final[dict[Obstacle, tuple[str, str]]] = {
 
 def set_up(state: State) -> None:
     """Continue the data shards of a checkpoint, if it has any."""
-    saved = state.origin.stream
-    if saved.total is not None or saved.shards:
+    if _is_in_checkpoint(state):
         create(state)
+
+
+def _is_in_checkpoint(state: State) -> bool:
+    saved = state.origin.stream
+    return saved.total is not None or bool(saved.shards)
 
 
 def create(state: State) -> DataShardsState:
@@ -163,24 +172,35 @@ def _divide_again(state: State, shards: DataShardsState, *, can_move: bool) -> N
     before = shards.positions.total
     total = _ranks(state)
     has_begun = any(shard.position or shard.tickets for shard in shards.positions.shards)
-    shards.positions.divide_again(total, keeps_positions=not can_move and bool(shards.last_readers))
+    workers_have_old_shards = bool(shards.last_readers) or not _is_in_checkpoint(state)
+    workers_keep_shards = workers_have_old_shards and not can_move
+    shards.positions.divide_again(total, keeps_positions=workers_keep_shards)
     shards.readers = ShardReaders(total)
     shards.last_readers = {index: index for index in shards.last_readers if index < total}
     shards.trial_index = None
     state.needs_assignment = True
-    if not has_begun:
-        return
+    if has_begun or workers_keep_shards:
+        _warn_of_division(state, before, total, workers_keep_shards=workers_keep_shards)
+
+
+def _warn_of_division(state: State, before: int, total: int, *, workers_keep_shards: bool) -> None:
     cause, remedy = obstacle(state) or (
         "each worker needs one",
         "if every example matters, start a job with the most workers that it will have, and scale it down",
     )
-    fact = f"the stream is divided again, into {total} data shards instead of {before}, because {cause}; "
-    if not can_move and shards.last_readers and total < before:
-        fact += f"the rest of {format_count(before - total, 'data shard')} is not trained on"
-    elif not can_move and shards.last_readers:
-        fact += "the running workers keep theirs, so the examples of the new workers are trained on twice"
+    if workers_keep_shards:
+        result = "the examples of the new workers are trained on twice"
+        if total < before:
+            result = f"the rest of {format_count(before - total, 'data shard')} is not trained on"
+        fact = (
+            f"the job has {total} workers instead of {before}, and {result}; the running workers keep their "
+            f"data shards, because {cause}"
+        )
     else:
-        fact += "their positions are estimates, so the current epoch repeats some examples and loses others"
+        fact = (
+            f"the stream is divided again, into {total} data shards instead of {before}, because {cause}; "
+            "their positions are estimates, so the current epoch repeats some examples and loses others"
+        )
     state.record(warning_line(state, reasons.DATA_CHANGED, fact, remedy))
 
 
@@ -244,8 +264,10 @@ def _warn_if_far_behind(state: State, shards: DataShardsState, index: int | None
         "replace the slow worker; in a longer job, the data shards even out",
     )
     fact = (
-        f"data shard {index} of {len(counts)} has had {counts[index] / sum(counts):.1%} of the training "
-        f"instead of {1 / len(counts):.1%}, as its worker was slow or missing; it has not caught up, because "
-        f"{cause}"
+        f"by iteration {state.iteration:,}, data shard {index} of {len(counts)} had had "
+        f"{counts[index] / sum(counts):.1%} of the training instead of {1 / len(counts):.1%}, as its worker "
+        f"was slow or missing; no other worker took it over, because {cause}"
     )
+    if state.spec.training.epochs is not None:
+        fact += "; the rest of it is trained on last, in additional updates with fewer gradients"
     warn_once(state, reasons.DATA_SHARD_BEHIND, fact, remedy)

@@ -25,8 +25,8 @@ def on_ready(state: State, worker: WorkerState, event: events.MemberReady) -> No
         return
     if not event.reads_own_shard:
         is_other_data = state.dataset_reported and not state.streams.has_reported_shard
-        if is_other_data:  # the job has resumed with a program that has no shard()
-            state.streams.shards = None
+        if is_other_data and state.streams.shards is not None:
+            _forget_data_shards(state)
         return
     state.needs_check = state.needs_check or not state.streams.has_reported_shard
     state.streams.has_reported_shard = True
@@ -40,6 +40,18 @@ def on_ready(state: State, worker: WorkerState, event: events.MemberReady) -> No
         _warn_if_estimated(state, shards)
         data_shards.check(state)
         state.needs_check = True
+
+
+def _forget_data_shards(state: State) -> None:
+    """Continue a checkpoint that has data shards with a program that has none."""
+    state.streams.shards = None
+    if state.finished_at_start:
+        fact = (
+            "the checkpoint is that of a sharded stream, but the dataset has no shard() method now, so the "
+            "current epoch repeats some examples and loses others"
+        )
+        remedy = "if every example matters, start a new job, for example with training.initFrom"
+        warn_once(state, reasons.DATA_CHANGED, fact, remedy)
 
 
 def _warn_if_estimated(state: State, shards: DataShardsState) -> None:

@@ -116,7 +116,7 @@ def _trial_state(shards: DataShardsState, batch: DataShardBatch) -> bytes | None
 
 def _record_handover(state: State, shards: DataShardsState, worker: WorkerState, index: int) -> None:
     rank = worker.member.rank
-    previous = shards.last_readers.get(index, rank)
+    previous = shards.last_readers.get(index, index)
     shards.last_readers[index] = rank
     if previous != rank:
         shards.unconfirmed.add((rank, index))

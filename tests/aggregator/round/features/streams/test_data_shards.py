@@ -213,6 +213,27 @@ def test_scaling_down_says_what_is_lost_if_the_data_shards_cannot_move():
     assert mentions(warnings(job)["DataChanged"].fact, "the rest of 1 data shard is not trained on")
 
 
+@pytest.mark.parametrize(("workers", "result"), [(2, "is not trained on"), (4, "trained on twice")])
+def test_scaling_before_the_first_iteration_warns_only_if_the_data_shards_cannot_move(workers, result):
+    def warnings_with(mobility):
+        job = Job(3, mobility=mobility)
+        job.enter(0)
+        job.scale(workers)
+        return warnings(job)
+
+    assert result in warnings_with("no-state")["DataChanged"].fact
+    assert warnings_with("movable") == {}
+
+
+def test_a_data_shard_that_another_rank_continues_after_a_resume_counts_as_handed_over():
+    job = sharded_job(3)
+    job.push(0, 1, 2)
+    resumed = sharded_job(2, origin=origin_of(job))
+    for _ in range(3):
+        resumed.push(0, 1)
+    assert len(handovers(resumed)) == 1
+
+
 def test_data_shards_whose_state_turns_out_unusable_are_not_divided_again():
     job = sharded_job(3)
     job.scale(2)
@@ -277,7 +298,10 @@ def test_an_older_checkpoint_without_states_continues_at_an_estimate_with_a_warn
 
 
 def test_a_job_that_resumes_without_the_shard_method_shares_its_stream():
-    job = Job(2, dataset_length=None, origin=origin_of(sharded_job(2))).start()
+    sharded = sharded_job(2)
+    sharded.push(0, 1)
+    job = Job(2, dataset_length=None, origin=origin_of(sharded)).start()
+    assert mentions(warnings(job)["DataChanged"].fact, "no shard()", "repeats", "loses")
     assert {assigned.data_shards for assigned in job.emitted.all(AssignTicket)} == {None}
 
 
