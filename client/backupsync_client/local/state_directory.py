@@ -37,7 +37,9 @@ from backupsync_client.local.files import (
 T = TypeVar("T")
 
 FINISHED = ("Succeeded", "Failed")
-_OPTIONAL_FIELDS = frozenset(("shards", "shard_histories", "slow_shard_moves", "parts", "chief"))
+_OPTIONAL_FIELDS = frozenset(
+    ("shards", "shard_histories", "shard_silence", "slow_shard_moves", "parts", "chief")
+)
 
 
 class RunSettings(Struct, frozen=True, kw_only=True):
