@@ -203,3 +203,40 @@ def test_shards_leave_a_node_with_a_notice_although_its_workers_find_no_gpu(worl
     run(world, 10)
     assert [shard.index for shard in world.status.shards if shard.candidate] == [0, 1, 2]
     assert not world.events("ShardMoveCancelled")
+
+
+class FollowingWorld(MirroredWorld):
+    """Each worker has its own node. A shard gets the node that it prefers, or else `stable`."""
+
+    def observe(self):
+        return structs.replace(super().observe(), shards_follow_workers=True)
+
+    def nodes_of_shards_after(self, seconds):
+        for _ in range(seconds // 5):
+            self.reconcile()
+            self.reap()
+            targets = {shard.id: shard.target for shard in self.status.shards}
+            for id_, pod in self.replicas.items():
+                if not pod.node and (id_.role, id_.rank) not in self.stuck:
+                    change(
+                        self,
+                        id_,
+                        node=f"n{id_.rank}" if id_.role == "worker" else targets.get(id_) or "stable",
+                    )
+            self.boot()
+            self.train(1)
+            self.now += 5
+        return sorted(pod.node for _, pod in self.running("shard"))
+
+
+def test_a_shard_returns_to_a_drained_node_although_training_has_waited_meanwhile():
+    world = FollowingWorld(workers=3, backups=0)
+    world.pods = True
+    assert world.nodes_of_shards_after(60) == ["n0", "n1", "n2"]
+    world.stuck = {("worker", 2): ("Unschedulable", "Insufficient nvidia.com/gpu")}
+    world.give_notice(world.worker(2), world.shard(2))
+    world.nodes_of_shards_after(10)
+    world.evict(world.worker(2))
+    assert "n2" not in world.nodes_of_shards_after(120)
+    world.stuck = {}
+    assert world.nodes_of_shards_after(120) == ["n0", "n1", "n2"]

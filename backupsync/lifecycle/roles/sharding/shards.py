@@ -35,6 +35,9 @@ def replace_shard(draft: PlanBuilder, shard: ShardIntent, *, suspect: str = "") 
         candidate = None
     successor = candidate or allocate_shard(draft, shard.index, suspect=suspect)
     successor = structs.replace(successor, candidate=False)
+    was_slow = (shard.index, shard.moved_at) in draft.status.slow_shard_moves
+    if not (was_slow or successor.requires_target):  # a drained node is as good as any once it is back
+        successor = structs.replace(successor, leaves="")
     draft.set_shard(successor)
     return successor
 
