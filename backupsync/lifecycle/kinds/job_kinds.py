@@ -39,7 +39,7 @@ from backupsync.lifecycle.roles.recovery.crash_nodes import judge_crash_nodes
 from backupsync.lifecycle.roles.recovery.start_failures import forget_resolved_failures
 from backupsync.lifecycle.roles.recovery.worker_failures import check_workers, record_start_times
 from backupsync.lifecycle.roles.sharding.shard_failures import check_shards
-from backupsync.lifecycle.roles.sharding.shard_room import make_room_for_shards
+from backupsync.lifecycle.roles.sharding.shard_room import make_room_for_aggregator, make_room_for_shards
 from backupsync.lifecycle.roles.sharding.shards import assign_shards, start_shards, stop_unwanted_shards
 from backupsync.lifecycle.state.descriptions import SMALLER_SCRIPT_BATCH, describe_size
 from backupsync.lifecycle.state.plan_builder import JobKind, PlanBuilder
@@ -179,6 +179,7 @@ _STEPS: Final = (
     drain_nodes,  # first, so that a worker that must move anyway uses no remediation budget
     handle_stragglers,
     drain_nodes,  # again, for a straggler whose surge replica was just cancelled
+    make_room_for_aggregator,
     make_room_for_shards,
     wait_for_quota,
     termination_notices.evacuate_aggregator,
@@ -215,6 +216,7 @@ _MEMBERSHIP_STEPS: Final = frozenset(
         drain_nodes,
         handle_stragglers,
         follow_workers,
+        make_room_for_aggregator,
         make_room_for_shards,
         _report_scaling,
         start_shards,

@@ -13,7 +13,15 @@ from backupsync.lifecycle.state.backoff import delay_after, history_of, with_his
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
-from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId, RestartIntent, ShardIntent, Start
+from backupsync.lifecycle.types import (
+    JobStatus,
+    MemberIntent,
+    Replica,
+    ReplicaId,
+    RestartIntent,
+    ShardIntent,
+    Start,
+)
 from backupsync.lifecycle.types.actions import STOP_GRACE_SECONDS
 from backupsync.runtime.exit_codes import Exit
 from backupsync.stragglers.remediation_history import suspect_nodes
@@ -174,10 +182,16 @@ def shards_without_room(draft: PlanBuilder) -> list[ReplicaId]:
         return []  # a silent aggregator may be training with the mirrors
     refused = {r.replica for r in draft.observed.rejections if EXCEEDED_QUOTA in r.message}
     for pod in draft.running_replicas("shard"):
-        finds_nodes_full = pod.reason == reasons.UNSCHEDULABLE and _FULL_NODE.search(pod.message)
-        if finds_nodes_full or (pod.reason == reasons.SCHEDULING_GATED and _all_workers_have_nodes(draft)):
+        if finds_nodes_full(pod) or (
+            pod.reason == reasons.SCHEDULING_GATED and _all_workers_have_nodes(draft)
+        ):
             refused.add(pod.id)
     return [id_ for id_ in draft.needed() if id_.role == "shard" and id_ in refused]
+
+
+def finds_nodes_full(pod: Replica) -> bool:
+    """Whether an unschedulable pod would fit on some node if another pod left it."""
+    return pod.reason == reasons.UNSCHEDULABLE and _FULL_NODE.search(pod.message) is not None
 
 
 def _all_workers_have_nodes(draft: PlanBuilder) -> bool:

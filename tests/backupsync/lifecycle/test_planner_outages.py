@@ -240,3 +240,34 @@ def test_a_shard_returns_to_a_drained_node_although_training_has_waited_meanwhil
     assert "n2" not in world.nodes_of_shards_after(120)
     world.stuck = {}
     assert world.nodes_of_shards_after(120) == ["n0", "n1", "n2"]
+
+
+def without_room_for_the_aggregator(world: World, reason="1 Insufficient memory") -> World:
+    """Shard 0 is on the stable node, and shard 1 is pending."""
+    change(world, world.shard(0), node="stable")
+    world.stuck = {("aggregator", 0): ("Unschedulable", reason), ("shard", 1): ("Unschedulable", reason)}
+    world.vanish(world.epoch)
+    world.vanish(world.shard(1))
+    return world
+
+
+def shard_pods(world: World) -> list[tuple[int, int]]:
+    return [(id_.rank, id_.attempt) for id_ in world.alive() if id_.role == "shard"]
+
+
+def test_empty_shards_give_the_aggregator_a_head_start_on_its_node_but_only_once(world):
+    run(without_room_for_the_aggregator(world), 10)
+    assert shard_pods(world) == [(0, 1), (1, 2), (2, 1)]
+    run(world, 20)
+    assert shard_pods(world) == [(2, 1)]
+    run(world, 5)
+    assert shard_pods(world) == [(0, 2), (1, 3), (2, 1)]
+    assert world.status.shards[0].avoid == ("stable",)
+    change(world, world.shard(0), node="stable")
+    run(world, 600)
+    assert shard_pods(world) == [(0, 2), (1, 3), (2, 1)]
+
+
+def test_shards_stay_if_the_aggregator_lacks_something_other_than_room(world):
+    run(without_room_for_the_aggregator(world, "3 node(s) had untolerated taint"), 60)
+    assert shard_pods(world) == [(0, 1), (1, 2), (2, 1)]

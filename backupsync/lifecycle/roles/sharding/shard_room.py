@@ -1,18 +1,51 @@
 """Workers that training can do without give way to shards, which are created later and may find no room.
 
-`membership.start_missing` starts them again once the shards have their room.
+`membership.start_missing` starts them again once the shards have their room. Empty shards in turn give way to
+an aggregator whose room they may have taken.
 """
 
 from collections import Counter
 from typing import Final
 
-from backupsync.lifecycle.roles.membership import give_way, shards_without_room
+from backupsync import reasons
+from backupsync.lifecycle.roles.membership import finds_nodes_full, give_way, shards_without_room
 from backupsync.lifecycle.roles.sharding.shard_nodes import workers_per_node
+from backupsync.lifecycle.roles.sharding.shards import replace_shard
+from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId
 
 NO_ROOM_SECONDS: Final = 10.0
 """How long a shard must lack room before another worker is stopped: the scheduler's longest backoff."""
+HEAD_START_SECONDS: Final = 2 * NO_ROOM_SECONDS
+"""How long shards that gave way stay absent: their pods end, and then the aggregator's backoff does."""
+
+
+def make_room_for_aggregator(draft: PlanBuilder) -> None:
+    """Replace the shards on nodes without a worker, once for each new aggregator that finds the nodes full.
+
+    No shard holds state while no aggregator runs. Pending ones are replaced too, as they would take the room.
+    """
+    aggregator = draft.replicas.get(draft.aggregator_id)
+    if aggregator is None or aggregator.id.attempt == 1 or not finds_nodes_full(aggregator):
+        return
+    due = max(aggregator.created or 0.0, draft.status.aggregator.history.retry_at) + NO_ROOM_SECONDS
+    has_tried = any(history.retry_at > due for history in draft.status.shard_histories)
+    if has_tried or draft.waits_until(due):
+        return
+    workers = workers_per_node(draft)
+    pods = {pod.id: pod for pod in draft.running_replicas("shard") if pod.node not in workers}
+    if not any(pod.node and pod.node_ready for pod in pods.values()):
+        return
+    for shard in draft.current_shards:
+        if shard.id in pods:
+            successor = replace_shard(draft, shard, suspect=pods[shard.id].node)
+            draft.update_history(shard.index, "shard", retry_at=draft.now + HEAD_START_SECONDS)
+            message = (
+                f"{name_of(shard.id)} is empty, and is stopped because the aggregator cannot be scheduled; "
+                f"attempt {successor.attempt} starts in {HEAD_START_SECONDS:g} s"
+            )
+            draft.emit_event("Normal", reasons.SHARD_REPLACED, message)
 
 
 def make_room_for_shards(draft: PlanBuilder) -> None:
