@@ -182,7 +182,8 @@ def _never_ran(base: Replica, status: Part) -> Replica:
     if _exceeded_own_limit(status):
         message = _evicted(status)
     if reason == _OWN_DEADLINE or _exceeded_own_limit(status):
-        if ended.get("exitCode"):
+        was_initialized = pod_status.condition(status, "Initialized").get("status") == "True"
+        if ended.get("exitCode") and not was_initialized:  # otherwise it is a native sidecar
             message += f"; init container {init.get('name')} had not finished"
         return structs.replace(gone, exit=ExitKind.RETRYABLE, reason=reason, message=message, disruption="")
     disruption, detail = _disruption(status)

@@ -164,6 +164,18 @@ def test_a_disruption_does_not_hide_bad_input():
     assert replica_of(pod(terminated(65), status={"conditions": conditions})).exit is ExitKind.PERMANENT
 
 
+@pytest.mark.parametrize("initialized", ["True", "False"])
+def test_an_eviction_blames_an_init_container_only_before_the_pod_is_initialized(initialized):
+    status = {
+        "reason": "Evicted",
+        "message": "Pod ephemeral local storage usage exceeds the total limit of containers 1Gi. ",
+        "conditions": [{"type": "Initialized", "status": initialized}],
+        "initContainerStatuses": [{"name": "native", "state": {"terminated": {"exitCode": 137}}}],
+    }
+    replica = replica_of(pod({"state": {"running": {}}}, phase="Failed", status=status))
+    assert ("native had not finished" in replica.message) is (initialized == "False")
+
+
 @pytest.mark.parametrize(
     "message",
     [
