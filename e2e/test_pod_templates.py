@@ -239,5 +239,6 @@ def test_a_crash_beside_a_sidecar_is_not_reported_as_a_hang(ns: Namespace, progr
     assert output in job.wait_until_failed(timeout=300)["message"]
     wait(lambda: not [name_of(pod) for pod in job.pods() if alive(pod)], explain=job.explain)
     event(job, "BackoffLimitExceeded")
+    assert len(job.pods("worker")) == 1, "the crashed pod is kept for its log"
     assert not job.has_event("WorkerHung")
     assert not job.has_event("ContainerMisnamed")

@@ -135,6 +135,7 @@ class World:
                 )
             case Stop(replica=id_, keep_pod=True):
                 self.exit(id_, 75)
+                self.replicas[id_] = structs.replace(self.replicas[id_], lingers=False)
             case Stop(replica=id_, force=force) if id_ in self.replicas:
                 assert force == self.replicas[id_].node_lost, "force deletion is only for lost nodes"
                 if force:

@@ -173,10 +173,10 @@ def remove_exited(draft: PlanBuilder, reason: str) -> None:
 
 
 def remove_sidecar_pods(draft: PlanBuilder, reason: str) -> None:
-    """Delete the pods in which only sidecars are still running."""
+    """End the pods in which only sidecars are still running."""
     for replica in draft.observed.replicas:
         if replica.phase == "Exited" and replica.lingers:
-            draft.stop(replica, reason)
+            draft.stop_sidecars(replica, reason)
 
 
 def _apply_ttl(draft: PlanBuilder, since: float) -> None:

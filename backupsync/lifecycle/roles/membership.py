@@ -252,10 +252,10 @@ def prune_exited_pods(draft: PlanBuilder) -> None:
         if replica.exit_code == Exit.FENCED:
             draft.stop(replica, "a newer worker has replaced it")  # it exited before it was stopped
             continue
-        if replica.lingers:
-            draft.stop(replica, "it has been replaced and only sidecars are still running in the pod")
-        elif role_and_rank in kept or replica.id.rank >= ranks_by_role.get(replica.id.role, 1):
+        if role_and_rank in kept or replica.id.rank >= ranks_by_role.get(replica.id.role, 1):
             draft.stop(replica, "only the latest exited pod of each rank is kept")
+        elif replica.lingers:
+            draft.stop_sidecars(replica, "it has been replaced and only sidecars still run in the pod")
         kept.add(role_and_rank)
 
 

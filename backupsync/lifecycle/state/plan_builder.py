@@ -38,7 +38,7 @@ from backupsync.lifecycle.types import (
 from backupsync.lifecycle.types.actions import STOP_GRACE_SECONDS
 from backupsync.lifecycle.types.changes import RankHistoryChanges, takes_fields_of
 from backupsync.lifecycle.types.status import ConditionStatus, ConditionType
-from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.exit_codes import Exit, ExitKind
 from backupsync.spec import BackupSyncJob, BelowQuorum, JobSpec
 from backupsync.stragglers import Assessment
 from backupsync.stragglers.surges import abandon
@@ -437,6 +437,14 @@ class PlanBuilder:
             self.note(f"{name_of(replica.id)} is terminating: {reason}")
         else:
             self.add_action(Stop(replica.id, reason, grace_seconds))
+
+    def stop_sidecars(self, replica: Replica, reason: str) -> None:
+        """End a pod in which only sidecars still run. If its container has failed, keep it for its log."""
+        has_failed = replica.exit in (ExitKind.RETRYABLE, ExitKind.PERMANENT, ExitKind.OUT_OF_MEMORY)
+        if has_failed and replica.node_ready and not replica.stopping:
+            self.add_action(Stop(replica.id, reason, STOP_GRACE_SECONDS, keep_pod=True))
+        else:
+            self.stop(replica, reason)
 
     def emit_event(self, kind: Literal["Normal", "Warning"], reason: reasons.Reason, message: str) -> None:
         """Emit an event. Call this only on transitions."""

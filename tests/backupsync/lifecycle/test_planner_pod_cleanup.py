@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import pytest
 from msgspec import structs
 
 from backupsync.lifecycle import with_candidate, with_restart
@@ -70,10 +71,17 @@ def test_the_latest_exited_pod_of_each_rank_is_kept_for_its_log(make_world):
     assert ended == [world.worker(0).attempt - 1]
 
 
-def test_a_replaced_pod_that_only_its_sidecars_keep_is_deleted(world, actions_of):
-    world.exit(world.worker(0), 1)
-    world.replicas[world.worker(0)] = structs.replace(world.replicas[world.worker(0)], lingers=True)
-    assert "Stop worker-0-1" in actions_of(world.reconcile())
+@pytest.mark.parametrize("crashes", [1, 2], ids=["replaced", "the job fails"])
+def test_a_crashed_pod_that_only_its_sidecars_keep_running_is_ended_and_kept_for_its_log(world, crashes):
+    for _ in range(crashes):
+        world.boot()
+        crashed = world.worker(0)
+        world.exit(crashed, 1)
+        world.replicas[crashed] = structs.replace(world.replicas[crashed], lingers=True)
+        world.reconcile()
+    assert world.status.active is (crashes == 1)
+    world.settle()
+    assert not world.replicas[crashed].lingers
 
 
 def test_an_old_worker_that_exited_when_it_was_fenced_is_deleted_too(make_world, actions_of):
