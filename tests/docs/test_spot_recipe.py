@@ -11,8 +11,8 @@ from pod_rendering import context_of, render
 
 from backupsync.kube.template_validation import template_problems
 from backupsync.lifecycle.types import ReplicaId
+from backupsync.mirrors import choose_mirrors
 from backupsync.spec import parse_manifest
-from backupsync_aggregator.store.shard_placement import choose_mirrors
 from backupsync_operator import render as rendering
 from backupsync_operator.render.pod_defaults import PodDefaults
 

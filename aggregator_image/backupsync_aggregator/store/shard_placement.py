@@ -7,16 +7,14 @@ slow, and returns once a lost shard has a successor.
 import logging
 import time
 from collections import Counter
-from functools import lru_cache
 from typing import Final, NamedTuple
 
+from backupsync.mirrors import choose_mirrors
 from backupsync.spec import JobSpec
 from backupsync.wire.messages import Leave
 from backupsync_aggregator.network.shard_links import ShardLink
 from backupsync_aggregator.store.shard_parts import Part, ShardParts
 
-_MAX_MIRRORS: Final = 2
-"""Per shard. It gets a second mirror only if most shards are on one other node."""
 _MIN_GAIN: Final = 0.1
 """The share of the iteration time that a slow shard's hand-over must save. Otherwise it is undone,
 because another shard has to serve two parts meanwhile."""
@@ -26,25 +24,6 @@ _RETRY_WINDOWS: Final = 100
 recovered, which shows only while it serves a part."""
 
 _log = logging.getLogger(__name__)
-
-
-@lru_cache(maxsize=1)
-def choose_mirrors(nodes: tuple[str, ...]) -> tuple[int, ...]:
-    """Return the shard that mirrors each shard's part: the next one, unless that is on the same node."""
-    shards = range(len(nodes))
-    mirrors = [(index + 1) % len(nodes) for index in shards]
-    # First swap mirrors between shards, which keeps one mirror on each.
-    for index, node in enumerate(nodes):
-        if nodes[mirrors[index]] == node:
-            other = next((at for at in shards if node not in (nodes[at], nodes[mirrors[at]])), index)
-            mirrors[index], mirrors[other] = mirrors[other], mirrors[index]
-    # Where no swap has helped, give a shard on another node a second mirror.
-    for index, node in enumerate(nodes):
-        if nodes[mirrors[index]] == node:
-            load = Counter(mirrors)
-            elsewhere = (at for at in shards if nodes[at] != node and load[at] < _MAX_MIRRORS)
-            mirrors[index] = next(elsewhere, mirrors[index])
-    return tuple(mirrors)
 
 
 class _SlowShard(NamedTuple):

@@ -11,12 +11,12 @@ from safetensors.torch import load_file
 from simulated_sharded_job import AGGREGATOR, ShardedJob, job_with
 
 from backupsync.lifecycle.job.completion import DRAIN_SECONDS
+from backupsync.mirrors import choose_mirrors
 from backupsync.runtime.exit_codes import Exit
 from backupsync.trace import Gradient
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.messages import FAILOVER
 from backupsync_aggregator import event_loop
-from backupsync_aggregator.store.shard_placement import choose_mirrors
 from backupsync_worker.connection import join
 
 from .checked_training import CheckedTraining, same

@@ -10,8 +10,8 @@ from simulated_node_pool import NO_ROOM, PooledWorld, WithNodes
 
 from backupsync import reasons
 from backupsync.kube.job_status import job_time
+from backupsync.mirrors import choose_mirrors
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
-from backupsync_aggregator.store.shard_placement import choose_mirrors
 
 DEADLINE = 600
 HOUR = 3600

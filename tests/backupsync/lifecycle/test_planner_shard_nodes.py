@@ -8,7 +8,7 @@ from simulated_node_pool import NO_ROOM, PooledWorld, WithNodes
 
 from backupsync import reasons
 from backupsync.lifecycle.types import EmitEvent, Rejection, ReplicaId
-from backupsync_aggregator.store.shard_placement import choose_mirrors
+from backupsync.mirrors import choose_mirrors
 
 FIRST_NODES = ["gpu0-1", "gpu1-1", "gpu2-1"]
 

@@ -5,8 +5,8 @@ from statistics import fmean
 
 import pytest
 
+from backupsync.mirrors import choose_mirrors
 from backupsync.spec import RunPolicy
-from backupsync_aggregator.store.shard_placement import choose_mirrors
 from backupsync_client.simulate import FIRST_SEED
 from backupsync_client.simulate.cluster.scheduler import NODE_DELETION_SECONDS
 from backupsync_client.simulate.cluster.spot_market import G4DN, P3, MachineChange

@@ -11,12 +11,11 @@ from typing import Final
 from backupsync import reasons
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, ShardIntent
+from backupsync.mirrors import MAX_MIRRORS
 
 SCHEDULER_SECONDS: Final = 5.0
 """How long shards wait for the scheduler's first answer about a backup worker. It usually takes milliseconds,
 but does not come while the worker's volume is being provisioned."""
-_MIRRORS_PER_SHARD: Final = 2
-"""The number of other shards' parts that the aggregator lets one shard mirror."""
 
 
 def shards_await_workers(draft: PlanBuilder) -> bool:
@@ -79,7 +78,7 @@ def keeps_mirrors_apart(draft: PlanBuilder, shard: ShardIntent, node: str) -> bo
     """Whether, with `shard` on `node`, the shards elsewhere could mirror every part on that node."""
     there = other_shards_per_node(draft, shard)[node] + 1
     elsewhere = len(draft.current_shards) - there
-    return not draft.spec.has_mirrors or there <= _MIRRORS_PER_SHARD * elsewhere
+    return not draft.spec.has_mirrors or there <= MAX_MIRRORS * elsewhere
 
 
 def node_for(draft: PlanBuilder, shard: ShardIntent) -> str:

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from backupsync.mirrors import choose_mirrors
 from backupsync.spec import WireSpec
 from backupsync.stragglers import Samples
 from backupsync_client.simulate.cluster.backend import Backend
@@ -54,16 +55,12 @@ def takes_both_copies(
 ) -> bool:
     """Draw whether both copies of a part were on the `lost` ones of these machines.
 
-    The shards are divided evenly among the machines. A part's mirror is the next shard on another machine.
+    The shards are divided evenly among the machines.
     """
     order = choose.sample(machines, len(machines))
     nodes = choose.sample([order[index % len(order)] for index in range(shards)], shards)
-    for index, node in enumerate(nodes):
-        following = (*nodes[index:], *nodes[:index])
-        mirror_node = next((other for other in following if other != node), node)
-        if node in lost and mirror_node in lost:
-            return True
-    return False
+    mirrors = choose_mirrors(tuple(nodes))
+    return any(node in lost and nodes[mirror] in lost for node, mirror in zip(nodes, mirrors, strict=True))
 
 
 class _SpotRun:
