@@ -2,6 +2,9 @@
 
 Each node has one GPU, which a worker needs. The other pods fit on any node. `ProgramJob`, `DdpJob` and
 `OldImageDdpJob` put the simulated jobs of the neighbouring modules on it.
+
+As in a cloud, a node can be cut off, lose only its kubelet, or be deleted, and a disk stays attached to a
+lost node. The planner runs only when the real operator would reconcile.
 """
 
 import math
@@ -15,11 +18,15 @@ from simulated_supervisors import SAVES, SupervisedWorld
 from slow_workers import SlowWorkers
 
 from backupsync import reasons
-from backupsync.control_api import TERMINATED
-from backupsync.lifecycle.types import Rejection, ReplicaId, Start
+from backupsync.control_api import SHARD_LOST, TERMINATED
+from backupsync.lifecycle.types import Rejection, ReplicaId, Start, Stop
 from backupsync.runtime.exit_codes import Exit
 from backupsync.stragglers import Samples
 from backupsync.waiting.slow_workers import SlowWorker
+from backupsync_aggregator.checkpoints.saver import PREEMPTION_WINDOW_SECONDS
+from backupsync_operator.controller import aggregator_poller
+from backupsync_operator.controller.reconciler import RESYNC_SECONDS
+from backupsync_operator.prometheus import poller as prometheus_poller
 
 CORDON = "node.kubernetes.io/unschedulable"
 STEP_SECONDS = 2.0
@@ -31,6 +38,11 @@ EXIT_SECONDS = 10.0
 NOT_READY_SECONDS = 50.0
 LOST_SECONDS = 80.0
 """When Kubernetes marks a failed node as unreachable, and when the operator gives it up."""
+EVICTED_SECONDS = NOT_READY_SECONDS + 300.0
+"""When Kubernetes evicts the pods of an unreachable node."""
+COLLECTED_SECONDS = 50.0
+"""How long the pods of a deleted Node remain."""
+DETACH_SECONDS = 360.0
 SCRAPE_SECONDS = 60.0
 CONFIRMED_SECONDS = 120.0
 BLOCK_ITERATIONS = 20
@@ -45,20 +57,33 @@ class Node:
     slowdown: float = 1.0
     taken_until: float = 0.0
     """Until when a pod of another job has its GPU."""
+    silent_since: float = math.inf
+    """Since when its kubelet has been silent, although its pods run."""
+    is_cut_off: bool = False
+    """Its pods are silent too."""
+    deleted_at: float = math.inf
 
     @property
     def is_up(self):
-        return self.failed_at == math.inf
+        """Whether its kubelet starts and stops pods."""
+        return self.unheard_since == math.inf
+
+    @property
+    def unheard_since(self):
+        return min(self.failed_at, self.silent_since)
 
 
 class OnCluster(World):
     """`advance` runs the operator and the cluster, and skips the time in which nothing happens."""
 
+    has_disk = False
+    """Whether the aggregator's volume attaches to one node at a time."""
+
     def start(self, nodes, *, pull_seconds=0.0, load_seconds=20.0, **stragglers):
         """Create the cluster, and run until the job trains."""
         self.pods = True
         self.durable = True
-        self.shared_storage = True
+        self.shared_storage = not self.has_disk
         self.room = 0
         self.stragglers = {"mode": "Enforce", **stragglers}
         self.machines = {f"node{index}": Node() for index in range(nodes)}
@@ -84,13 +109,45 @@ class OnCluster(World):
         self._partial_step = 0.0
         self._refusals = ()
         self._last_state = None
+        self._last_answer = None
+        self._reconciled_for = None
+        self._requeue_at = 0.0
+        self.disk_node = ""
+        self._disk_free_at = 0.0
         self.advance_until(lambda: self.status.start_timer.seconds)
         return self
 
     # ---- the operator
 
     def observe(self):
-        return structs.replace(super().observe(), shards_follow_workers=bool(self.job.spec.has_mirrors))
+        follows = bool(self.job.spec.has_mirrors)
+        return structs.replace(
+            super().observe(), shards_follow_workers=follows, last_answer=self._last_answer
+        )
+
+    def _poll(self):
+        """Return what makes the operator reconcile when it changes. Progress does not."""
+        answer = None if self.aggregator is None or self.silent else self.aggregator.status()
+        self._last_answer = answer or self._last_answer
+        objects = (self.job, self.term, dict(self.replicas), dict(self.placeholders))
+        return (
+            objects,
+            aggregator_poller.relevant_fields(answer),
+            prometheus_poller.relevant_fields(self.samples),
+        )
+
+    def _reconcile_if_due(self):
+        if self.now < self.operator_down_until:
+            return
+        seen = self._poll()
+        is_due = self.now >= min(self._requeue_at, (self.status.observed_at or 0.0) + RESYNC_SECONDS)
+        if seen != self._reconciled_for or is_due:
+            self._reconciled_for = seen
+            requeue_after = self.reconcile().requeue_after
+            longest = (
+                SCRAPE_SECONDS if self.rejections else math.inf
+            )  # `tick` skips the resyncs of quiet days
+            self._requeue_at = self.now + min(longest, math.inf if requeue_after is None else requeue_after)
 
     def reconcile(self, lose=()):
         self._refusals = ()
@@ -104,6 +161,13 @@ class OnCluster(World):
         return made
 
     def act(self, action):
+        if (
+            isinstance(action, Stop)
+            and action.force
+            and action.replica.role == "aggregator"
+            and self.has_disk
+        ):
+            self._hold_disk(self.replicas[action.replica])
         if not isinstance(action, Start):
             super().act(action)
         elif self.pod_limit is None or self.pod_count() < self.pod_limit:
@@ -123,6 +187,10 @@ class OnCluster(World):
         self.operator_down_until = self.now + seconds
         self.term += 1
         self.rejections = ()
+        if self._last_answer is not None and self._last_answer.epoch == self.status.progress.epoch:
+            written = structs.replace(self.status.progress, iteration=self._last_answer.iteration)
+            self.status = structs.replace(self.status, progress=written)
+        self._last_answer = None
 
     # ---- the scheduler and the kubelets
 
@@ -218,7 +286,19 @@ class OnCluster(World):
         if pod.phase != "Pending":
             return True
         is_scheduled = bool(pod.node) and self.machines[pod.node].is_up
+        if is_scheduled and pod.id.role == "aggregator" and not self._attach_disk(pod):
+            return False
         return is_scheduled and not pod.stopping and self._has_started(pod.id)
+
+    def _hold_disk(self, pod):
+        if pod.phase == "Running":
+            self.disk_node = pod.node
+            self._disk_free_at = self.now + DETACH_SECONDS
+
+    def _attach_disk(self, pod):
+        is_held = self.now < self._disk_free_at and not self.machines[self.disk_node].is_up
+        self.change(pod.id, reason="FailedAttachVolume" if is_held else reasons.INITIALIZING)
+        return not is_held
 
     def reap(self):
         for id_, pod in list(self.replicas.items()):
@@ -230,16 +310,46 @@ class OnCluster(World):
                 del self.replicas[id_]
 
     def _report_nodes(self):
-        for id_, pod in self.replicas.items():
+        for id_, pod in list(self.replicas.items()):
             if (node := self.machines.get(pod.node)) is None:
                 continue
-            is_ready = self.now < node.failed_at + NOT_READY_SECONDS
-            is_lost = self.now >= node.failed_at + LOST_SECONDS
-            if (pod.notice, pod.node_ready, pod.node_lost) != (node.notice, is_ready, is_lost):
-                self.change(id_, notice=node.notice, node_ready=is_ready, node_lost=is_lost)
+            is_deleted = self.now >= node.deleted_at
+            state = {
+                "notice": node.notice,
+                "node_ready": self.now < node.unheard_since + NOT_READY_SECONDS and not is_deleted,
+                "node_lost": self.now >= node.unheard_since + LOST_SECONDS or is_deleted,
+                "node_deleted": is_deleted,
+                "stopping": pod.stopping or self.now >= node.unheard_since + EVICTED_SECONDS,
+            }
+            if id_.role == "aggregator" and pod.phase == "Running":  # its last probe has passed
+                state["ready"] = state["node_ready"]
+            if self.now >= node.deleted_at + COLLECTED_SECONDS:
+                self.vanish(id_)
+            elif any(getattr(pod, name) != value for name, value in state.items()):
+                self.change(id_, **state)
 
-    def fail_node(self, name):
+    def silence_kubelet(self, name):
+        self.machines[name].silent_since = self.now
+
+    def cut_off(self, name):
+        self.silence_kubelet(name)
+        self.machines[name].is_cut_off = True
+
+    def reconnect(self, name):
+        self.machines[name].silent_since = math.inf
+        self.machines[name].is_cut_off = False
+
+    def is_cut_off(self, id_):
+        pod = self.replicas.get(id_)
+        return pod is not None and pod.phase == "Running" and self.machines[pod.node].is_cut_off
+
+    def _apply_outages(self):
+        """Let the operator and the job notice the nodes that are cut off."""
+        self.silent = self.is_cut_off(self.epoch)
+
+    def fail_node(self, name, *, deleted_after=math.inf):
         self.machines[name].failed_at = self.now
+        self.machines[name].deleted_at = self.now + deleted_after
         for id_ in self.pods_on(name):
             if id_.role != "aggregator":
                 self.freeze(id_)
@@ -250,6 +360,7 @@ class OnCluster(World):
         for id_ in self.pods_on(name):
             self.vanish(id_)
         self.machines[name].failed_at = math.inf
+        self.machines[name].deleted_at = math.inf
 
     # ---- training
 
@@ -269,11 +380,11 @@ class OnCluster(World):
         agg = self.aggregator
         if agg is None or not agg.filled or agg.reason or agg.phase not in ("Joining", "Training"):
             return False
-        return len(self.live_ranks()) >= agg.quorum
+        return len(self.live_ranks()) >= agg.quorum and not agg.silent_shards and not self.silent
 
     @property
     def kept_steps(self):
-        return self.status.progress.iteration - self.repeated_steps
+        return (self.aggregator or self.status.progress).iteration - self.repeated_steps
 
     def _train_for(self, seconds):
         if not self.can_train():
@@ -322,16 +433,19 @@ class OnCluster(World):
         """What the planner or the pods react to."""
         state = [dict(self.replicas), dict(self.placeholders), self.rejections, self.status.desired]
         if (agg := self.aggregator) is not None:
-            state += (agg.phase, agg.refilling, agg.supervisors)
+            state += (agg.phase, agg.refilling, agg.supervisors, agg.silence, self.silent)
             state += ((member.state, bool(member.commits)) for member in agg.members.values())
         return state
 
     def _next_change(self):
-        times = [self.outage_until, self.operator_down_until, *self._loaded_at.values()]
-        times += self._exits_at.values()
+        times = [self.outage_until, self.operator_down_until, self._requeue_at, self._disk_free_at]
+        times += (*self._loaded_at.values(), *self._exits_at.values())
         times += (at + self.pull_seconds for at in self._scheduled_at.values())
         for node in self.machines.values():
-            times += (node.taken_until, node.failed_at + NOT_READY_SECONDS, node.failed_at + LOST_SECONDS)
+            times += (node.taken_until, node.deleted_at, node.deleted_at + COLLECTED_SECONDS)
+            times += (
+                node.unheard_since + after for after in (NOT_READY_SECONDS, LOST_SECONDS, EVICTED_SECONDS)
+            )
         is_slow = any(self.slowdown_of(rank) > 1 for rank in self.live_ranks())
         if self.rejections or is_slow or not self.can_train():
             times.append(self.now + SCRAPE_SECONDS)
@@ -341,18 +455,25 @@ class OnCluster(World):
         """Let everything react once, and train until the next change."""
         before = self._last_state
         self._report_nodes()
+        self._apply_outages()
         self._scrape()
-        requeue_after = self.reconcile().requeue_after if self.now >= self.operator_down_until else None
+        self._reconcile_if_due()
         self.obey()
         self.boot()
+        self._apply_outages()
         self._last_state = self._state()
-        if self._last_state != before:
+        begins_training = (
+            self.aggregator is not None and self.aggregator.phase == "Joining" and self.can_train()
+        )
+        if self._last_state != before or begins_training:
             seconds = REACTION_SECONDS
         else:
-            seconds = min(self._next_change() - self.now, requeue_after or math.inf)
+            seconds = self._next_change() - self.now
         seconds = min(max(seconds, REACTION_SECONDS), until - self.now)
         self._train_for(seconds)
         self.now += seconds
+        if self.now >= self.operator_down_until:
+            self._poll()
         if self._state() != self._last_state:
             self._last_state = None
 
@@ -373,6 +494,51 @@ class OnCluster(World):
 
 class ProgramJob(OnCluster, MirroredWorld):
     """A `Program` with three mirrored shards."""
+
+    _notice = ""
+    _saves_until = 0.0
+    _unreachable = frozenset()
+    """The workers and shards that are silent only because a node is cut off."""
+
+    def new_aggregator(self, epoch, desired):
+        aggregator = super().new_aggregator(epoch, desired)
+        aggregator.saved = self.saved
+        self._notice = ""
+        return aggregator
+
+    def _apply_outages(self):
+        super()._apply_outages()
+        own_node = self.replicas[self.epoch].node if self.silent else None
+        pods = (pod for role in ("worker", "shard") for _, pod in self.running(role))
+        apart = {pod.id for pod in pods if (pod.node != own_node if self.silent else self.is_cut_off(pod.id))}
+        for id_ in self._unreachable - apart:
+            if id_ in self.replicas and self.machines[self.replicas[id_].node].failed_at == math.inf:
+                self.unfreeze(id_)
+        self._unreachable = apart
+        self.frozen |= apart
+        for id_ in sorted(apart):
+            self.freeze(id_)
+        self._await_or_lose_silent_shards()
+
+    def freeze(self, id_):
+        if id_.role == "shard":
+            self.frozen.add(id_)
+            self._await_or_lose_silent_shards()
+        else:
+            super().freeze(id_)
+
+    def _await_or_lose_silent_shards(self):
+        agg = self.aggregator
+        if agg is None or agg.reason == SHARD_LOST:
+            return
+        frozen = {(id_.rank, id_.attempt) for id_ in self.frozen if id_.role == "shard"}
+        silent = {pair for pair in frozen & agg.shards.keys() if agg.shards[pair].state != "Lost"}
+        if agg.serving and any(silent.issuperset(holders) for holders in agg.copies):
+            agg.await_shards(silent)
+            return
+        agg.end_silence()
+        for pair in sorted(silent):
+            agg.lose_shard(*pair)
 
     def _may_join(self, pod):
         if not super()._may_join(pod):
@@ -396,12 +562,30 @@ class ProgramJob(OnCluster, MirroredWorld):
         super().train(iterations)
         interval = int(CHECKPOINT_SECONDS / STEP_SECONDS)
         self.saved = max(saved, self.saved - self.saved % interval)
+        self.aggregator.saved = self.saved
+
+    def _train_for(self, seconds):
+        super()._train_for(seconds)
+        if self.now + seconds <= self._saves_until:
+            self._save()
+
+    def _save(self):
+        agg = self.aggregator
+        if agg is not None and agg.reason != SHARD_LOST and not agg.silent_shards:
+            self.saved = agg.saved = agg.iteration
 
     def obey(self):
         agg = self.aggregator
         pod = self.replicas.get(self.epoch)
-        if agg is not None and (agg.reason == TERMINATED or (pod is not None and pod.stopping)):
-            self.saved = agg.iteration
+        has_kubelet = pod is not None and bool(pod.node) and self.machines[pod.node].is_up
+        if agg is not None and agg.desired.notice != self._notice:
+            self._notice = agg.desired.notice
+            self._saves_until = self.now + PREEMPTION_WINDOW_SECONDS if self._notice else 0.0
+        is_leaving = agg is not None and (agg.reason == TERMINATED or (has_kubelet and pod.stopping))
+        if is_leaving or self.now < self._saves_until:
+            self._save()
+        if is_leaving and not has_kubelet:  # nobody reports that its process has exited
+            self.aggregator = None
         super().obey()
 
 
@@ -427,7 +611,8 @@ class DdpJob(OnCluster, SupervisedWorld):
         return self.now >= self._loaded_at["ranks"]
 
     def can_train(self):
-        return self.has_loaded() and self.now >= self.outage_until
+        is_split = any(self.is_cut_off(id_) for id_, _ in self.running("worker"))
+        return self.has_loaded() and self.now >= self.outage_until and not is_split
 
     @property
     def kept_steps(self):
@@ -457,10 +642,10 @@ class DdpJob(OnCluster, SupervisedWorld):
             self.repeated_steps += self._steps() - self.saved_steps
             super().crash(rank, error)
 
-    def fail_node(self, name):
+    def fail_node(self, name, **how):
         if self.can_train() and any(self.node_of(m.rank) == name for m in self.status.members):
             self.repeated_steps += self._steps() - self.saved_steps
-        super().fail_node(name)
+        super().fail_node(name, **how)
 
 
 class OldImageDdpJob(OnCluster):

@@ -5,6 +5,7 @@
 
 import argparse
 import heapq
+import math
 import random
 import statistics
 from functools import partial
@@ -12,7 +13,9 @@ from itertools import count
 
 from simulated_cluster import CORDON, LOST_SECONDS, SCRAPE_SECONDS, DdpJob, OnCluster, ProgramJob
 
-from backupsync.lifecycle.types import Stop
+from backupsync.formatting import format_count
+from backupsync.lifecycle.roles.recovery.failures import LOST_POD_SECONDS
+from backupsync.lifecycle.types import EmitEvent, Stop
 from backupsync.moves import MAX_RETRY_SECONDS
 
 MINUTE = 60.0
@@ -35,6 +38,8 @@ DAYS_BETWEEN = {
     "outage": 10,
     "operator_restart": 1,
     "competitor": 1 / 40,
+    "network_outage": 1,
+    "silent_kubelet": 3,
 }
 """The mean time between two faults of each kind, which arrive independently."""
 PENDING_COMPETITORS = 2
@@ -135,8 +140,30 @@ class Month(OnCluster):
     def _node_failure(self, choose, node):
         are_down = sum(not machine.is_up for machine in self.machines.values())
         if self.machines[node].is_up and are_down < 3:  # with more, the job may no longer fit the cluster
-            self.fail_node(node)
             self._after(10 * MINUTE + choose.expovariate(1 / (20 * HOUR)), partial(self.repair_node, node))
+            self.fail_node(node, deleted_after=choose.choice((math.inf, 55.0)))
+
+    def _network_outage(self, choose, node):
+        nodes = [self._or_the_aggregators(choose, node)]
+        if choose.random() < 0.25:  # a switch, behind which are both copies of a part
+            nodes = [pod.node for _, pod in self.running("shard")[-2:]] or nodes
+        is_long = choose.random() < 0.2
+        seconds = choose.uniform(1, 5) * MINUTE if is_long else choose.uniform(10, 45)
+        for name in nodes:
+            if self.machines[name].is_up:
+                self.cut_off(name)
+                self._after(seconds, partial(self.reconnect, name))
+
+    def _silent_kubelet(self, choose, node):
+        node = self._or_the_aggregators(choose, node)
+        if self.machines[node].is_up:
+            self.silence_kubelet(node)
+            self._after(choose.uniform(1, 15) * MINUTE, partial(self.reconnect, node))
+
+    def _or_the_aggregators(self, choose, node):
+        """Hit the aggregator's node in half of the cases, since most is at stake there."""
+        pod = self.replicas.get(self.epoch)
+        return pod.node if choose.random() < 0.5 and pod is not None and pod.node else node
 
     def _slow_node(self, choose, node):
         self.machines[node].slowdown = choose.uniform(1.2, 2.0)
@@ -173,6 +200,8 @@ class Month(OnCluster):
         """A training pod goes only if the new one has a node, a backup covers it, or staying would fail."""
         if pod.phase != "Running" or pod.stopping or pod.id in self.frozen or self.aggregator is None:
             return True
+        if pod.node_lost or self.is_cut_off(pod.id):
+            return True
         same_rank = (self.replicas[id_] for id_ in self.alive() if id_.role == "worker")
         if any(other.node and other.id.rank == pod.id.rank and other.id != pod.id for other in same_rank):
             return True
@@ -182,10 +211,13 @@ class Month(OnCluster):
         made = super().reconcile(lose)
         if made.assessment is not None:
             self._verdicts = {verdict.rank: verdict for verdict in made.assessment.verdicts}
-        if self.status.start_timer.seconds:
+        return made
+
+    def _reconcile_if_due(self):
+        super()._reconcile_if_due()
+        if self.status.start_timer.seconds and self.now >= self.operator_down_until:
             self._check_due_moves()
             self._check_reason()
-        return made
 
     def _check_due_moves(self):
         """A move that is due completes once there is room, within its start time and one backoff."""
@@ -202,7 +234,8 @@ class Month(OnCluster):
             return 0
         seconds = MAX_RETRY_SECONDS + 2 * LONG_PULL_SECONDS
         if pod.id.role != "worker":
-            return seconds if pod.notice else 0
+            is_bound_to_disk = pod.id.role == "aggregator" and self.has_disk
+            return seconds if pod.notice and not is_bound_to_disk else 0
         if pod.id != self.worker(pod.id.rank):
             return 0
         leaving = [m for m in self.status.members if not m.candidate and self._must_leave(m.rank)]
@@ -247,6 +280,8 @@ class Month(OnCluster):
             return ["Unschedulable"]
         if any(rejection.replica in needed for rejection in self._observed.rejections):
             return ["exceeded quota"]
+        if any(pod.reason == "FailedAttachVolume" for pod in pods):
+            return [f"attached to the lost node {self.disk_node}"]
         if any(pod.phase == "Pending" for pod in pods):
             return ["Initializing", "starting"]
         return self._reasons_without_pending_pods()
@@ -259,6 +294,55 @@ class Month(OnCluster):
 class ProgramMonth(Month, ProgramJob):
     def __init__(self):
         super().__init__(WORKERS - 1, 1)
+        self._gone_for_real = set()
+        """The pods whose process has ended without the operator's doing, or was cut off for too long."""
+        self._previous = None
+        self._reached = 0
+        """The iteration of the last aggregator that has trained, if an operator has seen its end."""
+        self.returns = 0
+
+    def _apply_outages(self):
+        super()._apply_outages()
+        for pod in self.replicas.values():
+            node = self.machines.get(pod.node)
+            was_away_too_long = node and node.is_cut_off and self.now >= node.silent_since + LOST_POD_SECONDS
+            if was_away_too_long or (node and node.failed_at <= self.now):
+                self._gone_for_real.add(pod.id)
+
+    def evict(self, id_):
+        if id_.role == "shard":  # it ends with its grace period, whether or not it has a successor
+            self._gone_for_real.add(id_)
+        super().evict(id_)
+
+    def new_aggregator(self, epoch, desired):
+        """A job returns to its checkpoint only if a process with the last copy of some state has gone."""
+        old = self._previous
+        if old is not None and old.iteration > self.saved:
+            self.returns += 1
+            gone = {(id_.role, id_.rank, id_.attempt) for id_ in self._gone_for_real}
+            lost_part = any(all(("shard", *pair) in gone for pair in holders) for holders in old.copies)
+            assert lost_part or ("aggregator", 0, old.epoch) in gone, self._describe("discards a model")
+        self._previous = super().new_aggregator(epoch, desired)
+        self._resumed_at = self.saved
+        return self._previous
+
+    def train(self, iterations=5):
+        super().train(iterations)
+        if self.aggregator.epoch == self.status.time.trained_epoch:
+            self._reached = self.aggregator.iteration if self.now >= self.operator_down_until else None
+
+    def act(self, action):
+        """The reported loss is true."""
+        if isinstance(action, EmitEvent) and action.reason == "TrainingResumed" and self._reached is not None:
+            lost = self._reached - self._resumed_at
+            # Between two polls, the new aggregator may have saved an iteration of its own.
+            counts = [
+                f"; {format_count(n, 'iteration')} (" if n > 0 else "no iteration is"
+                for n in (lost, lost - 1)
+            ]
+            assert any(text in action.message for text in counts), self._describe(f"{action.message}: {lost}")
+            self._reached = self.aggregator.iteration
+        super().act(action)
 
     def _can_do_without(self, pod):
         others = self.live_ranks() - {pod.id.rank}
@@ -267,16 +351,17 @@ class ProgramMonth(Month, ProgramJob):
         return is_new or frees_quota or len(others) >= self.aggregation["workers"]
 
     def _reasons_without_pending_pods(self):
-        if self.aggregator is None:
+        if self.aggregator is None or self.silent:
             return ["aggregator"]
-        if not self.aggregator.filled or self.aggregator.reason:
+        if not self.aggregator.filled or self.aggregator.reason or self.aggregator.silent_shards:
             return ["shard", "aggregator"]
         return [f"an iteration needs {WORKERS - 1}"]
 
 
 class RedistributingMonth(ProgramMonth):
-    """Without a backup worker, and with the default pending deadline."""
+    """Without a backup worker, with the default pending deadline, and with a disk that attaches."""
 
+    has_disk = True
     pending_deadline_seconds = HOUR
 
     def __init__(self):
@@ -285,7 +370,8 @@ class RedistributingMonth(ProgramMonth):
         self.aggregation["belowQuorum"] = {"policy": "Redistribute"}
 
     def _reasons_without_pending_pods(self):
-        has_workers = self.aggregator is not None and self.aggregator.filled and not self.aggregator.reason
+        agg = None if self.silent else self.aggregator
+        has_workers = agg is not None and agg.filled and not agg.reason and not agg.silent_shards
         return ["an iteration needs"] if has_workers else super()._reasons_without_pending_pods()
 
 

@@ -118,13 +118,13 @@ MINUTES = {
     ("shard", "no worker"): (1, 6, NEVER, NEVER, 2),
     ("aggregator", "notice"): (2, 12, 128, 123, 2),
     ("aggregator", "slow"): (2, 12, 137, 122, 3),
-    ("DDP worker", "notice"): (1, 6, 127, 123, 2),
-    ("DDP worker", "slow"): (6, 11, 124, 133, 16),
+    ("DDP worker", "notice"): (1, 6, 127, 135, 2),
+    ("DDP worker", "slow"): (6, 11, 124, 136, 16),
     ("DDP worker", "threshold"): (8, 13, 368, 368, 18),
     ("DDP worker", "crashes"): (2, 7, EARLY, EARLY, 2),
     ("DDP aggregator", "notice"): (1, 6, 127, 122, 1),
     ("old DDP image", "notice"): (1, 6, 127, 122, 2),
-    ("old DDP image", "slow"): (6, 11, 134, 135, 8),
+    ("old DDP image", "slow"): (6, 11, 134, 134, 8),
 }
 """When the old pod has gone and the job trains again, for each of the obstacles. A start takes a minute."""
 
