@@ -12,7 +12,9 @@ _CLIENT: Final = "client/backupsync_client"
 _OPERATOR: Final = "operator/backupsync_operator"
 _WORKER: Final = "worker_image/backupsync_worker"
 _DDP_TESTS: Final = "tests/*ddp* e2e/test_ddp* e2e/test_observed_jobs.py"
-_SHARD_TESTS: Final = "tests/aggregator/shard/ tests/*/test_shard* e2e/test_shard* e2e/test_finetune.py"
+_SHARD_TESTS: Final = (
+    "tests/aggregator/shard/ tests/*/test_shard* e2e/test_shard* e2e/test_outages.py e2e/test_finetune.py"
+)
 _STRAGGLER_TESTS: Final = (
     "tests/*straggler* tests/backupsync/waiting/ tests/client/simulate/ "
     "e2e/test_straggler* e2e/test_break_even.py e2e/test_slow_* e2e/test_suspected_nodes.py"
@@ -27,6 +29,9 @@ TESTS_BY_PATH: Final = {
         "tests/*warm_start* e2e/test_resume.py e2e/test_warm_start.py"
     ),
     f"{_AGGREGATOR}/ddp/": _DDP_TESTS,
+    f"{_AGGREGATOR}/round/features/streams/": (
+        "tests/aggregator/round/ tests/acceptance/test_data_shards.py tests/acceptance/test_*stream*"
+    ),
     f"{_AGGREGATOR}/shard/": _SHARD_TESTS,
     "backupsync/": "tests/backupsync/ tests/acceptance/ tests/client/",
     "backupsync/ddp/": _DDP_TESTS,
@@ -34,7 +39,7 @@ TESTS_BY_PATH: Final = {
     "backupsync/lifecycle/": (
         "tests/backupsync/lifecycle/ tests/operator/ tests/client/local/test_local_* tests/*_faults.py "
         "e2e/test_job_lifecycle.py e2e/test_node_failures.py e2e/test_worker_pods.py e2e/test_ddp_* "
-        "e2e/test_termination_notices.py e2e/test_redistribution.py e2e/test_upgrade.py"
+        "e2e/test_termination_notices.py e2e/test_redistribution.py e2e/test_outages.py e2e/test_upgrade.py"
     ),
     "backupsync/spec/": (
         "tests/backupsync/spec/ tests/client/cli/ tests/*bad_input* e2e/test_invalid_* e2e/test_crd.py"
