@@ -21,6 +21,7 @@ from backupsync_client.cli.app import app
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 ENDS = {"iterations", "examples", "epochs"}
+ABOUT_DATA = {"DataDiffers", "SameMiniBatches", "SameAugmentation", "DataSetUnseen", "DataEndedEarly"}
 
 
 class Trained(NamedTuple):
@@ -88,6 +89,7 @@ def run_example(
     (job.directory / program).symlink_to(EXAMPLES / program)
     result = CliRunner().invoke(app, ["run", str(job.manifest), "--state-dir", str(job.state)])
     assert result.exit_code == 0, f"{result.output}\n{job.explain()}"
+    assert not ABOUT_DATA & {remark["reason"] for remark in job.report["remarks"]}
     return Trained(job, spec["program"].get("entrypoint", ""), spec["program"]["args"])
 
 
@@ -234,6 +236,7 @@ def test_a_script_with_its_own_optimizer_learns(
     manifest = EXAMPLES / "own_optimizer.yaml"
     result = CliRunner().invoke(app, ["run", str(manifest), "--state-dir", str(job.state)])
     assert result.exit_code == 0, f"{result.output}\n{job.explain()}"
+    assert not ABOUT_DATA & {remark["reason"] for remark in job.report["remarks"]}
     metrics = json.loads((job.directory / "out" / "own-optimizer" / "metrics.json").read_text())
     assert metrics["steps"] == len(job.updates())
     assert metrics["accuracy"] > 0.93
