@@ -136,7 +136,8 @@ def _aggregator_dismisses_chief(draft: PlanBuilder, replica: Replica) -> bool:
 def _drain_shards(draft: PlanBuilder, reason: str, until: float) -> None:
     """Stop the shards once the aggregator, which reads its last checkpoint from them, has exited."""
     aggregator = draft.replicas.get(draft.aggregator_id)
-    aggregator_runs = aggregator is not None and aggregator.phase == "Running" and not aggregator.node_lost
+    is_lost = aggregator is not None and aggregator.node_lost and draft.aggregator is None
+    aggregator_runs = draft.is_running(draft.aggregator_id) and not is_lost
     # Deleting a pod deletes its log, so a shard that the aggregator has told to exit may do so on its own.
     were_dismissed = draft.finished and draft.observed.pods and draft.dismissed
     progress = draft.status.progress

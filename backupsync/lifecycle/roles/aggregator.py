@@ -143,7 +143,7 @@ def check_aggregator(draft: PlanBuilder) -> None:
         _complete_move(draft, handover.cause)
     elif replica.phase == "Exited":
         _handle_exit(draft, replica)
-    elif replica.node_lost and not _outlives_its_kubelet(draft, replica):
+    elif replica.node_lost:
         _handle_lost_node(draft, replica)
     elif replica.stopping:
         # Wait: it is writing a checkpoint, and a new aggregator would fence it off.
@@ -248,24 +248,33 @@ def _why_handed_over(draft: PlanBuilder) -> str:
 
 
 def _outlives_its_kubelet(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether an aggregator on a lost node stays, as it still answers and has iterations to lose.
+    """Whether an aggregator on a lost node stays, as it may still answer and has iterations to lose.
 
-    It stays until Kubernetes evicts it, and then until it has tried to write a checkpoint.
+    It stays until Kubernetes evicts it, and then while it tries to save, for at most a grace period.
     """
     agg = draft.aggregator
-    if agg is None or not agg.is_training or draft.kind.checkpoint_owner != "aggregator":
+    if draft.kind.checkpoint_owner != "aggregator":
         return False
-    if not is_removed_without_sigterm(replica):
+    if agg is None:
+        is_unknown = draft.observed.awaits_first_poll and draft.has_responded
+        return is_unknown and draft.waits_until(draft.now + _REPORT_SECONDS)  # failed polls cause no plan
+    if not agg.is_training:
+        return False
+    leaving_since = failures.track_silence(draft, replica.id, silent=is_removed_without_sigterm(replica))
+    if leaving_since is None:
         return True
     desired = draft.status.desired
     has_tried = desired is not None and desired.hand_over and draft.desired_applied
-    return is_asked_to_leave(draft) and not has_tried
+    deadline = leaving_since + draft.spec.run_policy.suspend_grace_seconds
+    return is_asked_to_leave(draft) and not has_tried and draft.waits_until(deadline)
 
 
 def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
     """Replace an aggregator on an unreachable node. The checkpoint directory fences it off if it returns."""
     failure = failures.on_lost_node(replica)
-    if _can_replace(draft) or replica.stopping:
+    if _outlives_its_kubelet(draft, replica):
+        draft.note(f"{name_of(replica.id)} stays for as long as it answers, although its {failure.detail}")
+    elif _can_replace(draft) or replica.stopping:
         _replace(draft, *failure)
     else:
         name = name_of(replica.id)
@@ -321,9 +330,9 @@ def _describe_latest_checkpoint(draft: PlanBuilder) -> str:
     """Name the checkpoint's iteration if later ones are missing, so that more is lost than usual."""
     last = draft.last_aggregator_status or draft.status.progress
     if last is None or last.checkpoint_iteration is None:
-        return "the beginning, as it has reported no checkpoint"
+        return "the beginning, as no checkpoint was reported"
     if not last.checkpoint_iteration:
-        return "the beginning, as it has reported no checkpoint after iteration 0"
+        return "the beginning, as the only checkpoint is that of iteration 0"
     was_not_saved_at_exit = last.phase == "Suspended" and last.checkpoint_iteration < last.iteration
     if last.reason != reasons.CHECKPOINT_FAILED and not was_not_saved_at_exit:
         return "the latest checkpoint"

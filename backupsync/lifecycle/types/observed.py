@@ -108,6 +108,8 @@ class Observed(Struct, frozen=True, kw_only=True):
     """The running aggregator's latest status, if it responds."""
     last_answer: AggregatorStatus | None = None
     """The latest status of any aggregator, which may have arrived since the last plan and before a crash."""
+    awaits_first_poll: bool = False
+    """The backend has only just begun to poll the aggregator, so a missing status says nothing yet."""
     aggregator_overdue: bool = False
     """It has not responded for `overdue_seconds`, so `aggregator` is old if it is set. Affects only Ready."""
     stop_requested: bool = False

@@ -90,6 +90,11 @@ class AggregatorPollers:
         poller = self._pollers.get(key)
         return None if poller is None else poller.last_answer
 
+    def is_new(self, key: Key) -> bool:
+        """Whether the polling has begun, and has had neither a response nor enough failures to tell."""
+        poller = self._pollers.get(key)
+        return poller is not None and poller.is_new
+
     def overdue(self, key: Key) -> bool:
         """Whether requests have gone unanswered for the target's `overdue_seconds`."""
         poller = self._pollers.get(key)
@@ -148,6 +153,10 @@ class _Poller:
         self._wakeup = asyncio.Event()
         self.task = asyncio.create_task(self._run(), name=f"poll {target.uid} epoch {target.epoch}")
         self.task.add_done_callback(lambda _: self._cancel_timer())
+
+    @property
+    def is_new(self) -> bool:
+        return self.last_answer is None and self._failed_polls < MAX_FAILED_POLLS
 
     def send(self, desired: Desired) -> None:
         if desired != self._desired:

@@ -124,6 +124,7 @@ class JobObserver:
             removed=pod_observer.replicas(removed, None, None, self._clock(), grace),
             aggregator=reported,
             last_answer=record.last_answer,
+            awaits_first_poll=self._pollers.is_new(record.key),
             aggregator_overdue=self._pollers.overdue(record.key),
             samples=self._samples(record, job),
             suspect_nodes=self.suspected_nodes(),

@@ -51,3 +51,24 @@ def test_a_crash_after_quiet_training_reports_all_the_iterations_that_it_has_cos
             assert any(f"{count:,} iterations" in message for count in range(2000, aggregator.iteration + 1))
 
     run(body)
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_a_new_operator_asks_an_aggregator_on_a_lost_node_before_it_replaces_it(run, answers):
+    unreachable = {"type": "Ready", "status": "Unknown", "lastTransitionTime": "2020-01-01T00:00:00Z"}
+
+    async def body(cluster):
+        async with cluster.operator():
+            await cluster.api.put("backupsyncjobs", job(**forever(durable=True)))
+            await cluster.until("training", lambda: cluster.state() == "Running")
+        aggregator = cluster.kubelet.aggregator("digits-aggregator-1")
+        aggregator.mute = not answers
+        await cluster.api.put("nodes", {"metadata": {"name": "n"}, "status": {"conditions": [unreachable]}})
+        await cluster.api.change("pods", "digits-aggregator-1", {"spec": {"nodeName": "n"}})
+        async with cluster.operator():
+            await cluster.until(
+                "a decision", lambda: aggregator.desired.notice or said(cluster, "AggregatorReplaced")
+            )
+            assert bool(aggregator.desired.notice) is answers
+
+    run(body)
