@@ -118,8 +118,8 @@ class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     waiting: bool = False
     """Missing workers cannot start yet, so `belowQuorum`'s deadline is paused. Since version 2."""
     notice: str = ""
-    """A taint that announces the loss of the aggregator's node, or of every copy of some part. The aggregator
-    then writes checkpoints without waiting for their interval. Since version 3."""
+    """The taints that announce the loss of the aggregator's node, or of every copy of some part. After each
+    change, the aggregator writes checkpoints without waiting for their interval. Since version 3."""
     shards: tuple[DesiredShard, ...] = ()
     """Empty unless `aggregation.shards` is above 1. Since version 4."""
     chief: int = 0

@@ -1,5 +1,6 @@
 """The desired state for the aggregator, which is versioned by generation and resent until acknowledged."""
 
+from collections import Counter
 from typing import Final
 
 from backupsync.control_api import Desired, DesiredMember, DesiredShard, JobOutcome, LiveSettings
@@ -67,7 +68,7 @@ def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:
 
 
 def _termination_notice(draft: PlanBuilder) -> str:
-    """Return a taint that announces the loss of some training state, if this aggregator's version takes it.
+    """Return the taints that announce a loss of training state, if this aggregator's version takes them.
 
     SIGTERM may never follow: Karpenter does not evict a `do-not-disrupt` pod, even from a spot node, a
     PodDisruptionBudget protects the shards, and a silent kubelet sends none.
@@ -78,8 +79,10 @@ def _termination_notice(draft: PlanBuilder) -> str:
         return current.notice if draft.has_responded and current is not None else ""
     if agg.speaks < _NOTICE_VERSION:
         return ""
-    doomed = (copies for copies in _copies_of_state(draft) if copies and all(map(_taint_of, copies)))
-    return next((_taint_of(copies[0]) for copies in doomed), "")
+    doomed = (copies for copies in _copies_of_state(draft) if all(map(_taint_of, copies)))
+    taints = Counter(_taint_of(replica) for copies in doomed for replica in copies)
+    # The aggregator saves again whenever this text changes, so an old cordon hides no further notice.
+    return ", ".join(taint if count == 1 else f"{taint} ({count})" for taint, count in sorted(taints.items()))
 
 
 def _taint_of(replica: Replica) -> str:
