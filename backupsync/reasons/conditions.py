@@ -117,7 +117,8 @@ WAITING_FOR_SHARDS = groups.READY.declare(
     "The shards in the message have not connected, so no worker can join. A shard that runs without "
     "connecting is replaced after `stragglers.surge.pendingSeconds`, which counts as a crash. Or they have "
     "fallen silent with the last copy of a part, and the job [waits for them](failures.md#outages).",
-    remedy="`backupsync logs NAME --shard I` says why it cannot reach the aggregator.",
+    remedy="Wait for a silent shard, and check its machine and the network. If a shard has never connected, "
+    "`backupsync logs NAME --shard INDEX` says why.",
 )
 AGGREGATOR_NOT_READY = groups.READY.declare(
     "AggregatorNotReady",

@@ -74,6 +74,16 @@ def test_a_last_copy_that_stays_silent_on_a_ready_node_is_given_up_without_a_cra
     assert world.status.active
 
 
+def test_a_second_silence_gets_its_own_wait_although_no_plan_saw_the_first_one_end(world):
+    world.aggregator.await_shards(LAST_COPIES)
+    world.reconcile()
+    world.aggregator.end_silence()
+    world.now += 600
+    world.aggregator.await_shards(LAST_COPIES)
+    run(world, 30)
+    assert attempts(world) == [1, 1, 1, 1]
+
+
 def test_a_last_copy_on_an_unreachable_node_is_kept_until_that_node_is_lost(world):
     world.aggregator.await_shards(LAST_COPIES)
     for index in (1, 2):
@@ -137,6 +147,18 @@ def test_the_job_saves_if_the_only_copy_that_a_drain_has_left_has_a_notice():
     assert asks_for_checkpoints(world)
 
 
+@pytest.mark.parametrize("later", ["cordon", "spot"])
+def test_an_old_notice_does_not_hide_one_for_other_pods(world, later):
+    world.stuck = {("shard", index): ("Unschedulable", "Insufficient memory") for index in range(3)}
+    change(world, world.epoch, notice="cordon")
+    world.reconcile()
+    first = world.aggregator.desired.notice
+    for index in (1, 2):
+        change(world, world.shard(index), notice=later)
+    world.reconcile()
+    assert world.aggregator.desired.notice not in ("", first)
+
+
 def silence_kubelet(world: World) -> None:
     change(world, world.epoch, node_ready=False, node_lost=True, ready=False)
 
@@ -176,6 +198,25 @@ def test_an_aggregator_that_still_answers_from_a_deleted_node_saves_before_it_is
     world.reconcile()
     world.reconcile()
     assert (first.reason, world.epoch.attempt) == ("Terminated", 2)
+
+
+def test_an_evicted_aggregator_whose_checkpoint_hangs_is_replaced_after_the_grace_period(world):
+    world.aggregator.apply = lambda _: None
+    silence_kubelet(world)
+    world.evict(world.epoch)
+    run(world, 60)
+    assert world.epoch.attempt == 1
+    run(world, 5)
+    assert world.epoch.attempt == 2
+
+
+def test_a_job_that_fails_keeps_its_shards_while_such_an_aggregator_saves(world):
+    silence_kubelet(world)
+    world.policy["activeDeadlineSeconds"] = 1
+    world.now += 5
+    world.reconcile()
+    assert world.status.phase == "Failed"
+    assert not any(pod.stopping for _, pod in world.running("shard"))
 
 
 def test_it_is_replaced_as_soon_as_it_stops_answering(world):

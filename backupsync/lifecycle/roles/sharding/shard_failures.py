@@ -110,7 +110,7 @@ def _await_return(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> N
             draft, shard, "was lost", f"the aggregator{where} was cut off for over {timeout:g} s", "loss"
         )
     else:
-        _replace_lost(draft, shard, replica, f"it sent no message for over {timeout:g} s")
+        _replace_lost(draft, shard, replica, f"it stayed silent during a wait of {timeout:g} s")
 
 
 def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:

@@ -3,6 +3,8 @@
 from backupsync import reasons
 from backupsync.control_api import ShardSilence
 from backupsync.formatting import format_duration, format_ranks, list_names
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.roles.recovery.failures import lost_timeout
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, ReplicaId
 
@@ -21,9 +23,10 @@ def describe_silence(draft: PlanBuilder) -> str:
     agg = draft.aggregator
     if agg is None or agg.shard_silence is None or not draft.silent_shards:
         return ""
+    longer = ", or on an unreachable node until that counts as lost" if draft.observed.pods else ""
     return (
-        f"{_describe_cause(draft, agg.shard_silence)}; training waits for the last copy of the model's "
-        "weights until its pod or node counts as lost"
+        f"{_describe_cause(draft, agg.shard_silence)}; training waits up to "
+        f"{format_duration(lost_timeout(draft))} for the last copy of the model's weights{longer}"
     )
 
 
@@ -36,13 +39,15 @@ def report_silence(draft: PlanBuilder, before: ShardSilence | None) -> None:
     if agg is None or (silence := agg.shard_silence) is None:
         return
     is_new = before is None or before.number != silence.number
+    if is_new:  # no plan may have seen the end of the previous one
+        draft.update(shards=tuple(structs.replace(shard, silent_since=None) for shard in draft.status.shards))
     if is_new and draft.silent_shards:
         draft.emit_event("Warning", reasons.WAITING_FOR_SHARDS, describe_silence(draft))
     was_reported = before is not None and not is_new and before.has_ended
     if silence.has_ended and draft.aggregator_has_shards and not was_reported:
         message = (
-            f"{_describe_cause(draft, silence)}; training continues after "
-            f"{format_duration(silence.seconds)}, and no iteration was lost"
+            f"{_describe_cause(draft, silence)}; the silence ended after {format_duration(silence.seconds)}, "
+            "and no iteration was lost"
         )
         draft.emit_event("Normal", reasons.SHARD_RESTORED, message)
 
