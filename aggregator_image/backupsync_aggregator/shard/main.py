@@ -6,6 +6,7 @@ import secrets
 import socket
 from contextlib import ExitStack, closing
 from functools import partial
+from typing import Final
 from urllib.parse import urlsplit
 
 import torch
@@ -27,13 +28,16 @@ from backupsync.wire.messages import PROTOCOL, RefusalCode
 from backupsync.zmq_client import Address, ConnectionLost
 from backupsync.zmq_client import Link as ClientLink
 from backupsync_aggregator.main import exit_with, job_of, run_with_exit_code
-from backupsync_aggregator.network.shard_links import link_wire
+from backupsync_aggregator.network.shard_links import last_copy_seconds
 from backupsync_aggregator.network.transport import Link
 from backupsync_aggregator.shard.chief_state import ChiefShardState
 from backupsync_aggregator.shard.part import ShardContext
 from backupsync_aggregator.shard.server import ShardServer
 from backupsync_aggregator.shard.state import CheckpointWriter, ShardState
 from backupsync_aggregator.shard.successor_probe import SuccessorProbe
+
+_LINK_TIMEOUT_SECONDS: Final = 7 * 24 * 3600.0
+"""Stands for never: a shard gains nothing by leaving a silent aggregator, unless there is a newer one."""
 
 _log = logging.getLogger(__name__)
 
@@ -73,7 +77,7 @@ class Shard:
             self._wire,
             shard.AGGREGATOR_TO_SHARD,
             encryption,
-            link_wire=link_wire(self._spec),
+            link_wire=self._wire.model_copy(update={"timeout_seconds": _LINK_TIMEOUT_SECONDS}),
         )
 
     def run(self) -> int:
@@ -114,7 +118,8 @@ class Shard:
                 self._connector, partial(self._hello, listener), self._wire.timeout_seconds
             )
             stack.callback(probe.close)
-            if (leave := server.run(lambda: self._stop.count > 0, probe.check)) is None:
+            leave = server.run(lambda: self._stop.count > 0, probe.check, last_copy_seconds(self._spec))
+            if leave is None:
                 return Exit.RESTART
             _log.info(
                 "the shard exits at the aggregator's request (%s)%s",

@@ -27,6 +27,8 @@ class ShardServer:
         self._wire = context.wire
         self._progress = 0
         self._leaving = False
+        self._is_paused = False
+        """It sends no reports, which would fill the connection's queue and then block the event loop."""
         self._reported_at = 0.0
         self._reported_bytes = (0, 0)
 
@@ -34,10 +36,16 @@ class ShardServer:
     def _served(self) -> list[PartServer]:
         return [part for part in self.parts.values() if part.workers is not None]
 
-    def run(self, terminated: Callable[[], bool], check_silence: Callable[[float], None]) -> Leave | None:
+    def run(
+        self,
+        terminated: Callable[[], bool],
+        check_silence: Callable[[float], None],
+        pause_after_seconds: float,
+    ) -> Leave | None:
         """Serve until dismissed, or until `terminated` while the shard is empty. Raises ConnectionLost.
 
-        `check_silence` gets the seconds since the aggregator's last message, and may raise that too.
+        `check_silence` gets the seconds since the aggregator's last message, and may raise that too. After
+        `pause_after_seconds` of such silence, the shard sends nothing until it hears the aggregator again.
         """
         heard_at = time.monotonic()
         ended = threading.Event()
@@ -51,14 +59,18 @@ class ShardServer:
                 while (received := self._aggregator.receive()) is not None:
                     if isinstance(received[0], Leave):
                         return received[0]
+                    self._is_paused = False
                     self._take(*received)
                     self._advance()
                     heard_at = time.monotonic()
-                check_silence(time.monotonic() - heard_at)
+                silent_seconds = time.monotonic() - heard_at
+                check_silence(silent_seconds)
+                self._is_paused = silent_seconds > pause_after_seconds
                 self._advance()
                 servers = [part.workers for part in self.parts.values() if part.workers is not None]
                 workers.receive(self._listener, self._wire, servers)
-                self._report(leaving=terminated())
+                if not self._is_paused:
+                    self._report(leaving=terminated())
         finally:
             ended.set()
             heartbeats.join()
@@ -82,7 +94,8 @@ class ShardServer:
     def _run_heartbeats(self, ended: threading.Event) -> None:
         """Show that the process is alive during a long optimizer step."""
         while not ended.wait(self._wire.heartbeat_seconds):
-            self._aggregator.try_send(shard.Report(self._progress))
+            if not self._is_paused:
+                self._aggregator.try_send(shard.Report(self._progress))
 
     def _report(self, *, leaving: bool) -> None:
         now = time.monotonic()
