@@ -109,7 +109,13 @@ class EventLoop:
         assert self._parts.shards is not None
         links = self._parts.shards.links
         links.set_desired(self._parts.mailbox.latest.shards)
+        self._shorten_wait_if_stopping(self._parts.shards)
         self._parts.publisher.publish_silence(links.silence)
+
+    def _shorten_wait_if_stopping(self, shards: ShardSupervisor) -> None:
+        desired = self._parts.mailbox.latest
+        if desired.suspend or desired.stop or self._parts.stop.count:
+            shards.prepare_to_stop()
 
     def publish_status(self) -> None:
         """Publish the current status."""
@@ -144,6 +150,7 @@ class EventLoop:
                 drained = self._receive()
             else:
                 self.apply_desired()  # a new shard may already be connecting
+                self._shorten_wait_if_stopping(shards)
                 shards.poll(ended=parts.executor.finished is not None)
                 # Workers wait in their handshake until there are shards for the first one's parameters.
                 serving = parts.executor.finished is not None or not shards.missing

@@ -58,6 +58,10 @@ class ShardSupervisor:
         primaries = (part.primary for part in self.parts.all if self._fails_over)
         return any(not (links.is_responsive(link) or links.is_suspected(link)) for link in primaries)
 
+    def prepare_to_stop(self) -> None:
+        """Wait for silent shards only so long that the job can report its loss within the grace period."""
+        self.links.shorten_wait(self._move_seconds)
+
     def poll(self, *, ended: bool) -> None:
         """Handle the shards' messages. Raises ShardLost unless the job has `ended`."""
         self.links.receive()

@@ -49,7 +49,7 @@ def last_copy_seconds(spec: JobSpec) -> float:
 
 
 def link_wire(spec: JobSpec) -> WireSpec:
-    """Return the settings for both ends of a shard's connection, with which it outlasts that wait."""
+    """Return the settings for the aggregator's end of a shard's connection, which outlasts that wait."""
     return spec.aggregation.wire.model_copy(update={"timeout_seconds": last_copy_seconds(spec)})
 
 
@@ -150,6 +150,10 @@ class ShardLinks:
     def is_responsive(self, link: ShardLink) -> bool:
         """Whether a shard has missed no heartbeat. If none is, the aggregator's own link may be at fault."""
         return not link.lost and link.silent_seconds <= self._suspect_after / 2
+
+    def shorten_wait(self, seconds: float) -> None:
+        """From now on, give up a silent last copy this long after its timeout, at the latest."""
+        self._last_copy_seconds = min(self._last_copy_seconds, self._wire.timeout_seconds + seconds)
 
     def available(self) -> dict[int, ShardLink]:
         """Return the highest attempt of each index that is neither suspected nor terminating."""

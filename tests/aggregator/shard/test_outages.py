@@ -104,6 +104,34 @@ def test_the_wait_for_a_last_copy_is_bounded_without_a_backend():
         assert mentions(job.loss, "shard 1 (attempt 1)", "no message")
 
 
+def test_a_suspension_waits_for_a_silent_last_copy_only_for_a_part_of_its_grace_period():
+    with with_checkpoints(quick_job().job) as job:
+        job.start().train(1)
+        job.network.frozen.add(job.shard(1))
+        job.network.cut("worker 0", job.shard(1))
+        wait(job, 30)
+        job.desire(suspend=True)
+        wait(job, 20 + 60)  # of which 60 s are the timeout
+        job.network.run_until(lambda: job.ended)
+        assert mentions(job.status.message, "shard 1", "without a new checkpoint")
+        assert job.parts.links.silence.seconds <= 60 + 20 + 1
+
+
+def test_shards_send_nothing_to_an_aggregator_that_is_frozen_for_long_and_continue_with_it():
+    with ShardedJob(mirrors=True) as job:
+        job.start().train(1)
+        job.network.frozen.add(AGGREGATOR)
+        shards = [client for client in job.network.clients if client.up.ends[1] == AGGREGATOR]
+        shards = [client for client in shards if client.up.ends[0].startswith("shard")]
+        queued = []
+        for _ in range(3):
+            job.network.run_for(last_copy_seconds(job.spec))
+            queued.append([len(client.up.messages) for client in shards])
+        assert queued[1] == queued[2]
+        job.network.frozen.clear()
+        job.train(2)
+
+
 def test_the_bound_outlasts_the_operators_wait_for_a_node_and_for_a_frozen_pod():
     def bound(timeout, grace):
         sections = {"runPolicy": {"nodeLostGraceSeconds": grace}}
