@@ -51,10 +51,10 @@ class FaultInjector:
         """Power a node on again."""
         self._cluster.start(node)
 
-    def cut(self, node: str) -> None:
-        """Partition a node. Its processes keep running but are unreachable."""
+    def cut(self, node: str, *, wait: bool = True) -> None:
+        """Partition a node, and by default wait until Kubernetes has noticed. Its processes keep running."""
         self._broken[node] = "cut"
-        self._cluster.cut(node)
+        self._cluster.cut(node, wait=wait)
 
     def mend(self, node: str) -> None:
         """End the partition without waiting for the node to be ready."""
