@@ -69,6 +69,8 @@ def id_of(intent: MemberIntent) -> ReplicaId:
 
 BACKOFF_SECONDS = RESTART_BACKOFF.first_seconds
 BACKOFF_CAP_SECONDS = RESTART_BACKOFF.longest_seconds
+VOLUME_SECONDS = 60.0
+"""The time after which a pending aggregator used to be taken for one that waits for its volume."""
 
 
 class CrashCount(NamedTuple):
