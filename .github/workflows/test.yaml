@@ -84,6 +84,10 @@ jobs:
   e2e:
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ inputs.full-e2e && 360 || 150 }}
+    strategy:
+      fail-fast: false
+      matrix: # all tests together would not fit into the longest job
+        tests: ${{ fromJSON(inputs.full-e2e && '["test_upgrade.py", "--ignore=test_upgrade.py"]' || '["one shard"]') }}
     env:
       BUILDER: buildah # the test cluster reads images from its storage
     steps:
@@ -102,11 +106,13 @@ jobs:
       - if: ${{ !inputs.full-e2e }}
         run: sudo --preserve-env env "PATH=$PATH" make e2e chart-test SHARD="$GITHUB_SHA"
       - if: inputs.full-e2e
-        run: sudo --preserve-env env "PATH=$PATH" make e2e-full chart-test
+        run: sudo --preserve-env env "PATH=$PATH" make e2e-full ARGS=${{ matrix.tests }}
+      - if: inputs.full-e2e
+        run: sudo --preserve-env env "PATH=$PATH" make chart-test
       - if: failure()
         run: sudo chmod -R a+rX out/e2e
       - if: failure()
         uses: actions/upload-artifact@v5
         with:
-          name: e2e-diagnostics
+          name: e2e-diagnostics-${{ strategy.job-index }}
           path: out/e2e

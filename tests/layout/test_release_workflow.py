@@ -40,6 +40,9 @@ def test_a_release_runs_the_whole_of_every_suite():
     assert "SHARD" not in commands
 
 
-def test_all_end_to_end_tests_fit_into_one_job_with_time_to_build_the_cluster():
+def test_all_end_to_end_tests_fit_into_two_jobs_with_time_to_build_the_cluster():
+    file, others = json.loads(TEST["e2e"]["strategy"]["matrix"]["tests"].split("'")[1])
+    assert others == f"--ignore={file}"
     durations = json.loads((ROOT / "e2e/durations.json").read_text())
-    assert sum(durations.values()) < 0.75 * LONGEST_JOB_SECONDS
+    apart = sum(seconds for test, seconds in durations.items() if test.startswith(f"{file}::"))
+    assert 0 < max(apart, sum(durations.values()) - apart) < 0.75 * LONGEST_JOB_SECONDS
