@@ -40,7 +40,7 @@ from backupsync.lifecycle.types import (
     WorkerGroup,
 )
 from backupsync.lifecycle.types.quota_order import QuotaWait
-from backupsync.lifecycle.types.status import GroupCrash
+from backupsync.lifecycle.types.status import GroupCrash, VolumeHolder
 from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.reasons import Remark
 from backupsync.status_fields import Hang, Progress
@@ -188,6 +188,7 @@ MEMORIES = some(
     moves=st.lists(some(Migration, at=TIME, **times_of(Migration)), max_size=2).map(tuple),
     relocations=st.lists(some(Relocation, since=TIME), max_size=2).map(tuple),
     crash_nodes=st.lists(some(CrashNode, at=TIME, **times_of(CrashNode)), max_size=2).map(tuple),
+    volume_holder=st.none() | some(VolumeHolder, since=TIME),
     quota_wait=st.none() | some(QuotaWait, since=TIME, **times_of(QuotaWait)),
     scripts=st.none() | some(ScriptWait, since=TIME, **times_of(ScriptWait)),
     aggregator=some(AggregatorIntent, history=st.builds(RankHistory, rank=st.just(0), retry_at=TIME)),
