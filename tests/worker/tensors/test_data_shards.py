@@ -314,12 +314,32 @@ def test_data_shards_cannot_move_if_a_second_call_of_shard_would_see_other_data(
     assert Worker(ReadsAModulesList).batches.mobility == "movable"
 
 
-@pytest.mark.parametrize(("number", "warnings"), [(0, []), (2, ["ShareTakenOver"])])
-def test_a_worker_warns_if_it_continues_a_data_shard_of_which_there_is_no_state_yet(number, warnings):
-    worker = Worker(Plain)
-    worker.read(1, number, held=(DataShard(1, TOTAL),))
-    worker.read(1, number + 1, held=(DataShard(1, TOTAL),))
+class UnrepeatablePart(Part):
+    def __iter__(self):
+        self.rows = random.SystemRandom().sample(self.rows, len(self.rows))
+        return super().__iter__()
+
+
+class Unrepeatable(Plain):
+    def shard(self, rank, total):
+        return UnrepeatablePart(self.rows[rank::total])
+
+
+@pytest.mark.parametrize(
+    ("kind", "number", "warnings"),
+    [
+        (Unrepeatable, 2, ["ShareTakenOver"]),
+        (Unrepeatable, 0, []),
+        (Buffered, 2, []),
+        (DrawsItsDivision, 2, []),
+    ],
+)
+def test_a_data_shard_without_a_state_yet_gets_a_warning_only_if_its_order_differs(kind, number, warnings):
+    expected, _ = own_reader(kind, 1)
+    worker = Worker(kind)
+    read = [worker.read(1, at, held=(DataShard(1, TOTAL),)) for at in (number, number + 1)]
     assert worker.warnings == warnings
+    assert (read == expected[number : number + 2]) is (kind is not Unrepeatable)
 
 
 class ReturnsItself(Part):

@@ -11,6 +11,8 @@ import torch
 from backupsync.wire.messages import DataShard, DataShardBatch
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.module_settings import variables_read_by
+from backupsync_worker.data.state_encoding import example_bytes
+from backupsync_worker.data.stream_cache import BatchCache
 from backupsync_worker.data.stream_reader import Exchange, StreamReader
 from backupsync_worker.data.stream_restore import copy_of_stream, restore
 from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
@@ -37,6 +39,12 @@ class TryRestore(NamedTuple):
 
     shard: DataShard
     snapshot: Snapshot
+
+
+class TryTwice(NamedTuple):
+    """Asks whether a data shard begins with the same examples each time. No reader is changed."""
+
+    shard: DataShard
 
 
 class OpenShard(NamedTuple):
@@ -111,12 +119,14 @@ class ShardReaders:
         self._readers = {own: self._reader_of(own, stream)}
         self._generators: dict[DataShard, dict[str, Any]] = {own: {}}
 
-    def __call__(self, task: DataShardBatch | ShardExchange | KeepOnly | TryRestore) -> Any:
+    def __call__(self, task: DataShardBatch | ShardExchange | KeepOnly | TryRestore | TryTwice) -> Any:
         """Return what the data shard's `StreamReader` returns for the task."""
         if isinstance(task, KeepOnly):
             return self._keep_only(task.shards)
         if isinstance(task, TryRestore):
             return self._is_exact(task)
+        if isinstance(task, TryTwice):
+            return self._repeats(task.shard)
         shard, question = task
         reader = self.reader(shard)
         with KEPT_GENERATORS.including(self._generators[shard]):
@@ -137,6 +147,20 @@ class ShardReaders:
         for shard in self._readers.keys() - shards:
             del self._readers[shard]
             del self._generators[shard]
+
+    def _repeats(self, shard: DataShard) -> bool:
+        try:
+            first, second = (self._first_mini_batch(shard) for _ in range(2))
+        except Exception:  # the real read reports it
+            return False
+        return first == second
+
+    def _first_mini_batch(self, shard: DataShard) -> bytes:
+        assert self.opener is not None
+        stream, generators = self.opener.open(shard)
+        reader = self._create_reader(stream, rank=shard.index, shards=shard.total, cache=BatchCache())
+        with fork_rng(), KEPT_GENERATORS.including(generators):
+            return example_bytes(reader(0))
 
     def _is_exact(self, task: TryRestore) -> bool:
         assert self.opener is not None

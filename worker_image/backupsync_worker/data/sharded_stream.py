@@ -20,7 +20,7 @@ from backupsync.wire.messages import (
 )
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.readers import ShardPosition
-from backupsync_worker.data.shard_readers import KeepOnly, ShardExchange, ShardReaders, TryRestore
+from backupsync_worker.data.shard_readers import KeepOnly, ShardExchange, ShardReaders, TryRestore, TryTwice
 from backupsync_worker.data.stream_progress import JobLink, StreamMessage, StreamProgress
 
 _STATE_REMEDY: Final = (
@@ -112,21 +112,22 @@ class ShardedStream:
             return
         if self._reads.held is not None and self._readers.opener is not None:
             self._keep_only(self._reads.held)
-        if self._continues_without_state(self._reads):
+        if not all(self._submit(TryTwice(shard)).result() for shard in self._without_state(self._reads)):
             self._link.notice(*APPROXIMATE_RESUME)
         for ticket, state in self._reads.states.items():
             self._progress_of(self._shard_for(self._reads.batches[ticket])).give(state)
         if self._reads.trial is not None and self._readers.opener is not None:
             self._try_state(self._reads.batches[assign.ticket], self._reads.trial)
 
-    def _continues_without_state(self, reads: DataShardReads) -> bool:
-        """Whether a data shard is opened in its middle, although no state of it has reached the job yet."""
-        if not self._uses_state or reads.held is None:  # a replay reads everything in order
-            return False
+    def _without_state(self, reads: DataShardReads) -> list[DataShard]:
+        """Return the data shards that are opened in their middle, although the job has no state of them."""
+        is_replay = reads.held is None
+        if not self._uses_state or is_replay or self._readers.opener is None:
+            return []
         with_state = {reads.batches[ticket].shard for ticket in reads.states}
         first_numbers = dict(sorted(reads.batches.values(), reverse=True))
-        new = (shard for shard in first_numbers.keys() - with_state if shard not in self._progress)
-        return self._readers.opener is not None and any(first_numbers[shard] for shard in new)
+        new = (shard for shard in first_numbers if shard not in with_state and shard not in self._progress)
+        return [shard for shard in new if first_numbers[shard] > 0]
 
     def _usable_reads(self, assign: Assign) -> DataShardReads | None:
         reads = assign.data_shards
