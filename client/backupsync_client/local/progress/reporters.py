@@ -212,7 +212,8 @@ def progress_line(snapshot: Snapshot) -> str:
     head = f"{snapshot.job.metadata.name}: {phase_of(snapshot)}"
     if status is None or snapshot.starting:
         return f"{head} {snapshot.starting}".rstrip()
-    if status.iteration and is_aggregator_silent(snapshot.status.conditions):
+    is_starting = snapshot.status.phase == "Pending"  # after a resume, no aggregator has answered yet
+    if status.iteration and is_aggregator_silent(snapshot.status.conditions) and not is_starting:
         return f"{head}  iteration {count(status.iteration)}  {AGGREGATOR_SILENT_TEXT}"
     if hang_text(status) and snapshot.status.active:
         return f"{head}  iteration {count(status.iteration)}  {hang_text(status)}"
