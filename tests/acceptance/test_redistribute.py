@@ -250,7 +250,9 @@ def test_shares_follow_the_speeds_with_min_batch_size(job):
     ("program", "args", "cause", "remedy"),
     [
         pytest.param(SCRIPT, {"fault": "loader"}, "the script reads its own data", "attach()", id="loader"),
-        pytest.param({"entrypoint": "missing_workers:ShardedStream"}, {}, "own shard", "shard()", id="shard"),
+        pytest.param(
+            {"entrypoint": "missing_workers:ShardedStream"}, {}, "no state", "state_dict()", id="shard"
+        ),
     ],
 )
 def test_a_job_whose_workers_choose_their_own_examples_waits_and_says_so(job, program, args, cause, remedy):
