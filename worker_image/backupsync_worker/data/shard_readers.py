@@ -80,8 +80,8 @@ class ShardOpener:
     def _fingerprint_shared_data(self) -> list[bytes]:
         variables = variables_read_by(self._dataset)
         found = (generator for _, generator, _ in find_generators({"": variables}))
-        seeded = (one for one in found if not isinstance(one, random.SystemRandom))
-        states = [pickle.dumps(one) for one in seeded if one not in global_generators()]
+        seeded = (generator for generator in found if not isinstance(generator, random.SystemRandom))
+        states = [pickle.dumps(generator) for generator in seeded if generator not in global_generators()]
         return [*map(fingerprint, (self._dataset, *variables)), *states]
 
     def open(self, shard: DataShard) -> OpenShard:

@@ -117,8 +117,12 @@ class KeptGenerators:
         finally:
             kept = self._generators
             generators.clear()
-            generators.update({name: one for name, one in kept.items() if own.get(name) is not one})
-            self._generators = {name: one for name, one in own.items() if name in kept or name in replaced}
+            generators.update(
+                {name: generator for name, generator in kept.items() if own.get(name) is not generator}
+            )
+            self._generators = {
+                name: generator for name, generator in own.items() if name in kept or name in replaced
+            }
 
     def adopt(self, value: Any, names: dict[str, str] | None) -> None:
         """Keep the generators in an unpickled `value` under the names that they have in the worker."""
