@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from local_job import jobs_of
-from threaded_job import ThreadedJob, copy_programs
+from real_jobs.local_job import jobs_of
+from real_jobs.threaded_job import ThreadedJob, copy_programs
 
 
 @pytest.fixture

@@ -5,8 +5,8 @@ import math
 import signal
 
 import pytest
+from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
-from threaded_job import failed_with
 
 from backupsync.checkpoints.layout import DOCUMENT, STATE, SUMS
 from backupsync.spec import load_manifest

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from threaded_job import ThreadedJob
+from real_jobs.threaded_job import ThreadedJob
 
 from backupsync.trace import Gradient
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import yaml
 from message_facts import mentions
-from threaded_job import ThreadedJob, failed_with
+from real_jobs.threaded_job import ThreadedJob, failed_with
 from typer.testing import CliRunner
 
 from backupsync.trace import Gradient, Resumed

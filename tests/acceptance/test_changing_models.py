@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 import torch
+from real_jobs.threaded_job import ThreadedJob
 from safetensors.torch import load_file
-from threaded_job import ThreadedJob
 from typer.testing import CliRunner
 
 from backupsync.trace import Resumed

@@ -3,8 +3,8 @@
 import signal
 
 import pytest
-from local_job import LocalJob, WatchedJob
-from threaded_job import failed_with
+from real_jobs.local_job import LocalJob, WatchedJob
+from real_jobs.threaded_job import failed_with
 
 from backupsync.trace import Gradient
 from backupsync_client.local.events import read_events

@@ -9,8 +9,8 @@ from typing import NamedTuple
 import psutil
 import pytest
 from message_facts import mentions
+from real_jobs.threaded_job import ThreadedJob
 from rich.console import Console
-from threaded_job import ThreadedJob
 
 from backupsync.runtime.exit_codes import Exit
 from backupsync.trace import Iteration, Resumed

@@ -5,8 +5,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 import pytest
-from tcp_proxy import Proxy
-from threaded_job import ThreadedJob
+from real_jobs.tcp_proxy import Proxy
+from real_jobs.threaded_job import ThreadedJob
 
 from backupsync.trace import Membership
 from backupsync_client.local.launch_config import LaunchBuilder

@@ -5,8 +5,8 @@ from statistics import fmean
 import pytest
 import yaml
 from message_facts import mentions
+from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
-from threaded_job import failed_with
 
 from backupsync.trace import LeftOut, Membership
 from backupsync_worker.data.batches import Batches

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import pytest
 import torch
 import yaml
+from real_jobs.threaded_job import ThreadedJob
 from safetensors.torch import load_file
-from threaded_job import ThreadedJob
 from typer.testing import CliRunner
 
 from backupsync.spec import parse_manifest_file

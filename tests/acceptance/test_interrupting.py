@@ -4,7 +4,7 @@ import signal
 
 import psutil
 import pytest
-from local_job import LocalJob
+from real_jobs.local_job import LocalJob
 
 from backupsync.trace import Ended, Resumed
 

@@ -1,7 +1,7 @@
 """Real-world datasets: each example is used as often as in plain PyTorch, or the job reports why not."""
 
 import pytest
-from threaded_job import failed_with
+from real_jobs.threaded_job import failed_with
 
 from backupsync.trace import Gradient, LeftOut, Membership
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from message_facts import mentions
 from safetensors.torch import load_file
-from threaded_job import failed_with
+from real_jobs.threaded_job import failed_with
 
 from backupsync.checkpoints.layout import DOCUMENT, MODEL, PROGRESS, STATE
 from backupsync.spec import load_manifest

@@ -2,10 +2,10 @@
 
 import pytest
 import torch
-from local_job import TINY
 from message_facts import mentions
+from real_jobs.local_job import TINY
+from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
-from threaded_job import failed_with
 
 PROGRAM = (
     TINY

@@ -8,8 +8,8 @@ import sys
 import psutil
 import pytest
 import torch
+from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
-from threaded_job import failed_with
 from waiting import runs
 
 from backupsync.launch_config import to_environment

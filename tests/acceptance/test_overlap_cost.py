@@ -1,6 +1,6 @@
 """`overlapForward` intercepts no more calls once all parameters have arrived."""
 
-from overlapping_programs import Cell, intercepted_calls, train_both_ways
+from training_cases.overlapping_programs import Cell, intercepted_calls, train_both_ways
 
 from backupsync_worker.tensors.lazy_parameters import CALLS_PER_CHECK
 

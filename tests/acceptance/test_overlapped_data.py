@@ -1,9 +1,9 @@
 """With `overlapForward`, data code that uses the model trains the same bits as without the field."""
 
 import pytest
-from held_back import phases_of_arrival
 from message_facts import mentions
-from overlapping_programs import (
+from training_cases.held_back import phases_of_arrival
+from training_cases.overlapping_programs import (
     ITERATIONS,
     AttentionStream,
     Curriculum,

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pytest
 import yaml
 from message_facts import mentions
-from threaded_job import ThreadedJob
+from real_jobs.threaded_job import ThreadedJob
 from typer.testing import CliRunner
 
 from backupsync.trace import Membership, Resized, Resumed

@@ -7,7 +7,7 @@ from hashlib import sha256
 import pytest
 import yaml
 from message_facts import mentions
-from threaded_job import failed_with
+from real_jobs.threaded_job import failed_with
 
 from backupsync.trace import Noticed, Resumed
 from backupsync_client.local.replay import ReplayError

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import torch
 from msgspec import structs
+from real_jobs.threaded_job import ThreadedJob, failed_with
 from safetensors.torch import load_file
-from threaded_job import ThreadedJob, failed_with
 
 from backupsync.spec import load_manifest
 from backupsync.trace import Gradient, Header, Iteration, Resumed

@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 import pytest
 import torch
-from local_job import TINY
 from message_facts import mentions
+from real_jobs.local_job import TINY
+from real_jobs.threaded_job import ThreadedJob
 from safetensors.torch import load_file
-from threaded_job import ThreadedJob
 from typer.testing import CliRunner
 
 from backupsync.lifecycle.types import ReplicaId

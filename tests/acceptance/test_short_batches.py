@@ -2,7 +2,7 @@
 
 import pytest
 from message_facts import mentions
-from threaded_job import failed_with
+from real_jobs.threaded_job import failed_with
 
 from backupsync.trace import LeftOut, Membership
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from tcp_proxy import Proxy
-from threaded_job import ThreadedJob
+from real_jobs.tcp_proxy import Proxy
+from real_jobs.threaded_job import ThreadedJob
 from typer.testing import CliRunner
 
 from backupsync.trace import Traffic

@@ -3,9 +3,9 @@
 import re
 
 import pytest
+from monitoring.reference_windows import flat, from_trace, recompute
 from prometheus_client.parser import text_string_to_metric_families
-from reference_windows import flat, from_trace, recompute
-from threaded_job import ThreadedJob
+from real_jobs.threaded_job import ThreadedJob
 
 from backupsync.metrics.window_stats import Window
 from backupsync.trace import Evaluation, Gradient, Membership

@@ -5,7 +5,7 @@ import signal
 from typing import NamedTuple
 
 import pytest
-from threaded_job import ThreadedJob
+from real_jobs.threaded_job import ThreadedJob
 
 from backupsync.runtime.exit_codes import Exit
 from backupsync.trace import Gradient, Membership

@@ -2,7 +2,7 @@
 
 import pytest
 import zmq
-from ddp_traces import ddp_job
+from sample_runs.ddp_traces import ddp_job
 
 from backupsync import reasons
 from backupsync.control_api import JobOutcome, LiveSettings

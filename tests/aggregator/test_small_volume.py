@@ -8,7 +8,7 @@ import pytest
 import torch
 from message_facts import mentions
 from safetensors.torch import load_file, save_file
-from small_volume import SmallVolume, bytes_on_disk, checkpoints_in
+from real_jobs.small_volume import SmallVolume, bytes_on_disk, checkpoints_in
 
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import VARIABLE

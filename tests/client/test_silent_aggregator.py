@@ -6,8 +6,8 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 from rich.console import Console
-from simulated_backend import World
-from simulated_supervisors import SupervisedWorld
+from simulations.simulated_backend import World
+from simulations.simulated_supervisors import SupervisedWorld
 
 from backupsync.kube.job_status import JobObservation, observed_status
 from backupsync_client.cli.cluster_status import job_line, render_job, render_jobs

@@ -7,7 +7,7 @@ import asyncio
 import time
 
 import pytest
-from local_job import LocalJob
+from real_jobs.local_job import LocalJob
 from tools import tool
 
 from backupsync.trace import Gradient, Iteration

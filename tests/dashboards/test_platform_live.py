@@ -23,12 +23,12 @@ from backupsync_dashboards.registry import DASHBOARDS
 pytest.importorskip("kubernetes", reason="the operator's extra is not installed")
 
 from aiohttp import web
-from fake_api import FakeApi
-from fake_cluster import Kubelet
-from fake_prometheus import FakePrometheus, scraped_for_any_target
-from metrics_page import page, window
-from operator_cluster import Cluster, forever, job
-from real_prometheus import RealPrometheus
+from kubernetes_fakes.fake_api import FakeApi
+from kubernetes_fakes.fake_cluster import Kubelet
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from monitoring.fake_prometheus import FakePrometheus, scraped_for_any_target
+from monitoring.metrics_page import page, window
+from monitoring.real_prometheus import RealPrometheus
 from web_server import WebServer
 
 RULES = Path(__file__).resolve().parents[2] / "charts" / "backupsync" / "alerts" / "backupsync.yaml"

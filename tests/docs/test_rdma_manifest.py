@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from pod_rendering import container, context_of, environment
+from kubernetes_fakes.pod_rendering import container, context_of, environment
 
 from backupsync.launch_config import WorkerLaunch
 from backupsync.lifecycle.types import ReplicaId

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from pod_rendering import context_of, render
+from kubernetes_fakes.pod_rendering import context_of, render
 
 from backupsync.kube.template_validation import template_problems
 from backupsync.lifecycle.types import ReplicaId

@@ -7,10 +7,10 @@ import venv
 from pathlib import Path
 
 import pytest
-from images import environment
 from message_facts import mentions
 
 from backupsync_worker import bootstrap
+from image_scripts import environment
 
 WORKING_TORCH = "class zeros(int):\n    def numpy(self): ...\n"
 

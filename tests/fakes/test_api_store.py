@@ -3,11 +3,11 @@
 import json
 
 import pytest
-from api_errors import Refusal
-from api_resources import discovery, target_of
-from api_selectors import Selection
-from api_store import ApiStore
-from api_streams import watch
+from kubernetes_fakes.api_errors import Refusal
+from kubernetes_fakes.api_resources import discovery, target_of
+from kubernetes_fakes.api_selectors import Selection
+from kubernetes_fakes.api_store import ApiStore
+from kubernetes_fakes.api_streams import watch
 
 POD = ("pods", "default", "p")
 JOB = ("backupsyncjobs", "default", "digits")

@@ -4,9 +4,9 @@ import os
 from importlib import import_module
 from pathlib import Path
 
-import local_job
 import pytest
-from threaded_job import ThreadedJob
+from real_jobs import local_job
+from real_jobs.threaded_job import ThreadedJob
 
 
 @pytest.fixture

@@ -2,11 +2,9 @@
 
 import sys
 
-import balance_cases
-import ddp_cases
 import forked_python
 import pytest
-import rank_cases
+from ddp_scripts import balance_cases, ddp_cases, rank_cases
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 

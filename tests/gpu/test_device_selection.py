@@ -5,10 +5,10 @@ import os
 
 import pytest
 import torch
-from local_job import LocalJob
+from kubernetes_fakes.pod_rendering import environment, render
 from message_facts import mentions
 from msgspec import UNSET, structs
-from pod_rendering import environment, render
+from real_jobs.local_job import LocalJob
 from safetensors.torch import load_file
 from torch import nn
 

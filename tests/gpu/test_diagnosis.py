@@ -5,8 +5,8 @@ import sys
 
 import forked_python
 import pytest
+from ddp_scripts.pipeline_script import two_stages
 from message_facts import mentions
-from pipeline_script import two_stages
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 import torch
+from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
-from threaded_job import failed_with
 
 LAYERS = 14
 FROZEN_BYTES = LAYERS * 2**20

@@ -4,8 +4,8 @@ import copy
 
 import pytest
 import torch
-from reference_gradient import compute_gradient
 from torch import nn
+from training_cases.reference_gradient import compute_gradient
 
 from backupsync_worker.data.batches import Batches
 from backupsync_worker.tensors.device import to_device

@@ -6,7 +6,7 @@ import sys
 
 import forked_python
 import pytest
-from impatient import impatient_environment
+from ddp_scripts.impatient import impatient_environment
 from message_facts import mentions
 
 SCRIPT = """

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 import torch
-from local_job import TINY
+from real_jobs.local_job import TINY
 from safetensors.torch import load_file
 
 from backupsync.spec.training import LoaderSpec

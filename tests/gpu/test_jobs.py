@@ -2,8 +2,8 @@
 
 import pytest
 import torch
+from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
-from threaded_job import failed_with
 
 PROGRAMS = """
 import torch

@@ -1,6 +1,14 @@
 """`overlapForward` on a GPU, where the copies to the device overlap too."""
 
-from overlapping_programs import Cell, Mining, WideCell, intercepted_calls, train, train_both_ways, warnings
+from training_cases.overlapping_programs import (
+    Cell,
+    Mining,
+    WideCell,
+    intercepted_calls,
+    train,
+    train_both_ways,
+    warnings,
+)
 
 from backupsync_worker.tensors.lazy_parameters import CALLS_PER_CHECK
 

@@ -3,8 +3,8 @@
 import pytest
 import torch
 import yaml
+from real_jobs.threaded_job import copy_programs
 from safetensors.torch import load_file
-from threaded_job import copy_programs
 
 from backupsync.trace import Iteration
 

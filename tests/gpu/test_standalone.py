@@ -4,7 +4,7 @@ import pytest
 import yaml
 from documents import job_document
 from message_facts import mentions
-from threaded_job import failed_with
+from real_jobs.threaded_job import failed_with
 
 from backupsync_client.local import launch_config
 

@@ -8,7 +8,7 @@ import sys
 
 import forked_python
 import pytest
-from local_job import LocalJob
+from real_jobs.local_job import LocalJob
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 

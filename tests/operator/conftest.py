@@ -9,9 +9,9 @@ from functools import partialmethod
 from typing import Any
 
 import pytest
-from fake_api import FakeApi
-from fake_cluster import Kubelet
-from operator_cluster import Cluster
+from kubernetes_fakes.fake_api import FakeApi
+from kubernetes_fakes.fake_cluster import Kubelet
+from kubernetes_fakes.operator_cluster import Cluster
 
 from backupsync_operator.controller import executor
 from backupsync_operator.controller.garbage_collector import GarbageCollector

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from fake_api import FakeApi, Object
+from kubernetes_fakes.fake_api import FakeApi, Object
 
 NAME = "digits-backupsync"
 TIME = "2026-01-01T00:00:00Z"

@@ -2,9 +2,9 @@
 
 import json
 
-import simulated_aggregator
 from documents import Object, running, terminated
-from pod_rendering import resource
+from kubernetes_fakes.pod_rendering import resource
+from simulations import simulated_aggregator
 
 from backupsync.control_api import Desired
 from backupsync.kube import names

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
 from backupsync_operator.k8s.informer_cache import InformerCache, Object
 from backupsync_operator.k8s.kinds import PODS, Key, Kind

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from operator_cluster import Cluster, job
+from kubernetes_fakes.operator_cluster import Cluster, job
 
 
 def test_a_job_of_another_controller_is_not_touched(run: Callable[..., Any]) -> None:

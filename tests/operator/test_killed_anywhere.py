@@ -7,8 +7,8 @@ from functools import partialmethod
 from typing import Any
 
 import pytest
-from api_errors import Refusal
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.api_errors import Refusal
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
 from backupsync_operator.controller.workqueue import WorkQueue
 

@@ -4,10 +4,10 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from api_errors import Refusal
 from documents import running
-from fake_api import Object
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.api_errors import Refusal
+from kubernetes_fakes.fake_api import Object
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
 from backupsync import reasons
 from backupsync.reasons import Remark

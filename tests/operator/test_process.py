@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import yaml
-from operator_cluster import Cluster, job
+from kubernetes_fakes.operator_cluster import Cluster, job
 
 pytestmark = pytest.mark.integration
 

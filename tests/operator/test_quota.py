@@ -4,8 +4,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_api import Object, Refusal
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.fake_api import Object, Refusal
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
 from backupsync.lifecycle.job import quota_wait
 from backupsync.lifecycle.types import quota_order

@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from fake_api import Object, Refusal
-from fake_prometheus import FakePrometheus, scraped_for_any_target
+from kubernetes_fakes.fake_api import Object, Refusal
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from message_facts import mentions
-from metrics_page import page
-from operator_cluster import Cluster, forever, job
+from monitoring.fake_prometheus import FakePrometheus, scraped_for_any_target
+from monitoring.metrics_page import page
 
 from backupsync.kube import names
 from backupsync_operator.controller import executor

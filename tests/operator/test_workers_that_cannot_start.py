@@ -4,9 +4,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from api_errors import Refusal
 from documents import Object, running
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.api_errors import Refusal
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
 
 def test_the_aggregator_is_notified_that_its_workers_cannot_start(

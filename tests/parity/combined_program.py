@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 import torch
-from held_back import hold_back_parameters
+from training_cases.held_back import hold_back_parameters
 from msgspec import structs
 from torch import nn
 

@@ -5,8 +5,8 @@ from typing import Any
 import reference_loop
 import torch
 from parity_zoo import Zoo
+from real_jobs.threaded_job import ThreadedJob
 from safetensors.torch import load_file
-from threaded_job import ThreadedJob
 
 from backupsync.trace import Gradient
 from backupsync_client.local.forkserver import start_process

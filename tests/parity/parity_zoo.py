@@ -10,9 +10,9 @@ from functools import partial
 from typing import Any
 
 import torch
-from held_back import hold_back_parameters
 from torch import nn
 from torch.utils.data import TensorDataset
+from training_cases.held_back import hold_back_parameters
 
 from backupsync_worker import Program
 

@@ -7,8 +7,8 @@ import chief_loop
 import pytest
 import torch
 import yaml
-from accepted_batches import accepted_batches, accepted_tickets
 from pairwise import covering_rows
+from training_cases.accepted_batches import accepted_batches, accepted_tickets
 
 from backupsync.trace import Gradient, Noticed, Resumed
 

@@ -9,8 +9,8 @@ from pydoc_data.topics import topics
 import pytest
 import torch
 import yaml
+from real_jobs.threaded_job import ThreadedJob
 from safetensors.torch import load_file
-from threaded_job import ThreadedJob
 
 pytestmark = [
     pytest.mark.frameworks,

@@ -3,10 +3,10 @@
 from importlib.util import find_spec
 
 import pytest
-from held_back import overlapped
 from message_facts import mentions
 from parity_row import check_row
 from parity_zoo import ARCHITECTURES, HIDDEN_READS, UNGUARDED
+from training_cases.held_back import overlapped
 
 from backupsync.trace import Gradient, Noticed
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from parity_row import ROUNDED, check_row
-from threaded_job import ThreadedJob
+from real_jobs.threaded_job import ThreadedJob
 
 pytestmark = [
     pytest.mark.frameworks,

@@ -15,7 +15,7 @@ import torch
 import yaml
 from forked_call import call_in
 from message_facts import mentions
-from threaded_job import failed_with
+from real_jobs.threaded_job import failed_with
 
 from backupsync.trace import Gradient, Noticed, Resumed
 

@@ -6,8 +6,8 @@ import parity_tutorials
 import pytest
 import reference_loop
 import torch
+from real_jobs.threaded_job import ThreadedJob
 from safetensors.torch import load_file
-from threaded_job import ThreadedJob
 
 from backupsync.trace import Gradient
 from backupsync_client.local.forkserver import start_process

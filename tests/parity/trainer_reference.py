@@ -7,8 +7,8 @@ from typing import Any
 import torch
 import trainer_cases
 import transformers
-from accepted_batches import accepted_batches, accepted_tickets
 from torch.utils.data import DataLoader
+from training_cases.accepted_batches import accepted_batches, accepted_tickets
 
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import replaced

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from local_job import LocalJob
+from real_jobs.local_job import LocalJob
 from message_facts import mentions
 from safetensors.torch import load_file
 

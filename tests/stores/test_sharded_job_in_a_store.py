@@ -3,7 +3,7 @@
 import pytest
 import torch
 from safetensors.torch import load
-from simulated_sharded_job import AGGREGATOR, ShardedJob
+from simulations.simulated_sharded_job import AGGREGATOR, ShardedJob
 
 from backupsync.checkpoints.object_store import ObjectStore
 

@@ -4,8 +4,8 @@ import shutil
 from pathlib import Path
 
 import torch
-from one_process_job import spec_of
 from safetensors.torch import load_file
+from training_cases.one_process_job import spec_of
 
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.model_files import state_dict

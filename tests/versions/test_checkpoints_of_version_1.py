@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from one_process_job import Job
 from safetensors.torch import load_file
-from simulated_sharded_job import Program, ShardedJob
+from simulations.simulated_sharded_job import Program, ShardedJob
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import apply_activation_checkpointing
+from training_cases.one_process_job import Job
 
 from backupsync.optim.optimizer import assign_groups
 from backupsync.spec import JobSpec

@@ -4,7 +4,7 @@ import typing
 from pathlib import Path
 
 import pytest
-from pod_rendering import environment, render
+from kubernetes_fakes.pod_rendering import environment, render
 from pydantic import BaseModel
 
 from backupsync.launch_config import AggregatorLaunch, WorkerLaunch

@@ -13,11 +13,11 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from images import installer_wheels
 
 from backupsync.runtime import termination_message
 from backupsync.runtime.exit_codes import Exit
 from backupsync_worker import bootstrap
+from image_scripts import installer_wheels
 
 ROOT = Path(__file__).parents[2]
 PYTHON = bootstrap.python_version()

@@ -5,8 +5,8 @@ import math
 
 import pytest
 import torch
-from reference_gradient import compute_gradient
 from torch import nn
+from training_cases.reference_gradient import compute_gradient
 
 from backupsync.wire.messages import Abandoned, Chunk, Commit, Exhausted, Initial, InitialDone, Ready
 from backupsync_worker.data.batches import Batches

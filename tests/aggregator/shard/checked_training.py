@@ -4,7 +4,7 @@ from collections import defaultdict, deque
 from itertools import count
 
 import torch
-from simulated_sharded_job import Program, ShardedJob, Tensors, job_with
+from simulations.simulated_sharded_job import Program, ShardedJob, Tensors, job_with
 
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync.wire.frames import decode

@@ -8,8 +8,8 @@ import pytest
 import torch
 from message_facts import mentions
 from safetensors.torch import load_file
-from simulated_sharded_job import AGGREGATOR, Program, ShardedJob
-from small_volume import SmallVolume, bytes_on_disk, checkpoints_in
+from simulations.simulated_sharded_job import AGGREGATOR, Program, ShardedJob
+from real_jobs.small_volume import SmallVolume, bytes_on_disk, checkpoints_in
 
 from backupsync.checkpoints.layout import BEST, EVALUATING, MODEL
 from backupsync.control_api import DesiredShard

@@ -4,9 +4,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-import tcp_proxy
-from local_job import jobs_of
-from threaded_job import ThreadedJob
+from real_jobs import tcp_proxy
+from real_jobs.local_job import jobs_of
+from real_jobs.threaded_job import ThreadedJob
 
 from backupsync.trace import Membership
 from backupsync_client.local.events import read_events

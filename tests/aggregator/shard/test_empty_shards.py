@@ -3,7 +3,7 @@
 import pytest
 import torch
 from safetensors.torch import load_file
-from simulated_sharded_job import AGGREGATOR, Program, ShardedJob
+from simulations.simulated_sharded_job import AGGREGATOR, Program, ShardedJob
 from torch import nn
 
 from backupsync.trace import Resumed

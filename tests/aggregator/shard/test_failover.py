@@ -8,7 +8,7 @@ import pytest
 import torch
 from message_facts import mentions
 from safetensors.torch import load_file
-from simulated_sharded_job import AGGREGATOR, ShardedJob, job_with
+from simulations.simulated_sharded_job import AGGREGATOR, ShardedJob, job_with
 
 from backupsync.lifecycle.job.completion import DRAIN_SECONDS
 from backupsync.mirrors import choose_mirrors

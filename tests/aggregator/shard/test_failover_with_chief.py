@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 from message_facts import mentions
-from simulated_sharded_job import Program, ShardedJob, Tensors
+from simulations.simulated_sharded_job import Program, ShardedJob, Tensors
 
 from backupsync.launch_config import WorkerLaunch
 from backupsync.trace import Gradient

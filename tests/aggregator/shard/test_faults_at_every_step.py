@@ -3,7 +3,7 @@
 import pytest
 from message_facts import mentions
 from safetensors.torch import load_file
-from simulated_sharded_job import AGGREGATOR, TIMEOUT, ShardedJob
+from simulations.simulated_sharded_job import AGGREGATOR, TIMEOUT, ShardedJob
 
 from backupsync.control_api import SHARD_LOST, DesiredMember, DesiredShard
 from backupsync.runtime.exit_codes import Exit

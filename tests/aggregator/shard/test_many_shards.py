@@ -3,10 +3,9 @@
 from functools import partial
 
 import pytest
-import simulated_network
-import simulated_sharded_job
 import torch
-from simulated_sharded_job import AGGREGATOR, Program, ShardedJob
+from simulations import simulated_network, simulated_sharded_job
+from simulations.simulated_sharded_job import AGGREGATOR, Program, ShardedJob
 from torch import nn
 
 from backupsync.launch_config import AggregatorLaunch

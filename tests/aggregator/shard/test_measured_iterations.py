@@ -1,7 +1,7 @@
 """An ordinary iteration of a job with shards is measured like one without them."""
 
 import pytest
-from simulated_sharded_job import ShardedJob
+from simulations.simulated_sharded_job import ShardedJob
 
 from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.slowdown_monitor import SlowdownMonitor

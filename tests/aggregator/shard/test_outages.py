@@ -4,7 +4,7 @@ from itertools import permutations
 
 import pytest
 from message_facts import mentions
-from simulated_sharded_job import AGGREGATOR, TIMEOUT, ShardedJob
+from simulations.simulated_sharded_job import AGGREGATOR, TIMEOUT, ShardedJob
 
 from backupsync.control_api import DesiredShard
 from backupsync_aggregator.network.shard_links import last_copy_seconds

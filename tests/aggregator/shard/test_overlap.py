@@ -4,7 +4,7 @@ import sys
 
 import pytest
 import torch
-from simulated_sharded_job import AGGREGATOR, Program, ShardedJob
+from simulations.simulated_sharded_job import AGGREGATOR, Program, ShardedJob
 from torch import nn
 from torch.utils.data import IterableDataset
 

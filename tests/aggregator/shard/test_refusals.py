@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 from message_facts import mentions
-from simulated_network import Client
-from simulated_sharded_job import AGGREGATOR, KEY, ShardedJob
+from simulations.simulated_network import Client
+from simulations.simulated_sharded_job import AGGREGATOR, KEY, ShardedJob
 
 from backupsync.errors import Refused as RefusedError
 from backupsync.runtime.exit_codes import Exit

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from hypothesis_examples import examples
 from safetensors.torch import load_file
-from simulated_sharded_job import AGGREGATOR
+from simulations.simulated_sharded_job import AGGREGATOR
 
 from backupsync_aggregator.round.events import MemberId, ProgramFinished
 

@@ -2,9 +2,9 @@
 
 import pytest
 import torch
+from real_jobs.small_volume import SmallVolume, bytes_on_disk, checkpoints_in
 from safetensors.torch import load_file
-from simulated_sharded_job import Program, ShardedJob
-from small_volume import SmallVolume, bytes_on_disk, checkpoints_in
+from simulations.simulated_sharded_job import Program, ShardedJob
 from torch import nn
 
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from simulated_sharded_job import job_with
+from simulations.simulated_sharded_job import job_with
 
 from backupsync.wire import shard_messages
 from backupsync.wire.chunked_array import ChunkedArray

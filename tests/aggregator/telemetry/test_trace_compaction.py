@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from long_trace import long_trace
+from sample_runs.long_trace import long_trace
 
 from backupsync.report import Report, from_trace
 from backupsync.trace import Header, Line, Resumed, Summary, TraceWriter, read_trace

@@ -3,9 +3,9 @@
 import itertools
 
 import pytest
-from long_trace import long_trace
 from message_facts import mentions
 from msgspec.structs import replace
+from sample_runs.long_trace import long_trace
 
 from backupsync.metrics.window_builder import WindowBuilder
 from backupsync.report import from_trace

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from reference_windows import Evaluates, Happened, flat, recompute
+from monitoring.reference_windows import Evaluates, Happened, flat, recompute
 
 from backupsync.metrics.window_builder import WindowBuilder
 from backupsync.metrics.window_stats import Window

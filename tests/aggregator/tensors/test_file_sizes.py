@@ -3,7 +3,7 @@
 from functools import partial
 
 import pytest
-from small_volume import bytes_on_disk
+from real_jobs.small_volume import bytes_on_disk
 
 from backupsync.optim.optimizer import optimizer_classes
 from backupsync.run_warnings import RunCounters

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from one_process_job import to_schema
+from training_cases.one_process_job import to_schema
 
 from backupsync.wire.schema import Schema, union
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory

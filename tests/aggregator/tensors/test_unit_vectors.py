@@ -4,9 +4,9 @@ import copy
 
 import pytest
 import torch
-from one_process_job import spec_of
 from torch import nn
 from torch.nn.functional import normalize
+from training_cases.one_process_job import spec_of
 
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient

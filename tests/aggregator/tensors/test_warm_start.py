@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from one_process_job import Job, spec_of
 from safetensors.torch import save_file
 from torch import nn
+from training_cases.one_process_job import Job, spec_of
 
 from backupsync.errors import CheckpointError
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory

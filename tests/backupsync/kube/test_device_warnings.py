@@ -2,8 +2,8 @@
 
 import pytest
 from documents import training
+from kubernetes_fakes.pod_rendering import container, context_of, environment, render
 from message_facts import mentions
-from pod_rendering import container, context_of, environment, render
 
 from backupsync.kube.template_validation import template_warnings
 from backupsync.launch_config import WorkerLaunch

@@ -3,8 +3,8 @@
 import json
 
 import pytest
+from kubernetes_fakes.pod_rendering import context_of, render, resource
 from message_facts import mentions
-from pod_rendering import context_of, render, resource
 
 from backupsync.kube.template_validation import template_warnings
 from backupsync.lifecycle.types import ReplicaId

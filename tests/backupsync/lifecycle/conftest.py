@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 import pytest
-from simulated_backend import World
+from simulations.simulated_backend import World
 
 from backupsync.lifecycle.types import Delete, Plan, SendDesired, Start, Stop
 

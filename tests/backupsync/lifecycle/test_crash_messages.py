@@ -3,9 +3,9 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
-from simulated_chief import ChiefWorld
-from simulated_supervisors import SupervisedWorld
+from simulations.simulated_backend import World
+from simulations.simulated_chief import ChiefWorld
+from simulations.simulated_supervisors import SupervisedWorld
 
 from backupsync.lifecycle.roles.membership import with_candidate
 from backupsync.lifecycle.types import ReplicaId

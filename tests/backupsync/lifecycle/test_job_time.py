@@ -3,8 +3,8 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
-from simulated_chief import ChiefWorld
+from simulations.simulated_backend import World
+from simulations.simulated_chief import ChiefWorld
 
 from backupsync.kube.job_status import job_time
 from backupsync.lifecycle import must_persist, plan

@@ -3,9 +3,9 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
-from simulated_chief import ChiefWorld
-from simulated_failover import MirroredWorld
+from simulations.simulated_backend import World
+from simulations.simulated_chief import ChiefWorld
+from simulations.simulated_failover import MirroredWorld
 
 from backupsync.lifecycle.roles.aggregator_desired_state import HANDOVER_VERSION
 from backupsync.lifecycle.types import EmitEvent, Start, Stop

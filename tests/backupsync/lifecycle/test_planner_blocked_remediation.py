@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec import structs
-from slow_workers import begin, members, stopped, straggler_events
+from simulations.slow_workers import begin, members, stopped, straggler_events
 
 from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION, is_oversubscribed
 from backupsync.lifecycle.types import EmitEvent

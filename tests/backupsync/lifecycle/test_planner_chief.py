@@ -3,7 +3,7 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_chief import ChiefWorld
+from simulations.simulated_chief import ChiefWorld
 
 from backupsync.lifecycle import with_candidate
 from backupsync.lifecycle.types import EmitEvent, ReplicaId, Start, Stop

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec import structs
-from slow_workers import begin, straggler_events
+from simulations.slow_workers import begin, straggler_events
 
 from backupsync.stragglers import RemediationRecord, StragglerHistory
 

@@ -2,7 +2,7 @@
 
 import pytest
 from message_facts import mentions
-from slow_workers import begin
+from simulations.slow_workers import begin
 
 from backupsync.lifecycle import must_persist
 from backupsync.lifecycle.types import EmitEvent

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from message_facts import mentions
-from simulated_backend import World
+from simulations.simulated_backend import World
 
 from backupsync.lifecycle.state.backoff import restart_delay
 from backupsync.lifecycle.types import JobStatus

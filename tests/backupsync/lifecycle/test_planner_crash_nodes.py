@@ -1,11 +1,11 @@
 """Workers leave a node on which they crash, and it is suspected only if the program is not at fault."""
 
 import pytest
+from kubernetes_fakes.pod_rendering import context_of
 from message_facts import mentions
 from msgspec import structs
-from pod_rendering import context_of
-from simulated_backend import World
-from simulated_supervisors import SupervisedWorld
+from simulations.simulated_backend import World
+from simulations.simulated_supervisors import SupervisedWorld
 
 from backupsync.lifecycle.roles.membership import with_candidate
 from backupsync.lifecycle.types import ReplicaId

@@ -5,8 +5,8 @@ import random
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
-from slow_workers import begin, message
+from simulations.simulated_backend import World
+from simulations.slow_workers import begin, message
 
 from backupsync.lifecycle import reopen
 from backupsync.lifecycle.state.backoff import RESET_SECONDS

@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
-from slow_workers import begin
+from simulations.simulated_backend import World
+from simulations.slow_workers import begin
 
 from backupsync.lifecycle.types import EmitEvent, ReplicaId
 from backupsync.runtime.exit_codes import ExitKind

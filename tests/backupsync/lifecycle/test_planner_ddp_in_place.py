@@ -5,8 +5,8 @@ import random
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_supervisors import SupervisedWorld
-from slow_workers import message
+from simulations.simulated_supervisors import SupervisedWorld
+from simulations.slow_workers import message
 
 from backupsync.kube.job_status import job_time
 from backupsync.lifecycle import plan

@@ -5,7 +5,7 @@ import random
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
+from simulations.simulated_backend import World
 
 from backupsync import reasons
 from backupsync.lifecycle import plan

@@ -1,7 +1,7 @@
 """Training gives a DDP job its restarts back, unless its script crashes at the same step each time."""
 
 import pytest
-from simulated_supervisors import SupervisedWorld
+from simulations.simulated_supervisors import SupervisedWorld
 
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure
 from backupsync.status_fields import Hang

@@ -3,9 +3,9 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
-from simulated_supervisors import SAVES, SupervisedWorld
-from slow_workers import RULE, SlowWorkers, begin, message
+from simulations.simulated_backend import World
+from simulations.simulated_supervisors import SAVES, SupervisedWorld
+from simulations.slow_workers import RULE, SlowWorkers, begin, message
 
 from backupsync import reasons
 from backupsync.lifecycle.types import Placeholder, Stop

@@ -5,10 +5,10 @@ from collections import Counter
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
-from simulated_cluster import DdpJob
-from simulated_supervisors import SupervisedWorld
-from slow_workers import message
+from simulations.simulated_backend import World
+from simulations.simulated_cluster import DdpJob
+from simulations.simulated_supervisors import SupervisedWorld
+from simulations.slow_workers import message
 
 from backupsync import reasons
 from backupsync.lifecycle.kinds.job_kinds import job_kind

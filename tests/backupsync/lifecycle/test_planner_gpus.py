@@ -3,8 +3,8 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
-from simulated_chief import ChiefWorld
+from simulations.simulated_backend import World
+from simulations.simulated_chief import ChiefWorld
 
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED, UNUSABLE_GPU, Exit

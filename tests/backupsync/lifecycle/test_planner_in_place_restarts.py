@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec import structs
-from simulated_backend import World
+from simulations.simulated_backend import World
 
 from backupsync.lifecycle import with_restart
 from backupsync.lifecycle.types import Observed, ReplicaId

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec import structs
-from slow_workers import members, stopped, straggler_events, surged
+from simulations.slow_workers import members, stopped, straggler_events, surged
 
 from backupsync.lifecycle import is_idle
 from backupsync.lifecycle.types import ReplicaId

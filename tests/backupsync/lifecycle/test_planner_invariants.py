@@ -16,10 +16,10 @@ from hypothesis.stateful import (
 )
 from hypothesis_examples import examples
 from msgspec import structs
-from simulated_chief import ChiefWorld
-from simulated_failover import MirroredWorld, ShardedChiefWorld
-from simulated_node_pool import NO_ROOM, PooledWorld
-from slow_workers import RULE, SECONDS, SlowWorkers
+from simulations.simulated_chief import ChiefWorld
+from simulations.simulated_failover import MirroredWorld, ShardedChiefWorld
+from simulations.simulated_node_pool import NO_ROOM, PooledWorld
+from simulations.slow_workers import RULE, SECONDS, SlowWorkers
 
 from backupsync.lifecycle import is_idle, must_persist, plan, with_candidate, with_restart
 from backupsync.lifecycle.types import EmitEvent, ReplicaId, Start

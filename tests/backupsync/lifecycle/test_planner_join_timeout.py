@@ -2,7 +2,7 @@
 
 import pytest
 from message_facts import mentions
-from simulated_backend import World
+from simulations.simulated_backend import World
 
 from backupsync.lifecycle.types import ReplicaId
 

@@ -6,7 +6,7 @@ import pytest
 import yaml
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
+from simulations.simulated_backend import World
 
 from backupsync.memory_needs import ContainerMemory, MemoryNeeds
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 from hypothesis import settings
-from simulated_month import KINDS
+from simulations.simulated_month import KINDS
 
 CI_MONTHS = (
     ("Program", 0),

@@ -5,7 +5,7 @@ from functools import partial
 from typing import NamedTuple
 
 import pytest
-from simulated_cluster import CORDON, DdpJob, Node, OldImageDdpJob, ProgramJob
+from simulations.simulated_cluster import CORDON, DdpJob, Node, OldImageDdpJob, ProgramJob
 
 from backupsync.control_api import AggregatorTiming
 from backupsync.lifecycle.types import Placeholder

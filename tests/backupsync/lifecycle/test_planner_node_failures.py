@@ -2,8 +2,8 @@
 
 import pytest
 from msgspec import structs
-from simulated_backend import World
-from simulated_chief import ChiefWorld
+from simulations.simulated_backend import World
+from simulations.simulated_chief import ChiefWorld
 
 from backupsync.kube.names import pod_name
 from backupsync.lifecycle import plan

@@ -3,8 +3,8 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
-from simulated_failover import MirroredWorld
+from simulations.simulated_backend import World
+from simulations.simulated_failover import MirroredWorld
 
 from backupsync.lifecycle.roles.recovery.failures import LOST_POD_SECONDS
 

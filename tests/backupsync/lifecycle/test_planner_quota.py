@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from hypothesis_examples import examples
 from message_facts import mentions
 from msgspec import structs
-from simulated_namespace import KINDS, Job, Namespace
+from simulations.simulated_namespace import KINDS, Job, Namespace
 
 from backupsync.lifecycle.job.quota_wait import QUOTA_LAG_SECONDS
 from backupsync.lifecycle.types import EmitEvent, Stop

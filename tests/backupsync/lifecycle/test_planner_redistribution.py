@@ -3,10 +3,10 @@
 from collections import Counter
 
 import pytest
-import simulated_namespace
 from message_facts import mentions
-from simulated_cluster import ProgramJob
-from simulated_node_pool import NO_ROOM, PooledWorld, WithNodes
+from simulations import simulated_namespace
+from simulations.simulated_cluster import ProgramJob
+from simulations.simulated_node_pool import NO_ROOM, PooledWorld, WithNodes
 
 from backupsync import reasons
 from backupsync.kube.job_status import job_time

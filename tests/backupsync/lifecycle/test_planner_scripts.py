@@ -3,8 +3,8 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_aggregator import Aggregator
-from simulated_backend import World
+from simulations.simulated_aggregator import Aggregator
+from simulations.simulated_backend import World
 
 from backupsync.lifecycle import reopen
 from backupsync.lifecycle.types import Start, Stop

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 from message_facts import mentions
-from slow_workers import begin, members
+from simulations.slow_workers import begin, members
 
 from backupsync.control_api import LiveSettings
 

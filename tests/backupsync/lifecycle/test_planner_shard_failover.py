@@ -3,8 +3,8 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
-from simulated_failover import MirroredWorld, ShardedChiefWorld
+from simulations.simulated_backend import World
+from simulations.simulated_failover import MirroredWorld, ShardedChiefWorld
 
 from backupsync.lifecycle.roles.sharding.shard_failures import POD_EXIT_SECONDS
 from backupsync.lifecycle.types import EmitEvent

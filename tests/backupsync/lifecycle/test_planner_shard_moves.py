@@ -3,7 +3,7 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
+from simulations.simulated_backend import World
 
 
 @pytest.fixture

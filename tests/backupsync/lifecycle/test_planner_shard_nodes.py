@@ -1,10 +1,10 @@
 """Shards wait for their workers' nodes, follow replaced workers, and get a backup's room if they need it."""
 
 import pytest
-import simulated_namespace
 from message_facts import mentions
 from msgspec import structs
-from simulated_node_pool import NO_ROOM, PooledWorld, WithNodes
+from simulations import simulated_namespace
+from simulations.simulated_node_pool import NO_ROOM, PooledWorld, WithNodes
 
 from backupsync import reasons
 from backupsync.lifecycle.types import EmitEvent, Rejection, ReplicaId

@@ -5,7 +5,7 @@ from unittest.mock import ANY
 import msgspec
 import pytest
 from message_facts import mentions
-from simulated_backend import World
+from simulations.simulated_backend import World
 
 from backupsync.lifecycle import is_idle
 from backupsync.lifecycle.types import JobStatus, Rejection, ReplicaId, Stop

@@ -3,8 +3,8 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
-from simulated_chief import ChiefWorld
+from simulations.simulated_backend import World
+from simulations.simulated_chief import ChiefWorld
 
 from backupsync.control_api import AggregatorTiming
 from backupsync.lifecycle.moves import slow_aggregator

@@ -2,9 +2,9 @@
 
 import pytest
 from message_facts import mentions
-from simulated_backend import World
-from simulated_chief import ChiefWorld
-from slow_workers import begin
+from simulations.simulated_backend import World
+from simulations.simulated_chief import ChiefWorld
+from simulations.slow_workers import begin
 
 from backupsync import reasons
 from backupsync.lifecycle import with_candidate, with_restart

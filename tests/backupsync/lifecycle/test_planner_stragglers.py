@@ -5,7 +5,16 @@ from unittest.mock import ANY
 
 import pytest
 from msgspec import structs
-from slow_workers import RULE, SlowWorkers, begin, members, message, stopped, straggler_events, surged
+from simulations.slow_workers import (
+    RULE,
+    SlowWorkers,
+    begin,
+    members,
+    message,
+    stopped,
+    straggler_events,
+    surged,
+)
 
 from backupsync.control_api import DesiredMember
 from backupsync.lifecycle import must_persist, plan

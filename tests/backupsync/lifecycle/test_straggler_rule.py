@@ -3,8 +3,8 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulated_backend import World
-from slow_workers import members, message
+from simulations.simulated_backend import World
+from simulations.slow_workers import members, message
 
 from backupsync import reasons
 from backupsync.lifecycle.types import RuleChoice

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from trace_lines import gradient, header, update
+from sample_runs.trace_lines import gradient, header, update
 
 from backupsync.report import from_trace, read_report
 from backupsync.report.comparison import Result, compare

@@ -1,6 +1,6 @@
 import pytest
 from msgspec.structs import replace
-from trace_lines import header, update
+from sample_runs.trace_lines import header, update
 
 from backupsync.report import from_trace
 from backupsync.report.comparison import ComparedRun, Result, best, compare

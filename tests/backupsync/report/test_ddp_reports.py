@@ -4,10 +4,10 @@ import io
 from pathlib import Path
 
 import pytest
-from ddp_traces import ddp_iteration, ddp_job, ddp_trace
-from explanations import local_lines
 from msgspec import structs
 from rich.console import Console
+from sample_runs.ddp_traces import ddp_iteration, ddp_job, ddp_trace
+from sample_runs.explanations import local_lines
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, MemberStatus

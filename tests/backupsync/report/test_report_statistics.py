@@ -1,7 +1,7 @@
 """Each statistic of a report, checked on hand-written traces."""
 
 import pytest
-from trace_lines import gradient, header, update
+from sample_runs.trace_lines import gradient, header, update
 
 from backupsync.report import from_trace
 from backupsync.trace import Ended, Evaluation, Membership, Resized, TraceError

@@ -1,5 +1,5 @@
 import pytest
-from long_trace import long_trace
+from sample_runs.long_trace import long_trace
 
 from backupsync.report import from_trace
 from backupsync.report.time_series import metric_samples

@@ -2,7 +2,7 @@
 
 import pytest
 from message_facts import mentions
-from trace_lines import gradient, header, update
+from sample_runs.trace_lines import gradient, header, update
 
 from backupsync.report import from_trace
 from backupsync.trace import Ended, Evaluation, LeftOut, Resumed

@@ -2,7 +2,7 @@
 
 import pytest
 from documents import training
-from pod_rendering import context_of, environment, render, resource
+from kubernetes_fakes.pod_rendering import context_of, environment, render, resource
 from pydantic import ValidationError
 
 from backupsync.kube.template_validation import gpu_warnings

@@ -3,9 +3,9 @@
 from datetime import UTC, datetime
 
 import pytest
-from explanations import cluster_status_lines
 from message_facts import mentions
 from rich.console import Console
+from sample_runs.explanations import cluster_status_lines
 
 from backupsync_client.cli.cluster_status import age, event_line, job_line, render_job, render_jobs
 from backupsync_client.cluster.types import job_of

@@ -1,7 +1,7 @@
 import json
 
 import pytest
-from local_job import TINY
+from real_jobs.local_job import TINY
 from typer.testing import CliRunner
 
 from backupsync_client.cli.app import app

@@ -4,11 +4,11 @@ import csv
 from contextlib import closing
 
 import pytest
-from local_job import TINY
 from message_facts import mentions
+from real_jobs.local_job import TINY
+from sample_runs.trace_lines import header, update
 from tensorboard.backend.event_processing import plugin_event_accumulator
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-from trace_lines import header, update
 from typer.testing import CliRunner
 
 from backupsync.trace import Resumed

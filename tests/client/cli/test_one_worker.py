@@ -1,8 +1,8 @@
 """A manifest that enforces the replacement of stragglers can be tried with one worker."""
 
 import pytest
-from local_job import LocalJob
 from message_facts import mentions
+from real_jobs.local_job import LocalJob
 
 from backupsync_client.cli.validation import check_job, read_job
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
-from api_resources import RESOURCES, Key, Object, target_of
-from fake_api import FakeApi, Request
+from kubernetes_fakes.api_resources import RESOURCES, Key, Object, target_of
+from kubernetes_fakes.fake_api import FakeApi, Request
 
 T = TypeVar("T")
 

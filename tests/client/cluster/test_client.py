@@ -1,7 +1,7 @@
 """The client's requests, and how it interprets the responses."""
 
 import pytest
-from api_errors import status
+from kubernetes_fakes.api_errors import status
 from tools import self_signed
 
 from backupsync_client.cluster import (

@@ -4,7 +4,7 @@ import json
 import re
 
 import pytest
-from api_errors import status
+from kubernetes_fakes.api_errors import status
 from message_facts import mentions
 from typer.testing import CliRunner
 

@@ -3,10 +3,10 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from api_errors import status
 from documents import terminated
-from explanations import cluster_status_lines
+from kubernetes_fakes.api_errors import status
 from message_facts import mentions
+from sample_runs.explanations import cluster_status_lines
 
 from backupsync.kube import names
 from backupsync.lifecycle.types import ReplicaId

@@ -3,8 +3,8 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from explanations import cluster_status_lines
 from message_facts import mentions
+from sample_runs.explanations import cluster_status_lines
 
 from backupsync_client.cluster.explain import Lease, operator_warning
 from backupsync_client.cluster.types import job_of

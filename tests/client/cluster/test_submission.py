@@ -3,8 +3,8 @@
 import base64
 
 import pytest
-from api_errors import Refusal, status
 from documents import manifest_text
+from kubernetes_fakes.api_errors import Refusal, status
 from message_facts import mentions
 
 from backupsync.errors import BackupSyncError

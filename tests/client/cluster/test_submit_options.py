@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from api_errors import status
+from kubernetes_fakes.api_errors import status
 from documents import manifest_text
 from message_facts import mentions
 from typer.testing import CliRunner

@@ -4,7 +4,7 @@ import random
 from pathlib import Path
 
 import pytest
-from api_errors import status
+from kubernetes_fakes.api_errors import status
 from message_facts import mentions
 from typer.testing import CliRunner
 

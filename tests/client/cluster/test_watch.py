@@ -3,7 +3,7 @@
 import threading
 
 import pytest
-from api_errors import status
+from kubernetes_fakes.api_errors import status
 from message_facts import mentions
 
 from backupsync_client.cluster import Ended, Forbidden, NotFound, TimedOut, connection, watch

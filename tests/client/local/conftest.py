@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from local_job import LocalJob, jobs_of
-from threaded_job import ThreadedJob
+from real_jobs.local_job import LocalJob, jobs_of
+from real_jobs.threaded_job import ThreadedJob
 from typer.testing import CliRunner
 
 from backupsync_client.cli.app import app

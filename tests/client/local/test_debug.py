@@ -11,8 +11,8 @@ from functools import partial
 
 import forked_python
 import pytest
-from local_job import LocalJob
 from message_facts import mentions
+from real_jobs.local_job import LocalJob
 from safetensors.torch import load_file
 from typer.testing import CliRunner
 

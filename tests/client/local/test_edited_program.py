@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import yaml
 from documents import job_document
-from local_job import TINY
 from message_facts import mentions
+from real_jobs.local_job import TINY
 
 EDITS = [
     pytest.param("import time", "import tiem", "tiem", id="import"),

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from threaded_job import ThreadedJob
+from real_jobs.threaded_job import ThreadedJob
 
 from backupsync_client.local import launch_config
 from backupsync_client.local.launch_config import Gpus

@@ -13,8 +13,8 @@ import psutil
 import pytest
 import torch
 import yaml
+from ddp_scripts.impatient import PATIENCE, impatient_environment
 from documents import job_document
-from impatient import PATIENCE, impatient_environment
 from message_facts import mentions
 from tools import ROOT
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import yaml
 from message_facts import mentions
-from threaded_job import ThreadedJob
+from real_jobs.threaded_job import ThreadedJob
 
 from backupsync.lifecycle.moves import straggler_remediation
 from backupsync.report.trace_history import History

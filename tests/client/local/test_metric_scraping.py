@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from metrics_page import BUSY, page
+from monitoring.metrics_page import BUSY, page
 from waiting import eventually
 
 from backupsync.spec import StragglerSpec

@@ -1,7 +1,7 @@
 """The memory that a job asks for is 0 to 25 % above its peak, including a checkpoint and a replacement."""
 
 import pytest
-from peak_memory_job import (
+from real_jobs.peak_memory_job import (
     peak_mebibytes,
     stall_shards_while_the_chief_sends,
     train_through_a_replacement,

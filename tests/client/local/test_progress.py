@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 import yaml
 from documents import manifest_text
-from explanations import local_lines
+from sample_runs.explanations import local_lines
 from message_facts import mentions
 from msgspec import structs
 from rich.console import Console, Group
-from simulated_chief import ChiefWorld
+from simulations.simulated_chief import ChiefWorld
 
 from backupsync.control_api import AggregatorStatus, MemberStatus, ShardStatus
 from backupsync.lifecycle.types import AggregatorIntent, JobCondition, JobStatus, MemberIntent, RankHistory

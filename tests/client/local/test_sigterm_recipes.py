@@ -13,7 +13,7 @@ import pytest
 import torch
 import yaml
 from documents import job_document
-from local_job import LocalJob, jobs_of
+from real_jobs.local_job import LocalJob, jobs_of
 from safetensors.torch import load_file
 
 from support.recipes import with_recipe

@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 
 import pytest
-from threaded_job import ThreadedJob
+from real_jobs.threaded_job import ThreadedJob
 
 from backupsync_client.local.state_directory import JobDirectory
 

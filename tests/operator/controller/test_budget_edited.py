@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
 
 def test_a_budget_with_max_unavailable_is_repaired_and_pods_are_replaced(

@@ -1,7 +1,7 @@
 """The operator warns about a shared claim by its access modes, and restarts no pod for the annotation."""
 
 import pytest
-from operator_cluster import forever, job
+from kubernetes_fakes.operator_cluster import forever, job
 
 from backupsync import reasons
 from backupsync.kube.shared_claims import KEEP, PERMISSIONS_ANNOTATION

@@ -5,12 +5,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from api_errors import status
-from fake_api import Object
+from kubernetes_fakes.api_errors import status
+from kubernetes_fakes.fake_api import Object
+from kubernetes_fakes.operator_cluster import Cluster, forever, job, settings
+from kubernetes_fakes.pod_rendering import environment, resource
 from message_facts import mentions
 from msgspec import UNSET
-from operator_cluster import Cluster, forever, job, settings
-from pod_rendering import environment, resource
 
 from backupsync.kube import names
 from backupsync.launch_config import AggregatorLaunch

@@ -5,9 +5,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_api import Object, Refusal
+from kubernetes_fakes.fake_api import Object, Refusal
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from message_facts import mentions
-from operator_cluster import Cluster, forever, job
 
 from backupsync_operator.controller.dry_run import template_path, unknown_fields
 

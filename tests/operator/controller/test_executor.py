@@ -6,7 +6,7 @@ import warnings
 from typing import Any
 
 import pytest
-from pod_rendering import context_of
+from kubernetes_fakes.pod_rendering import context_of
 
 from backupsync.lifecycle.types import JobStatus, Plan, ReplicaId, Role, Stop
 from backupsync_operator.controller.executor import Executor, _grace_seconds

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
-from fake_api import Object, Refusal
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.fake_api import Object, Refusal
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
 DELETING = {"metadata": {"deletionTimestamp": "2030-01-01T00:00:00Z", "finalizers": ["foregroundDeletion"]}}
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
 
 def keys(cluster: Cluster) -> set[str]:

@@ -1,8 +1,8 @@
 """Parsing and validating a custom resource, and pinning its images."""
 
 import pytest
+from kubernetes_fakes.pod_rendering import resource
 from message_facts import mentions
-from pod_rendering import resource
 
 from backupsync.lifecycle.types import JobStatus
 from backupsync_operator.controller.job_spec import InvalidSpec, job_of, pinned_images

@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 import pytest
+from kubernetes_fakes.operator_cluster import forever, job
+from kubernetes_fakes.pod_rendering import context_of
 from message_facts import mentions
-from operator_cluster import forever, job
-from pod_rendering import context_of
 
 from backupsync import reasons
 from backupsync_operator.k8s.nodes import KARPENTER_LABEL

@@ -1,9 +1,9 @@
 """What the whole operator counts and reports when a machine or the aggregator goes without warning."""
 
 import pytest
-from fake_cluster import StubAggregator
+from kubernetes_fakes.fake_cluster import StubAggregator
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from message_facts import mentions
-from operator_cluster import Cluster, forever, job
 
 
 def said(cluster: Cluster, reason: str) -> list[str]:

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_api import Object
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.fake_api import Object
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
 LOST = {"runPolicy": {"nodeLostGraceSeconds": 0.1}}
 

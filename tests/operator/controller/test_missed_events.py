@@ -5,9 +5,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from api_errors import status
-from fake_api import Refusal
-from operator_cluster import Cluster, forever, job, settings
+from kubernetes_fakes.api_errors import status
+from kubernetes_fakes.fake_api import Refusal
+from kubernetes_fakes.operator_cluster import Cluster, forever, job, settings
 
 JOBS = "/apis/backupsync.dev/v1alpha1/backupsyncjobs"
 

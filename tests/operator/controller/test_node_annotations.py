@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_api import FakeApi, Object, Refusal
-from fake_prometheus import FakePrometheus, scraped_for_any_target
 from kubernetes.aio.client import Configuration
-from metrics_page import page
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.fake_api import FakeApi, Object, Refusal
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from monitoring.fake_prometheus import FakePrometheus, scraped_for_any_target
+from monitoring.metrics_page import page
 
 from backupsync.kube.suspicions import CLEARED_ANNOTATION, StoredSuspicion, encode
 from backupsync_operator.controller import suspected_nodes

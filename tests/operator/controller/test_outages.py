@@ -8,8 +8,8 @@ from typing import Any
 import aiohttp
 import kopf
 import pytest
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from message_facts import mentions
-from operator_cluster import Cluster, forever, job
 
 from backupsync_operator.controller.informers import LOGGERS, OUTAGE_END_SECONDS, OutageLogFilter
 

@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
+from kubernetes_fakes.operator_cluster import forever, job
 from message_facts import mentions
-from operator_cluster import forever, job
 
 from backupsync.lifecycle.roles.pending_pods import SETTLING_SECONDS
 from backupsync_operator.controller.claim_diagnosis import diagnose, explained

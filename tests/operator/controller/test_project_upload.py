@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 from documents import terminated
-from operator_cluster import forever, job
-from pod_rendering import context_of, environment
+from kubernetes_fakes.operator_cluster import forever, job
+from kubernetes_fakes.pod_rendering import context_of, environment
 
 from backupsync.launch_config import AggregatorLaunch, WorkerLaunch
 from backupsync.lifecycle.types import ReplicaId

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_api import Object, Refusal
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.fake_api import Object, Refusal
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
 from backupsync.kube import names
 from backupsync_operator.controller import executor

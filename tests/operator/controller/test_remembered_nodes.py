@@ -5,9 +5,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_api import Object
-from fake_prometheus import FakePrometheus, scraped_for_any_target
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.fake_api import Object
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from monitoring.fake_prometheus import FakePrometheus, scraped_for_any_target
 
 from backupsync.kube.suspicions import (
     CLEARED_ANNOTATION,

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 from documents import merged
-from fake_api import Object
-from operator_cluster import Cluster, forever, job
-from pod_rendering import environment
+from kubernetes_fakes.fake_api import Object
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from kubernetes_fakes.pod_rendering import environment
 
 from backupsync.kube.checkpoint_storage import run_uid
 from backupsync.launch_config import AggregatorLaunch

@@ -1,8 +1,8 @@
 """`checkpoint.resumeFrom`: a new job continues an earlier one, and never writes beside it."""
 
 import pytest
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from message_facts import mentions
-from operator_cluster import Cluster, forever, job
 
 from backupsync.kube import names
 from backupsync.launch_config import AggregatorLaunch, WorkerLaunch, from_environment

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from documents import Object
-from pod_rendering import context_of
+from kubernetes_fakes.pod_rendering import context_of
 
 from backupsync.kube.suspicions import StoredSuspicion
 from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId

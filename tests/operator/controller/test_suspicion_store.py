@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 import pytest
-from fake_api import FakeApi, Object, Refusal
 from kubernetes.aio.client import Configuration
+from kubernetes_fakes.fake_api import FakeApi, Object, Refusal
 from msgspec import structs
 from waiting import until
 

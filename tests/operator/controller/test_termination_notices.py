@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_api import Object
-from operator_cluster import Cluster, forever, job, settings
+from kubernetes_fakes.fake_api import Object
+from kubernetes_fakes.operator_cluster import Cluster, forever, job, settings
 
 from backupsync_operator.k8s.nodes import CORDON, TERMINATION_TAINTS, notice_of, tolerated_nodes
 

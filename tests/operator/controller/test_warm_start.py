@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from message_facts import mentions
-from operator_cluster import Cluster, forever, job
 
 
 def test_no_pod_is_created_while_the_source_claim_is_missing(run: Callable[..., Any]) -> None:

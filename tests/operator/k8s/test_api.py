@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 from aiohttp import web
-from fake_api import FakeApi, Refusal
 from kubernetes.aio.client import Configuration
 from kubernetes.aio.config import ConfigException
+from kubernetes_fakes.fake_api import FakeApi, Refusal
 from web_server import WebServer
 
 from backupsync.errors import BackupSyncError

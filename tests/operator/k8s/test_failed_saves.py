@@ -4,8 +4,8 @@ from collections.abc import Callable
 from typing import Any
 
 from documents import terminated
+from kubernetes_fakes.operator_cluster import Cluster, job
 from message_facts import mentions
-from operator_cluster import Cluster, job
 
 from backupsync.runtime.termination_message import SAVE_FAILED
 from backupsync_operator.k8s.informer_cache import InformerCache

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from fake_api import FakeApi, Refusal
 from kubernetes.aio.client import Configuration
-from tcp_proxy import Proxy
+from kubernetes_fakes.fake_api import FakeApi, Refusal
+from real_jobs.tcp_proxy import Proxy
 from waiting import until
 
 from backupsync_operator.k8s.api import Api

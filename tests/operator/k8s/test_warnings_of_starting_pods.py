@@ -1,7 +1,7 @@
 """Warnings that the kubelet also writes about a healthy pod are reported late, or not at all."""
 
 import pytest
-from simulated_backend import World
+from simulations.simulated_backend import World
 
 from backupsync.lifecycle.roles.pending_pods import SETTLING_SECONDS
 from backupsync.lifecycle.types import EmitEvent

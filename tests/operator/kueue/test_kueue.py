@@ -5,10 +5,10 @@ from functools import partial
 from typing import Any
 
 import pytest
-from fake_api import Object, Refusal
-from fake_cluster import StubAggregator
+from kubernetes_fakes.fake_api import Object, Refusal
+from kubernetes_fakes.fake_cluster import StubAggregator
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from message_facts import mentions
-from operator_cluster import Cluster, forever, job
 
 from backupsync.kube import names
 from backupsync_operator.k8s.kinds import LOCAL_QUEUES

@@ -4,8 +4,8 @@ from datetime import datetime
 from typing import Any
 
 import pytest
+from kubernetes_fakes.pod_rendering import context_of
 from msgspec import structs
-from pod_rendering import context_of
 
 from backupsync.control_api import AggregatorStatus
 from backupsync.lifecycle.types import JobStatus, Replica, ReplicaId, Role

@@ -4,9 +4,9 @@ from collections.abc import Callable
 from typing import Any
 
 import aiohttp
-from fake_prometheus import FakePrometheus, json_answer, scraped_for_any_target
-from metrics_page import page
-from operator_cluster import Cluster, forever, job
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from monitoring.fake_prometheus import FakePrometheus, json_answer, scraped_for_any_target
+from monitoring.metrics_page import page
 
 from backupsync_operator.app import Operator
 

@@ -6,8 +6,8 @@ from ssl import PROTOCOL_TLS_SERVER, SSLContext
 
 import pytest
 from aiohttp import web
-from fake_prometheus import Handler
-from prometheus_connection import ASKED, HEALTHY, Connection, plain, run
+from monitoring.fake_prometheus import Handler
+from monitoring.prometheus_connection import ASKED, HEALTHY, Connection, plain, run
 from tools import self_signed
 
 from backupsync_operator.prometheus import PrometheusClient, SampleSource

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 from aiohttp import web
-from fake_prometheus import TARGET, Handler, answer, json_answer, matrix, scraped
-from metrics_page import BUSY, page
-from prometheus_connection import ASKED, HEALTHY, PAGE, Connection, plain, run
+from monitoring.fake_prometheus import TARGET, Handler, answer, json_answer, matrix, scraped
+from monitoring.metrics_page import BUSY, page
+from monitoring.prometheus_connection import ASKED, HEALTHY, PAGE, Connection, plain, run
 from waiting import until
 
 from backupsync_operator.prometheus import PrometheusClient, SampleSource, Server

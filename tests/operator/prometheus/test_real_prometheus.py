@@ -13,13 +13,13 @@ import helm
 import pytest
 import yaml
 from aiohttp import web
-from fake_api import FakeApi
-from fake_cluster import Kubelet
+from kubernetes_fakes.fake_api import FakeApi
+from kubernetes_fakes.fake_cluster import Kubelet
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from kubernetes_fakes.pod_rendering import resource
 from message_facts import mentions
-from metrics_page import BUSY, page
-from operator_cluster import Cluster, forever, job
-from pod_rendering import resource
-from real_prometheus import RealPrometheus, local
+from monitoring.metrics_page import BUSY, page
+from monitoring.real_prometheus import RealPrometheus, local
 from tools import self_signed, tool
 from web_server import WebServer
 

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 from documents import Object, terminated
+from kubernetes_fakes.pod_rendering import container, context_of, environment, render, resource
 from message_facts import mentions
 from msgspec import UNSET, structs
-from pod_rendering import container, context_of, environment, render, resource
 
 from backupsync.control_api import AggregatorStatus, ChiefStatus
 from backupsync.kube import names

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from documents import Object
-from pod_rendering import container, context_of, environment, render, repelled_by, resource
+from kubernetes_fakes.pod_rendering import container, context_of, environment, render, repelled_by, resource
 
 from backupsync import reasons
 from backupsync.kube import names

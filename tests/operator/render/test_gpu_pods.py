@@ -3,8 +3,8 @@
 import dataclasses
 
 import pytest
+from kubernetes_fakes.pod_rendering import container, context_of, environment, render
 from msgspec import UNSET
-from pod_rendering import container, context_of, environment, render
 
 from backupsync.launch_config import WorkerLaunch
 from backupsync.lifecycle.types import JobStatus, ReplicaId

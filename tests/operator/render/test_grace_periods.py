@@ -1,7 +1,7 @@
 """The aggregator is told the grace periods that the job's pods really have."""
 
 import pytest
-from pod_rendering import environment, render
+from kubernetes_fakes.pod_rendering import environment, render
 
 from backupsync.launch_config import AggregatorLaunch, PodGracePeriods
 from backupsync.lifecycle.types import ReplicaId

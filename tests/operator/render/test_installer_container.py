@@ -4,7 +4,7 @@ import json
 from dataclasses import replace
 
 import pytest
-from pod_rendering import container, context_of, environment, resource
+from kubernetes_fakes.pod_rendering import container, context_of, environment, resource
 
 from backupsync.launch_config import AggregatorLaunch, WorkerLaunch
 from backupsync.lifecycle.types import JobStatus, ReplicaId

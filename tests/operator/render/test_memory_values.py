@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from pod_rendering import container, context_of
+from kubernetes_fakes.pod_rendering import container, context_of
 
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.memory_needs import ContainerMemory, MemoryNeeds

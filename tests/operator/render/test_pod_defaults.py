@@ -5,8 +5,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from operator_cluster import Cluster, forever, job
-from pod_rendering import container, context_of, environment
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from kubernetes_fakes.pod_rendering import container, context_of, environment
 
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from pod_rendering import context_of, repelled_by
+from kubernetes_fakes.pod_rendering import context_of, repelled_by
 
 from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId
 from backupsync_operator.k8s.nodes import CONTROL_PLANE, CORDON, is_single_node

@@ -4,7 +4,7 @@ import base64
 from typing import Any
 
 import pytest
-from pod_rendering import container, context_of, environment, render
+from kubernetes_fakes.pod_rendering import container, context_of, environment, render
 
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import checkpoint_location, path_problem

@@ -5,7 +5,7 @@ from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from pod_rendering import container, render
+from kubernetes_fakes.pod_rendering import container, render
 
 from backupsync.lifecycle.types import ReplicaId
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from documents import Object
-from pod_rendering import context_of, repelled_by
+from kubernetes_fakes.pod_rendering import context_of, repelled_by
 
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import aggregator_storage

@@ -4,8 +4,8 @@ import json
 from typing import Any
 
 import pytest
+from kubernetes_fakes.pod_rendering import container, context_of, environment, render
 from msgspec import json as msgjson
-from pod_rendering import container, context_of, environment, render
 
 from backupsync.launch_config import STORAGE_VARIABLE, AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.lifecycle.types import ReplicaId

@@ -1,7 +1,7 @@
 """The working directory of a worker: the image's, or the one where the program is mounted."""
 
 import pytest
-from pod_rendering import container, render
+from kubernetes_fakes.pod_rendering import container, render
 
 from backupsync.lifecycle.types import ReplicaId
 

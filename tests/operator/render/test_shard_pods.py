@@ -6,7 +6,7 @@ import pytest
 from documents import Object, terminated
 from message_facts import mentions
 from msgspec import structs
-from pod_rendering import container, context_of, environment, render, repelled_by, resource
+from kubernetes_fakes.pod_rendering import container, context_of, environment, render, repelled_by, resource
 from pydantic import ValidationError
 
 from backupsync.control_api import AggregatorStatus, PartStatus, ShardStatus

@@ -4,8 +4,8 @@ import copy
 from dataclasses import replace
 
 import pytest
+from kubernetes_fakes.pod_rendering import context_of, render
 from message_facts import mentions
-from pod_rendering import context_of, render
 
 from backupsync.kube.security_context import USER
 from backupsync.kube.shared_claims import KEEP, PERMISSIONS_ANNOTATION, permission_warnings

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 from documents import Object
-from operator_cluster import Cluster, forever, job
-from pod_rendering import context_of, environment, resource
+from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from kubernetes_fakes.pod_rendering import context_of, environment, resource
 
 from backupsync.kube import names
 from backupsync.launch_config import AggregatorLaunch

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from gitops_page import argo_health, verdict
-from simulated_backend import World
+from simulations.simulated_backend import World
 
 from backupsync.lifecycle.types import Rejection, ReplicaId
 from backupsync_operator.render import Images

@@ -9,8 +9,8 @@ import pytest
 from documents import merged
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from kubernetes_fakes.pod_rendering import context_of
 from msgspec import structs
-from pod_rendering import context_of
 
 from backupsync.control_api import AggregatorStatus, AggregatorTiming, Desired, DesiredMember, MemberStatus
 from backupsync.kube.job_status import time_of

@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable
 
 import aiohttp
 import pytest
-from fake_api import FakeApi, Refusal
 from kubernetes.aio.client import Configuration
+from kubernetes_fakes.fake_api import FakeApi, Refusal
 
 from backupsync.errors import BackupSyncError
 from backupsync_operator.k8s.api import Api

@@ -3,8 +3,8 @@
 from typing import Any, get_args
 
 import pytest
+from kubernetes_fakes.pod_rendering import resource
 from msgspec import structs
-from pod_rendering import resource
 
 from backupsync.lifecycle.types import (
     JobCondition,

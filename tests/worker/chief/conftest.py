@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from threaded_job import ThreadedJob
+from real_jobs.threaded_job import ThreadedJob
 
 from .small_scripts import Scripts
 

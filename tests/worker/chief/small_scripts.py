@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import torch
 from documents import job_document
-from threaded_job import ThreadedJob, failed_with
+from real_jobs.threaded_job import ThreadedJob, failed_with
 
 from backupsync.launch_config import WorkerLaunch
 from backupsync.spec import BackupSyncJob

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from accepted_batches import accepted_tickets
+from training_cases.accepted_batches import accepted_tickets
 
 from backupsync.runtime.exit_codes import Exit
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from threaded_job import failed_with
+from real_jobs.threaded_job import failed_with
 from typer.testing import CliRunner
 
 from backupsync.spec.job import RANDOM_SEED_LABEL

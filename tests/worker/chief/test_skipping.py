@@ -3,7 +3,7 @@
 import pytest
 import torch
 from message_facts import mentions
-from threaded_job import failed_with
+from real_jobs.threaded_job import failed_with
 
 from backupsync.trace import Gradient
 

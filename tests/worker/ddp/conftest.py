@@ -80,7 +80,7 @@ def launch_case(launch):
         script = f"""
         import sys
         sys.path.append({support!r})
-        import script_cases
+        from ddp_scripts import script_cases
         script_cases.{case.__name__}(wrap, train)
         """
         return launch(script, **variables)

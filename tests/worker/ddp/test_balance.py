@@ -2,10 +2,9 @@
 
 from itertools import islice
 
-import balance_cases
 import pytest
-import script_cases
 import torch
+from ddp_scripts import balance_cases, script_cases
 from message_facts import mentions
 from torch.utils.data import (
     BatchSampler,

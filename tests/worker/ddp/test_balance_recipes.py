@@ -2,9 +2,9 @@
 
 from importlib.util import find_spec
 
-import balance_recipes
 import pytest
-from balance_recipes import BATCH, RECIPES
+from ddp_scripts import balance_recipes
+from ddp_scripts.balance_recipes import BATCH, RECIPES
 from message_facts import mentions
 from torch.utils.data import DataLoader, WeightedRandomSampler
 

@@ -5,7 +5,7 @@ from textwrap import dedent
 
 import pytest
 import torch
-from impatient import impatient_environment
+from ddp_scripts.impatient import impatient_environment
 from message_facts import mentions
 
 pytestmark = pytest.mark.integration

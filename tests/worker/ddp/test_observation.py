@@ -7,10 +7,10 @@ import sys
 
 import forked_python
 import pytest
-import script_cases
 import torch
+from ddp_scripts import script_cases
+from ddp_scripts.pipeline_script import two_stages
 from message_facts import mentions
-from pipeline_script import two_stages
 from torch_features import needs_fsdp2_on_cpu, needs_gloo_records
 from waiting import until
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import forked_python
 import msgspec
 import pytest
-from device_files import restrict_to_other_group, without_capabilities
+from kubernetes_fakes.pod_rendering import environment, render
 from message_facts import mentions
 from msgspec import structs
-from pod_rendering import environment, render
+from real_jobs.device_files import restrict_to_other_group, without_capabilities
 
 from backupsync.launch_config import NODE_VARIABLE, WorkerLaunch
 from backupsync.lifecycle.types import ReplicaId

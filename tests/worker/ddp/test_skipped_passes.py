@@ -1,8 +1,7 @@
 """Real DDP over gloo, with skipped passes, against one process on the mini-batches that were computed."""
 
-import ddp_cases
 import pytest
-import rank_cases
+from ddp_scripts import ddp_cases, rank_cases
 
 pytestmark = pytest.mark.integration
 

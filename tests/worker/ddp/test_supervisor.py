@@ -3,8 +3,8 @@
 import os
 
 import pytest
+from kubernetes_fakes.pod_rendering import environment, render
 from msgspec import UNSET, structs
-from pod_rendering import environment, render
 from waiting import eventually
 
 from backupsync.launch_config import WorkerLaunch

@@ -3,8 +3,8 @@
 import sys
 from pathlib import Path
 
-import local_job
 import pytest
+from real_jobs import local_job
 
 import backupsync.lightning  # noqa: F401 -- registers the name, also in a checkout that is not installed
 

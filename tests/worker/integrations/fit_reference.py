@@ -8,7 +8,7 @@ from pathlib import Path
 import fit_script
 import pytest
 import torch
-from accepted_batches import accepted_batches
+from training_cases.accepted_batches import accepted_batches
 
 TOLERANCE = 1e-6
 OF_AN_EPOCH = (

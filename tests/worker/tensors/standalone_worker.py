@@ -4,9 +4,9 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from reference_gradient import compute_gradient
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
+from training_cases.reference_gradient import compute_gradient
 
 from backupsync_worker.data.batches import Batches
 from backupsync_worker.tensors.accumulation import ComputedGradient

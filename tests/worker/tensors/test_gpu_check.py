@@ -4,10 +4,10 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from device_files import restrict_to_other_group, without_capabilities
+from kubernetes_fakes.pod_rendering import context_of, environment, render
 from message_facts import mentions
 from msgspec import structs
-from pod_rendering import context_of, environment, render
+from real_jobs.device_files import restrict_to_other_group, without_capabilities
 
 from backupsync.errors import BackupSyncError
 from backupsync.launch_config import WorkerLaunch

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import reference_gradient
+from training_cases import reference_gradient
 import torch
-from reference_gradient import compute_gradient
+from training_cases.reference_gradient import compute_gradient
 from torch import Tensor, nn
 
 from backupsync_worker.data.batches import MicroBatch
@@ -25,7 +25,7 @@ import hashlib, sys, torch
 from torch import nn
 from torch.utils.data import TensorDataset
 from backupsync_worker.data.batches import Batches
-from reference_gradient import compute_gradient
+from training_cases.reference_gradient import compute_gradient
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.seeding import seed_everything
 

@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 import pytest
 import torch
-from one_process_job import Job, spec_of, train_in_plain_pytorch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
+from training_cases.one_process_job import Job, spec_of, train_in_plain_pytorch
 
 
 def points(seed: int, count: int = 4) -> Tensor:

@@ -7,9 +7,9 @@ import random
 from contextlib import ExitStack
 
 import pytest
-from generated_data import Behaviour
 from msgspec import UNSET
 from torch.utils.data import DataLoader
+from training_cases.generated_data import Behaviour
 
 from backupsync.spec.training import LoaderSpec
 from backupsync.wire.data_comparison import DataComparison

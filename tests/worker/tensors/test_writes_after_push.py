@@ -4,8 +4,8 @@ import copy
 
 import pytest
 import torch
-from one_process_job import Job, spec_of
 from torch import nn
+from training_cases.one_process_job import Job, spec_of
 
 from backupsync.errors import ProgramError
 

@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from long_trace import long_trace
 from msgspec import structs
-from trace_lines import header
+from sample_runs.long_trace import long_trace
+from sample_runs.trace_lines import header
 
 from backupsync.trace import Gradient, TraceWriter
 

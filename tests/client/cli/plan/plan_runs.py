@@ -4,7 +4,7 @@ import json
 import shlex
 
 from msgspec import structs
-from trace_lines import header
+from sample_runs.trace_lines import header
 from typer.testing import CliRunner
 
 from backupsync.metrics.window_builder import WindowBuilder

@@ -1,7 +1,7 @@
 """When `backupsync plan` recommends shards, mirrors and compression."""
 
 import pytest
-from long_trace import long_trace
+from sample_runs.long_trace import long_trace
 from message_facts import mentions
 from msgspec import structs
 

@@ -1,0 +1,1 @@
+"""Training scripts that real DDP ranks run, and the code that starts and judges them."""

@@ -1,0 +1,1 @@
+"""A fake Kubernetes API server and kubelet, and the operator running against them."""

@@ -1,0 +1,1 @@
+"""Fake and real Prometheus servers, and the metrics that they scrape."""

@@ -1,0 +1,1 @@
+"""Traces and explanations of jobs that have never run."""

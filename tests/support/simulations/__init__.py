@@ -1,0 +1,1 @@
+"""Jobs and clusters without processes, in which a test chooses every event."""
