@@ -14,7 +14,7 @@ ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_CERT
 WORKDIR /build
-COPY e2e/images/environment.py ./
+COPY image_scripts/environment.py ./
 # Our code is installed outside the environment and found by a .pth file, so a code change is a small layer.
 RUN python3 environment.py create /opt/backupsync/venv \
  && echo /opt/backupsync/code > "$(echo /opt/backupsync/venv/lib/python3.*/site-packages)/backupsync.pth"
@@ -27,7 +27,7 @@ RUN python3 -m pip show --quiet torch 2>/dev/null || [ -n "${PIP_INDEX_URL}${PIP
          --python /opt/backupsync/venv/bin/python --constraints constraints.txt torch; } \
  || echo "WARNING: could not install torch's CPU build, so this image gets the larger default build" >&2
 ARG EXTRAS=aggregator,s3
-COPY pyproject.toml e2e/images/dependencies.py ./
+COPY pyproject.toml image_scripts/dependencies.py ./
 # --no-warn-conflicts: conflicts among the base image's packages are not ours to report.
 RUN mkdir wanted && python3 dependencies.py "${EXTRAS}" wanted \
  && python3 -m pip --python /opt/backupsync/venv/bin/python install --quiet --no-warn-conflicts \

@@ -20,11 +20,11 @@ RUN python3 -m venv --without-pip /opt/backupsync/venv \
 COPY constraints.txt ./
 RUN python3 -m pip install --quiet --constraint constraints.txt --target /opt/backend hatchling
 ARG EXTRAS=operator
-COPY pyproject.toml e2e/images/dependencies.py ./
+COPY pyproject.toml image_scripts/dependencies.py ./
 RUN mkdir wanted && python3 dependencies.py "${EXTRAS}" wanted \
  && python3 -m pip --python /opt/backupsync/venv/bin/python install --quiet \
     --requirement wanted/requirements.txt --constraint wanted/constraints.txt
-COPY e2e/images/installer_wheels.py ./
+COPY image_scripts/installer_wheels.py ./
 RUN python3 installer_wheels.py /opt/backupsync/installer
 
 FROM dependencies AS installer

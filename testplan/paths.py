@@ -60,6 +60,7 @@ TESTS_BY_PATH: Final = {
     "docs/": "tests/docs/ tests/*in_the_docs* tests/*recipe* tests/*tutorial* e2e/test_tutorial.py",
     "e2e/cluster/": "tests/e2e_cluster/ e2e/test_node_failures.py",
     "e2e/images/": "tests/e2e_images/ e2e/test_containers.py e2e/test_own_image.py",
+    "image_scripts/": "tests/e2e_images/ tests/worker/test_bootstrap.py e2e/test_own_image.py",
     "examples/": "tests/*example* e2e/test_quickstart.py e2e/test_tutorial.py e2e/test_finetune.py",
     "operator/": (
         "tests/operator/ e2e/test_job_lifecycle.py e2e/test_operator_* e2e/test_api_server_* "

@@ -31,7 +31,7 @@ ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_CERT
 WORKDIR /build
-COPY e2e/images/environment.py ./
+COPY image_scripts/environment.py ./
 # Our code is installed outside the environment and found by a .pth file, so a code change is a small layer.
 RUN python3 environment.py create /opt/backupsync/venv \
  && echo 'import site; site.addsitedir("/opt/backupsync/code")' \
@@ -50,7 +50,7 @@ RUN [ -z "${TORCH_BACKEND}" ] || python3 -m pip show --quiet torch 2>/dev/null \
       && /opt/uv/bin/uv pip freeze --no-cache --python /opt/backupsync/venv/bin/python \
          | grep '^torch==' >> constraints.txt; }
 ARG EXTRAS=worker,examples
-COPY pyproject.toml e2e/images/dependencies.py ./
+COPY pyproject.toml image_scripts/dependencies.py ./
 # --no-warn-conflicts: conflicts among the base image's packages are not ours to report.
 RUN mkdir wanted && python3 dependencies.py "${EXTRAS}" wanted \
  && python3 -m pip --python /opt/backupsync/venv/bin/python install --quiet --no-warn-conflicts \

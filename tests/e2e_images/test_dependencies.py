@@ -15,7 +15,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:Setuptools is replacing distutil
 @pytest.fixture(scope="module")
 def dependencies():
     """The script as the build runs it, loaded from its file."""
-    spec = importlib.util.spec_from_file_location("dependencies", ROOT / "e2e/images/dependencies.py")
+    spec = importlib.util.spec_from_file_location("dependencies", ROOT / "image_scripts/dependencies.py")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module

@@ -79,7 +79,7 @@ def build(package_index, tmp_path):
     venv.create(environment, symlinks=True)
     venv.create(tmp_path / "base", symlinks=True)
     (packages(tmp_path / "base") / "pip").symlink_to(Path(importlib.util.find_spec("pip").origin).parent)
-    for name in ("constraints.txt", "pyproject.toml", "e2e/images/dependencies.py"):
+    for name in ("constraints.txt", "pyproject.toml", "image_scripts/dependencies.py"):
         shutil.copy(ROOT / name, tmp_path)
     torch_index = tmp_path / "torch-index"
     torch_index.mkdir()

@@ -1,0 +1,1 @@
+"""The scripts that the Dockerfiles run while they build the images. Each is copied alone."""
