@@ -64,20 +64,26 @@ class _AliasLoader(Loader):
         self._current = current
 
     def exec_module(self, module: ModuleType) -> None:
-        """Replace the placeholder in `sys.modules`, which is where an import takes its result from."""
+        """Import the module from its new path, and register it in `sys.modules` under the old one.
+
+        It replaces the empty `module` there, because an import takes its result from `sys.modules`.
+        """
         sys.modules[module.__name__] = import_module(self._current.name)
         package, _, name = module.__name__.rpartition(".")
         if callable(getattr(sys.modules[package], name, None)):
             sys.modules[package].__class__ = _PackageKeepingFunctions
 
     def get_code(self, _: str) -> CodeType | None:
-        """Return the code that `python -m` runs."""
+        """Return the code of the module at its new path, so that `python -m` works with the old one."""
         assert isinstance(self._current.loader, InspectLoader)
         return self._current.loader.get_code(self._current.name)
 
 
 class _PackageKeepingFunctions(ModuleType):
-    """An import binds a module in its package, which would hide a function of the same name."""
+    """A package whose functions are not overwritten when a submodule of the same name is imported.
+
+    An import normally binds the submodule as an attribute of its package, which would hide the function.
+    """
 
     def __setattr__(self, name: str, value: Any) -> None:
         if not (isinstance(value, ModuleType) and callable(getattr(self, name, None))):
@@ -97,7 +103,7 @@ def _look_up(renamed: dict[str, str], module: ModuleType, name: str) -> Any:
 
 
 def install_aliases() -> None:
-    """Make imports find old paths and names."""
+    """Install an import hook that keeps the old paths of moved modules and renamed members working."""
     if not any(isinstance(finder, _AliasFinder) for finder in sys.meta_path):
         table = Path(__file__).with_suffix(".txt").read_text(encoding="utf-8")
         sys.meta_path.insert(0, _AliasFinder(table))

@@ -26,11 +26,14 @@ from backupsync.stragglers.types import NodeSuspicion, StragglerHistory
 __all__ = ["SLOW_RATIO", "Places", "container_of", "slowness", "template_of", "template_problems"]
 
 SLOW_RATIO = SlowSpec().ratio
-"""The default of `slowness`."""
+"""The default factor by which a worker's step time must exceed the median for `slowness` to report it."""
 
 
 class Places(WorkersByIteration):
-    """The N + b workers of every iteration of a trace."""
+    """Tells which N + b workers a job had in any iteration of its trace.
+
+    It gives each worker's rank, node and attempt number, which rises with each replacement.
+    """
 
     def __init__(self, history: History) -> None:
         attempts: dict[int, list[tuple[int, int]]] = {}
@@ -43,7 +46,10 @@ class Places(WorkersByIteration):
 
 
 def slowness(members: Iterable[MemberStatus], ratio: float = SLOW_RATIO) -> dict[int, float]:
-    """Map each rank whose busy time exceeds the median by `ratio` to that factor."""
+    """Return the live workers whose step time is above `ratio` times the median of all live workers.
+
+    The result maps each one's rank to its step time divided by that median.
+    """
     busy = {m.rank: m.busy_p50_seconds for m in members if m.busy_p50_seconds and m.state == "Live"}
     if len(busy) < 2:
         return {}
@@ -52,33 +58,38 @@ def slowness(members: Iterable[MemberStatus], ratio: float = SLOW_RATIO) -> dict
 
 
 def template_problems(job: BackupSyncJob) -> Iterator[str]:
-    """Yield a message for each malformed field in the job's templates."""
+    """Yield a message for each malformed field that the operator uses in the job's pod or PVC templates."""
     return map(str, template_validation.template_problems(job))
 
 
 def cooldown_end(spec: StragglerSpec, history: StragglerHistory, rank: int, now: float) -> float:
-    """Return the Unix time at which the cooldown of `rank` ends; 0 if it has no recent remediation."""
+    """Return the Unix time until which worker `rank` is not restarted or replaced again for being slow.
+
+    Return 0 if that has not been done to it recently.
+    """
     times = [past.at for past in recent_remediations(spec, history, now) if rank in past.attempts]
     return max(times) + cooldown_after(spec.cooldown, len(times)) if times else 0.0
 
 
 def id_of(intent: MemberIntent) -> ReplicaId:
-    """Return a worker's replica ID."""
+    """Return the role, rank and attempt number of the worker that `intent` describes."""
     return intent.id
 
 
 BACKOFF_SECONDS = RESTART_BACKOFF.first_seconds
 BACKOFF_CAP_SECONDS = RESTART_BACKOFF.longest_seconds
 VOLUME_SECONDS = 60.0
-"""The time after which a pending aggregator used to be taken for one that waits for its volume."""
+"""Unused. Older versions assumed that an aggregator's pod that had been Pending for this many seconds was
+waiting for its volume."""
 
 
 class CrashCount(NamedTuple):
-    """The crash count of a replica."""
+    """How often a pod or process has crashed since it last trained long enough to reset the count."""
 
     crashes: int
     trained_since: float | None
-    """When training was first observed after the last crash."""
+    """The Unix time at which the replica was first seen training after its last crash; None if it has not
+    been yet."""
 
 
 def backoff(failures: int) -> float:
@@ -87,19 +98,27 @@ def backoff(failures: int) -> float:
 
 
 def after_training(count: CrashCount, now: float, gradients: int) -> CrashCount:
-    """Return the crash count of a replica that is training at `now`, `gradients` after its last crash."""
+    """Return the updated crash count of a pod or process that is seen training at Unix time `now`.
+
+    `gradients` is the number of gradients since its last crash. The count is reset after 10 minutes of
+    training with at least 10 gradients.
+    """
     before = RankHistory(rank=0, crashes=count.crashes, trained_since=count.trained_since)
     after = count_progress(before, now, gradients)
     return CrashCount(after.crashes, after.trained_since)
 
 
 def map_aggregator(status: JobStatus, change: Callable[[RankHistory], RankHistory]) -> JobStatus:
-    """Apply `change` to the aggregator's history."""
+    """Return `status` with `change` applied to the record of the aggregator's crashes and restarts."""
     return with_rank(status, change(status.aggregator.history), "aggregator")
 
 
 def decayed_at(suspicions: Sequence[NodeSuspicion]) -> float:
-    """Return the Unix time at which a node with these suspicions is no longer avoided, or 0."""
+    """Return the Unix time at which new pods may use a node again.
+
+    `suspicions` are the incidents that were blamed on the node. Their weight decays with time. Returns 0 if,
+    at the latest one, it was already too low for the node to be avoided.
+    """
     if not suspicions:
         return 0.0
     latest = max(suspicion.at for suspicion in suspicions)

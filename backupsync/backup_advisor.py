@@ -22,54 +22,63 @@ from backupsync.spec.training import ChiefTrainingSpec
 from backupsync.waiting.balancing_advice import Estimate
 
 MIN_SPEEDUP: Final = 1.05
-"""The speedup at which changing the split is worthwhile."""
+"""The smallest predicted speedup, as a factor, for which a change of settings is recommended, such as another
+split of the machines into N workers and b backup workers."""
 _EQUAL_SPEED_RATIO: Final = 0.99
-"""Splits that reach this fraction of the highest speed count as equally fast."""
+"""Splits of the machines into N workers and b backup workers count as equally fast if they reach this
+fraction of the highest predicted speed."""
 _SIMULATED_ITERATIONS: Final = 2000
-"""Iterations to simulate; fewer if they would exceed `_MAX_SIMULATED_STEPS` steps."""
+"""The number of training iterations that are simulated to predict the mean iteration time. It is lowered if
+iterations times machines would exceed `_MAX_SIMULATED_STEPS`, but not below `_MIN_SIMULATED_ITERATIONS`."""
 _MAX_SIMULATED_STEPS: Final = 200_000
 _MIN_SIMULATED_ITERATIONS: Final = 50
-"""Even with thousands of machines, the mean is taken over this many iterations."""
+"""The fewest iterations over which a simulated mean is taken, even with thousands of machines."""
 _SIMULATED_SPLITS: Final = 24
-"""The values of N whose delay is simulated. The others are interpolated."""
+"""For at most this many values of N (gradients per update), the advisor simulates the delay that arises when
+late workers start their next mini-batch late. For other values of N, it interpolates."""
 _MIN_SECONDS: Final = 1e-9
-"""The shortest predicted iteration, which keeps the speeds finite."""
+"""The lower bound of a predicted iteration time, which keeps the predicted speeds finite."""
 
 LOCAL_COST: Final = 1.9
-"""Steps needed with H = 16 relative to H = 1 for the same loss, measured on a small language model."""
+"""How many times as many optimizer steps are needed to reach the same loss if workers synchronize every 16
+local steps instead of every step. Measured on a small language model."""
 _LOCAL_COST_DOUBLINGS: Final = 4
-"""The doublings from H = 1 to H = 16, over which that cost is spread."""
+"""The number of doublings from 1 to 16 local steps per synchronization. The extra training steps that
+`LOCAL_COST` stands for are spread evenly over them."""
 _LOCAL_STEPS: Final = (1, 8, 16, 32, 64)
-"""The values of H that may be recommended, besides the job's own."""
+"""The numbers of local steps per synchronization that may be recommended, besides the job's own."""
 
 _Floats = NDArray[np.float64]
 
 
 class Split(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The predicted performance of one split into N and b."""
+    """The predicted performance of one split of the machines into N workers and b backup workers."""
 
     workers: int
     backup_workers: int
     iteration_seconds: float
     progress: float
-    """Progress per second, measured in updates that use all machines."""
+    """Training progress per second. One unit is the progress of an update that averages the gradients of all
+    machines."""
     speed: float
     """Training speed to a given quality, relative to b = 0."""
     learning_rate: float | None
-    """The manifest's learning rate, scaled to this N; None with a chief, whose script sets the rate."""
+    """The manifest's learning rate, scaled to this N; None if the user's script runs its own optimizer, and
+    so sets the rate."""
 
     @property
     def split(self) -> str:
-        """N and b, formatted for messages."""
+        """The numbers of workers and backup workers as text for messages, such as "N = 6, b = 2"."""
         return f"N = {self.workers}, b = {self.backup_workers}"
 
 
 class LocalStepsAdvice(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The recommended number of local steps between synchronizations."""
+    """The recommended number of optimizer steps that each worker takes alone between synchronizations."""
 
     step_seconds: float
     exchange_seconds: float
-    """Time per iteration that is not spent on steps."""
+    """The time per synchronization that goes to exchanging and updating the parameters, rather than to local
+    steps."""
     local_steps: int
     speed: float
     """Training speed to a given quality, relative to the job's current number of local steps."""
@@ -80,46 +89,54 @@ class BalancingAdvice(Struct, frozen=True, kw_only=True, rename="camel"):
 
     min_batch_size: int
     gain: float
-    """The share of the analyzed run's time per example that this would save."""
+    """The fraction of the analyzed run's time per example that smaller batches for slower workers would
+    save."""
     batches: float
-    """The examples of an update, in whole mini-batches."""
+    """The size of an update when slower workers get smaller batches, in full mini-batches: its examples
+    divided by the batch size."""
     iteration_seconds: float
     speed: float
     """Training speed to a given quality, relative to equal batches with b = 0."""
 
 
 class Advice(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The predictions for all candidate splits."""
+    """The predicted performance of each way to split the machines into N workers and b backup workers."""
 
     machines: int
     noise_scale: float
-    """In mini-batches, measured or assumed."""
+    """The gradient noise scale in mini-batches, measured or assumed."""
     divisions: tuple[Split, ...]
-    """From b = 0 up to half of the machines, plus the split that was run."""
+    """The compared splits into N and b: from b = 0 up to half of the machines, plus the split that was
+    run."""
     fewest: int = 1
-    """The lowest N that may be recommended."""
+    """The lowest number of workers (N), not counting backup workers, that may be recommended."""
     exchanging: LocalStepsAdvice | None = None
     sharding: ShardAdvice | None = None
-    """If present, all other predictions assume the recommended number of shards."""
+    """The advice on how many parameter server shards to divide the model between. If present, all other
+    predictions assume the recommended number of shards."""
     compression: str | None = None
-    """The recommended `wire.compression`, if it should change. The predictions do not assume it."""
+    """The recommended `wire.compression`; None if it should not change. The predictions do not assume it."""
     balancing: BalancingAdvice | None = None
-    """Present if the run would gain from `training.minBatchSize`. The other predictions do not assume it."""
+    """The predicted gain from `training.minBatchSize`, which gives slower workers smaller batches; None if
+    the run would not gain. The other predictions do not assume it."""
 
     @property
     def best(self) -> Split:
-        """The split with the fewest backups among the fastest."""
+        """The recommended N and b: of the choices within 1% of the fastest, the one with fewest backups.
+
+        Only choices with an N of at least `fewest` count.
+        """
         min_speed = _EQUAL_SPEED_RATIO * max(
             split.speed for split in self.divisions if split.workers >= self.fewest
         )
         return next(split for split in self.divisions if split.speed >= min_speed)
 
     def from_(self, fewest: int) -> "Advice":
-        """Return the advice restricted to N of at least `fewest`."""
+        """Return a copy of this advice that recommends no split with fewer than `fewest` workers (N)."""
         return structs.replace(self, fewest=min(self.machines, max(self.fewest, fewest)))
 
     def against(self, other: Split) -> str:
-        """Describe how the best split compares with another."""
+        """Return a sentence that compares the speed of the best choice of N and b with that of `other`."""
         best = self.best
         extra_iterations = adascale_gain(other.workers, best.workers, self.noise_scale)
         return (
@@ -130,14 +147,19 @@ class Advice(Struct, frozen=True, kw_only=True, rename="camel"):
         )
 
     def of(self, workers: int) -> Split | None:
-        """Return the split with this N."""
+        """Return the prediction for N = `workers`, or None if that N was not compared."""
         return next((split for split in self.divisions if split.workers == workers), None)
 
 
 def advise(
     stats: StepStats, machines: int, noise_scale: float, training: TrainingSpec, tuned_for: int
 ) -> Advice:
-    """Compare all splits of `machines`; the learning rate was tuned for N = `tuned_for`."""
+    """Predict the training speed for the splits of `machines` into N workers and b backup workers.
+
+    b ranges from 0 to half of the machines. The split that `stats` measured is included too, if it has as
+    many machines. `noise_scale` is the gradient noise scale in mini-batches, and `tuned_for` the N for which
+    the learning rate in `training` was tuned.
+    """
     fewest = (machines + 1) // 2
     candidates = list(range(machines, fewest - 1, -1))
     if machines == len(stats.times) and len(stats.arrivals) < fewest:
@@ -171,11 +193,18 @@ def advise(
 def advise_balancing(
     stats: StepStats, advice: Advice, estimate: Estimate, min_batch_size: int
 ) -> BalancingAdvice:
-    """Predict the speed with the batch sizes of `estimate`, in the same terms as the splits of `advice`."""
+    """Predict the training speed if slower workers get the smaller batches that `estimate` proposes.
+
+    The speed is relative to b = 0 with equal batches, so it can be compared with the speeds in `advice`.
+    `min_batch_size`, the `training.minBatchSize` to recommend, is only copied into the result.
+    """
     shares = dict.fromkeys(stats.times, 1.0) | estimate.shares
 
     def balanced(rank: int, seconds: float) -> float:
-        """A smaller batch shortens loading and computing, but not the transfers."""
+        """Return what a step of `seconds` would take worker `rank` with its smaller batch.
+
+        A smaller batch shortens loading and computing, but not the transfers.
+        """
         return seconds - min(seconds, estimate.step_seconds.get(rank, 0.0)) * (1 - shares[rank])
 
     def slowest(times: Mapping[int, Sequence[float]]) -> float:
@@ -198,10 +227,11 @@ def advise_balancing(
 def advise_local_steps(
     stats: StepStats, machines: int, steps: int, unpacked: float = 1.0
 ) -> LocalStepsAdvice | None:
-    """Return the best number of local steps (H) for a job run with `steps`; None without worker timings.
+    """Recommend how many optimizer steps (H) each worker should take alone between synchronizations.
 
-    Each doubling of H is assumed to cost the same number of extra steps. With H = 1 a synchronization takes
-    `unpacked` times as long.
+    `stats` is from a job that ran with H = `steps`. Return None without worker timings. Each doubling of H is
+    assumed to cost the same number of extra training steps. `unpacked` is how many times as long as measured
+    a synchronization would take with H = 1.
     """
     if not stats.working_seconds:
         return None
@@ -220,20 +250,27 @@ def advise_local_steps(
 
 
 def with_exchange(computing: StepStats, seconds: float, machines: int) -> StepStats:
-    """Return the statistics of a run without transfers, as if an exchange among `machines` took `seconds`."""
+    """Return the timing statistics `computing`, which exclude transfers, with a transfer time added.
+
+    `seconds` is the time that exchanging gradients and parameters takes per iteration with `machines`
+    workers.
+    """
     exchange = seconds * len(computing.times) / machines
     return structs.replace(computing, iteration_seconds=computing.busy_seconds + exchange)
 
 
 def exchange_seconds(stats: StepStats, machines: int) -> float:
-    """Return the time of one synchronization, or 0 if unknown. It grows as all machines share one link."""
+    """Predict the time to exchange gradients and parameters once with `machines` workers; 0 if unknown.
+
+    It is proportional to the number of machines, because they all share the aggregator's network link.
+    """
     if not stats.working_seconds:
         return 0.0
     return max(0.0, stats.iteration_seconds - stats.busy_seconds) * machines / len(stats.times)
 
 
 def _iteration_seconds(stats: StepStats, machines: int) -> list[float]:
-    """Return the mean iteration time for each N from 1 to `machines`."""
+    """Predict the mean iteration time for each N (gradients per update) from 1 to `machines`."""
     last = len(stats.arrivals) - 1
     # The overhead beyond the slowest gradient: the update and the communication.
     overhead = max(0.0, stats.iteration_seconds - stats.arrivals[last])
@@ -252,9 +289,10 @@ def _iteration_seconds(stats: StepStats, machines: int) -> list[float]:
 
 
 def _simulate(stats: StepStats, machines: int) -> tuple[_Floats, _Floats]:
-    """Return for each N the mean time to the N-th gradient if all start together, and the extra delay.
+    """Simulate iterations on `machines` workers, and return two arrays with an entry for each N.
 
-    The delay arises because a late worker that computes to completion starts its next mini-batch late.
+    The first has the mean seconds until the N-th gradient if all workers start together. The second has the
+    extra delay that arises because a late worker that computes to completion starts its next mini-batch late.
     """
     random = np.random.default_rng(0)
     iterations = min(_SIMULATED_ITERATIONS, max(_MIN_SIMULATED_ITERATIONS, _MAX_SIMULATED_STEPS // machines))

@@ -55,19 +55,26 @@ workers would give up examples to keep up with a single fast one."""
 
 
 class Limits(NamedTuple):
-    """The allowed sizes. If `maximum` is above `batch_size`, their sum is constant, as DDP needs it."""
+    """The batch sizes that a worker may be given, from `minimum` to `maximum`, to even out step times.
+
+    `batch_size` is the full size, which every worker starts with. If `maximum` is above it, examples move
+    from slow to fast workers, and the global batch size stays constant, as DDP needs. If not, slow workers
+    only get fewer examples.
+    """
 
     batch_size: int
     minimum: int
     maximum: int
     backups: int = 0
-    """How many workers an iteration does not wait for, if the sum is free."""
+    """How many of the slowest workers an iteration does not wait for. It is ignored if the global batch size
+    must stay constant."""
     multiple_of: int = 1
-    """A divisor of `batch_size` that divides every size, if the sum is constant."""
+    """Every worker's batch size is a multiple of this number, which divides `batch_size`. It applies only if
+    the global batch size must stay constant."""
 
 
 class Measurement(NamedTuple):
-    """A worker's time for a whole step, with data loading and without waiting for others."""
+    """A worker's batch size, and its step time at that size, with data loading but no waiting for others."""
 
     batch_size: int
     seconds: float
@@ -78,50 +85,54 @@ class Worker(NamedTuple):
 
     batch_size: int
     slowdown: float = 1.0
-    """Its time for a whole batch over that of the fastest workers."""
+    """The worker's time for a full-size batch, divided by that of the fastest workers."""
     fixed: float = 0.0
-    """The share of that time that does not depend on the batch size."""
+    """The fraction of the worker's step time for a full-size batch that does not depend on the batch size."""
     log_seconds: tuple[float, ...] = ()
-    """Its latest times since the model last changed."""
+    """The logarithms of the worker's latest step times, since its batch size or its estimated slowdown was
+    last set."""
     before: Measurement | None = None
-    """Its usual time at an earlier size, until `fixed` has been computed from it."""
+    """An earlier batch size of the worker, with its median step time, or None. It is kept until `fixed`, the
+    fraction of a step that does not depend on the size, has been estimated by comparing it with the time at
+    another size."""
     unequal_for: int = 0
-    """The iterations for which the workers have differed."""
+    """For how many consecutive iterations the job's workers have differed in speed. All workers hold the same
+    value."""
 
     @property
     def adjustable(self) -> bool:
-        """False if a smaller batch has not made it faster."""
+        """Whether the worker's batch may change; False if a smaller one has not made it faster."""
         return self.fixed <= _MAX_FIXED
 
     def time_fraction(self, size: int, limits: Limits) -> float:
-        """Return its time for `size` examples over its time for a whole batch."""
+        """Predict the worker's time for `size` examples, as a fraction of its time for a full batch."""
         return self.fixed + (1 - self.fixed) * size / limits.batch_size
 
     def time(self, size: int, limits: Limits) -> float:
-        """Return its time for `size` examples, in steps of the fastest workers."""
+        """Predict the worker's time for `size` examples, where 1 is a full batch on the fastest workers."""
         return self.slowdown * self.time_fraction(size, limits)
 
 
 class _Estimate(NamedTuple):
-    """The median of the logarithm of a time, with its confidence interval."""
+    """The median of the logarithms of a worker's step times, with its confidence interval."""
 
     median: float
     low: float
     high: float
 
     def over(self, divisor: float) -> "_Estimate":
-        """Return the estimate of the time divided by `divisor`."""
+        """Return this estimate for a time that is `divisor` times shorter, by subtracting log(`divisor`)."""
         return _Estimate(*(value - math.log(divisor) for value in self))
 
 
 def rebalance(
     previous: Mapping[int, Worker], measured: Mapping[int, Measurement | None], limits: Limits
 ) -> dict[int, Worker]:
-    """Return each worker's batch size after one more iteration. `previous` is the last result, or empty.
+    """Add one iteration's step times, and return each worker's new batch size and speed estimate by rank.
 
-    `measured` has every current worker, with None if it finished no step. A measurement of another size than
-    the worker's current one is ignored, so sizes may take effect late. With a constant sum, the workers must
-    stay the same.
+    `previous` is the last result, or empty. `measured` has every current worker, with None if it finished no
+    step. A measurement of another size than the worker's current one is ignored, so sizes may take effect
+    late. If `limits` keep the global batch size constant, the set of workers must not change.
     """
     unequal_for = _count_unequal(previous)
     unmeasured = Worker(limits.batch_size)
@@ -151,10 +162,11 @@ def rebalance(
 
 
 def expected_gain(slowdowns: Sequence[float], limits: Limits) -> float:
-    """Return the share of the time per example that balancing saves over waiting for the slowest worker.
+    """Return the fraction of the time per example that is saved by giving slow workers smaller batches.
 
-    `slowdowns` are the workers' times for equal batches, in any unit. They are taken to be proportional to
-    the examples, and communication is left out.
+    The baseline is equal batches, with every step waiting for the slowest worker. `slowdowns` are the
+    workers' step times for equal batches, in any unit. Step times are taken to be proportional to the batch
+    size, and communication is left out.
     """
     sizes = expected_sizes(slowdowns, limits)
     equal = max(slowdowns) / len(slowdowns)
@@ -163,7 +175,10 @@ def expected_gain(slowdowns: Sequence[float], limits: Limits) -> float:
 
 
 def expected_sizes(slowdowns: Sequence[float], limits: Limits) -> list[int]:
-    """Return the batch sizes that `expected_gain` assumes."""
+    """Return the batch size that balancing would give each worker.
+
+    `slowdowns` are the workers' step times for equal batches, in any unit.
+    """
     workers = {rank: Worker(limits.batch_size, slowdown) for rank, slowdown in enumerate(slowdowns)}
     return [worker.batch_size for worker in _resize(workers, limits).values()]
 
@@ -183,7 +198,7 @@ def is_too_noisy(step_seconds: Iterable[Sequence[float]]) -> bool:
 
 
 def _count_unequal(previous: Mapping[int, Worker]) -> int:
-    """Return the iterations for which the workers have differed, including this one."""
+    """Return for how many consecutive iterations the workers' speeds have differed, counting this one."""
     count = max((worker.unequal_for for worker in previous.values()), default=0) + 1
     are_equal = all(worker.slowdown == 1 for worker in previous.values())
     is_rechecking = any(0 < count - recheck < _RECHECK_ITERATIONS for recheck in _RECHECKS)
@@ -201,9 +216,10 @@ def _add(worker: Worker, measurement: Measurement | None) -> Worker:
 
 
 def _error(log_seconds: Sequence[Sequence[float]]) -> float:
-    """Return the margin of error of one measurement, which grows with the workers that could exceed it.
+    """Return the margin of error of one log step time, given each worker's recent log step times.
 
-    The median change from one step to the next is about one standard deviation, and ignores a few stalls.
+    It grows with the number of workers, as any of them could exceed it by chance. The noise is taken from the
+    median change from one step to the next, which is about one standard deviation and ignores a few stalls.
     """
     changes: list[float] = []
     for times in log_seconds:
@@ -213,9 +229,10 @@ def _error(log_seconds: Sequence[Sequence[float]]) -> float:
 
 
 def _estimate(log_seconds: Sequence[float], error: float) -> _Estimate:
-    """Return the median of a worker's times, with an interval that allows for the `error` of each.
+    """Return the median of a worker's log step times, with a confidence interval.
 
-    The interval also spans the measurements around the median, so that a few stalls in a row prove nothing.
+    `error` is the margin of error of a single time. The interval also spans the measurements around the
+    median, so that a few stalls in a row prove nothing.
     """
     ordered = sorted(log_seconds)
     root = math.sqrt(len(log_seconds))
@@ -233,7 +250,11 @@ def _differ(estimates: list[_Estimate]) -> bool:
 
 
 def _fit(worker: Worker, time: _Estimate, limits: Limits) -> Worker:
-    """Compute the fixed share from the times at two sizes, if these are far enough apart for the noise."""
+    """Return `worker` with a new estimate of the fraction of its step that is independent of batch size.
+
+    `time`, its step time at the current size, is compared with that at an earlier size. The worker is
+    returned unchanged if there is no earlier size, or the two are too close for the noise.
+    """
     size = worker.batch_size
     before = worker.before
     if not before or not worker.adjustable:
@@ -251,7 +272,11 @@ def _fit(worker: Worker, time: _Estimate, limits: Limits) -> Worker:
 
 
 def _remember(worker: Worker, time: _Estimate, limits: Limits) -> Worker:
-    """Prepare a worker for a new size, whose time will be compared with this one."""
+    """Return `worker` with its current batch size and step `time` saved in `before`, ahead of a resize.
+
+    `_fit` later compares the time at the new size with it. An older measurement is kept instead if the step
+    time has not measurably changed since, although the batch size has.
+    """
     current = Measurement(worker.batch_size, math.exp(time.median))
     before = worker.before
     if before and not worker.adjustable:
@@ -273,9 +298,11 @@ def _remember(worker: Worker, time: _Estimate, limits: Limits) -> Worker:
 def _regroup(
     workers: dict[int, Worker], times: dict[int, _Estimate], log_step: float, limits: Limits
 ) -> dict[int, Worker]:
-    """Give one slowdown to workers that cannot be told apart. `log_step` is the log time of slowdown 1.
+    """Return the workers with new slowdowns, equal for those whose step times cannot be told apart.
 
-    A group whose times differ is cut at its widest gap, until no group's times do.
+    A slowdown is a worker's relative time for a full batch; 1 corresponds to the log step time `log_step`.
+    `times` are the step times at the current sizes, by rank. The workers are sorted by speed, and a group
+    whose times differ significantly is cut at its widest gap, until no group's times do.
     """
     workers = {rank: _remember(worker, times[rank], limits) for rank, worker in workers.items()}
     whole_batch = {
@@ -298,7 +325,10 @@ def _regroup(
 
 
 def _resize(workers: dict[int, Worker], limits: Limits) -> dict[int, Worker]:
-    """Give the workers the sizes that follow from their slowdowns."""
+    """Return the workers, by rank, with batch sizes chosen from their estimated speeds.
+
+    Each `slowdown`, the relative time for a full batch, is rescaled so that the fastest worker's is 1.
+    """
     fastest = min((worker.slowdown for worker in workers.values()), default=1.0)
     workers = {rank: worker._replace(slowdown=worker.slowdown / fastest) for rank, worker in workers.items()}
     adjustable = {rank: worker for rank, worker in workers.items() if worker.adjustable}
@@ -314,14 +344,14 @@ def _resize(workers: dict[int, Worker], limits: Limits) -> dict[int, Worker]:
 
 
 def _move_examples(workers: dict[int, Worker], limits: Limits) -> dict[int, int]:
-    """Move examples from the workers that finish last to those that would finish first with them."""
+    """Return batch sizes by rank that move examples from slow to fast workers, keeping the total."""
     whole = limits.batch_size
     multiples = min(whole // _SIZES, limits.maximum - whole) // limits.multiple_of
     unit = max(1, multiples) * limits.multiple_of
     largest = min(limits.maximum, whole * len(workers))
 
     def times(sizes: range) -> list[tuple[float, int]]:
-        """Return each worker's time for each of the sizes, with its rank, the shortest first."""
+        """Return (predicted step time, rank) for each worker at each batch size, shortest first."""
         return sorted((workers[rank].time(size, limits), rank) for rank, size in product(workers, sizes))
 
     def longest(sizes: dict[int, int]) -> float:
@@ -345,7 +375,11 @@ def _move_examples(workers: dict[int, Worker], limits: Limits) -> dict[int, int]
 
 
 def _remove_examples(workers: dict[int, Worker], limits: Limits) -> dict[int, int]:
-    """Let slower workers finish with one group of faster ones: that which gives most examples per second."""
+    """Return batch sizes by rank in which slow workers get fewer examples, and no worker gets more.
+
+    Each worker's time for a full batch is tried as the target step time, to which slower workers shrink their
+    batches. The target that gives about the most examples per second is chosen.
+    """
     unit = max(1, limits.batch_size // _SIZES)
 
     def largest_size(worker: Worker, time: float) -> int:

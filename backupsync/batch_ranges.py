@@ -18,24 +18,37 @@ OrderKind = Literal["list", "keyed", "by-size"]
 
 
 def batch_index(ticket: int) -> int:
-    """Return the index of the full mini-batch in which a ticket starts, which is the number to show users."""
+    """Return the index of the full mini-batch in which a ticket's examples start, for showing to users.
+
+    A ticket is the number that identifies a mini-batch. If that is only part of a full mini-batch, or starts
+    within one, the ticket's high bits hold its offset and size.
+    """
     return ticket % INDICES
 
 
 class BatchRange(NamedTuple):
-    """Consecutive examples of the shuffled epochs. An epoch's short last mini-batch counts as a full one."""
+    """A range of consecutive examples, whose `start` counts from the beginning of the first shuffled epoch.
+
+    In that count, an epoch's short last mini-batch takes up as many positions as a full one.
+    """
 
     start: int
     size: int
 
     @classmethod
     def of(cls, ticket: int, batch_size: int) -> Self:
-        """Return the range that a ticket names."""
+        """Decode `ticket`, the number that identifies a mini-batch, into its range of examples.
+
+        `batch_size` is the size of the job's full mini-batches.
+        """
         shape, index = divmod(ticket, INDICES)
         offset, missing = divmod(shape, batch_size)
         return cls(index * batch_size + offset, batch_size - missing)
 
     def ticket(self, batch_size: int) -> int:
-        """Return the ticket that names this range."""
+        """Encode this range of examples as a ticket, the number that identifies a mini-batch.
+
+        `batch_size` is the size of the job's full mini-batches.
+        """
         index, offset = divmod(self.start, batch_size)
         return (offset * batch_size + batch_size - self.size) * INDICES + index

@@ -15,7 +15,7 @@ class Direction(StrEnum):
 
 
 class Best(Struct, frozen=True):
-    """The value of a metric in one evaluation."""
+    """The value of a metric in one evaluation, as a candidate for a job's best result so far."""
 
     metric: str
     direction: Direction
@@ -24,7 +24,11 @@ class Best(Struct, frozen=True):
     """Number of updates applied to the evaluated parameters."""
 
     def beats(self, other: "Best | None", by: float = 0.0) -> bool:
-        """Whether this value is better by more than `by`. It always beats another metric or direction."""
+        """Whether this value is better than `other` by more than `by`.
+
+        A finite value always beats None, and a value of another metric or direction. NaN and infinity never
+        win.
+        """
         if not math.isfinite(self.value):
             return False
         if other is None or (other.metric, other.direction) != (self.metric, self.direction):
@@ -39,9 +43,9 @@ class Best(Struct, frozen=True):
 def mean_of(
     logged: Sequence[Mapping[str, float]], weights: Sequence[float] | None = None
 ) -> dict[str, float]:
-    """Return the weighted mean of each name over the entries that have it.
+    """Return the weighted mean of each metric over the mappings in `logged` that contain it.
 
-    An entry of weight 0 counts only for a name that no other entry has.
+    A mapping of weight 0 counts only for a metric that no mapping with a higher weight contains.
     """
     samples: dict[str, list[tuple[float, float]]] = {}
     for values, weight in zip(logged, weights or [1.0] * len(logged), strict=True):

@@ -8,33 +8,40 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 BUSY_SHARE: Final = 0.08
-"""A thread that is busy for less of the time cannot explain the smallest slowdown that is reported."""
+"""The fraction of the time for which a thread of the user's script must use a CPU to count as busy. Less
+cannot explain the smallest slowdown of a worker that is reported."""
 _BUSIER: Final = 4
-"""A thread must be this many times as busy as the peer's, because a slow machine also slows its threads."""
+"""A thread of a slow rank counts as an extra one only if it uses this many times as much CPU as the matching
+thread of another rank. The margin is needed because a slow machine also slows its threads."""
 IDLE_SHARE: Final = BUSY_SHARE / _BUSIER
-"""A thread that is no busier changes no comparison, so workers do not report it."""
+"""Workers do not report a thread that uses a CPU for at most this fraction of the time, because it cannot
+affect the comparison of busy threads between ranks."""
 
 
 class ThreadLoad(Struct, frozen=True, order=True, forbid_unknown_fields=True):
     """How busy a thread is that the user's program runs beside training."""
 
     share: Annotated[float, Meta(ge=0, le=1)] = 0.0
-    """The share of the time in which it used a CPU; at least `BUSY_SHARE` if it keeps holding the GIL."""
+    """The fraction of the time in which the thread used a CPU. For a thread that keeps holding the GIL, it is
+    raised to at least `BUSY_SHARE`, so that the thread counts as busy."""
     line: Annotated[str, Meta(max_length=512)] = ""
-    """The program's line at which it was seen, if any."""
+    """The source location in the user's program at which the thread was seen running; empty if unknown."""
 
 
 Threads = Sequence[ThreadLoad]
-"""The threads of one rank, the busiest first."""
+"""The CPU load of each background thread of one rank, the busiest first."""
 
 
 def typical_threads(measurements: Iterable[Threads]) -> Threads:
-    """Return the median of the busiest threads, that of the second busiest ones, and so on."""
+    """Return a rank's typical thread loads, given several measurements that list the busiest first.
+
+    The first entry is the median of each measurement's busiest thread, the next of its second busiest, etc.
+    """
     return tuple(map(median_low, zip_longest(*measurements, fillvalue=ThreadLoad())))
 
 
 def count_extra_threads(own: Threads, peer: Threads) -> int:
-    """Return how many more busy threads a rank has than its peer."""
+    """Return how many more busy background threads one rank (`own`) has than another (`peer`)."""
     return sum(
         thread.share >= max(BUSY_SHARE, _BUSIER * other.share)
         for thread, other in zip_longest(own, peer, fillvalue=ThreadLoad())
@@ -42,7 +49,10 @@ def count_extra_threads(own: Threads, peer: Threads) -> int:
 
 
 def extra_thread_line(own: Threads, peer: Threads) -> str:
-    """Return the line of the busiest extra thread, if that is known."""
+    """Return the source location of the busiest thread that a rank has (`own`) and its `peer` lacks.
+
+    Return "" if the rank has no more busy threads than its peer, or the location is unknown.
+    """
     if not count_extra_threads(own, peer):
         return ""
     shared_lines = {thread.line for thread in peer}

@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 
 class Connector(Generic[M]):
-    """Connects to a job's aggregator, which sends messages of type `M`, with a new socket for each attempt.
+    """Connects to a job's aggregator, which sends messages of type `M`, with a new socket for each try.
 
     While a method waits, it calls `check`, which may raise to cancel.
     """
@@ -46,11 +46,17 @@ class Connector(Generic[M]):
         *,
         link_wire: WireSpec | None = None,
     ) -> None:
-        """`link_wire` has the timeout of an established connection, if that differs from the handshake's."""
+        """Set up the connector, without connecting yet.
+
+        `key` is the job's shared secret, and `decoder` parses the aggregator's messages. `encryption` is
+        "None" or "Curve" (CurveZMQ). `wire` sets the handshake's timeout and the connections' settings.
+        `link_wire`, if given, replaces it for the latter.
+        """
         self.answer_seconds = wire.timeout_seconds / 2
         """How long each step of the handshake may take."""
         self.epoch = 0
-        """The highest epoch that an aggregator has proved. An aggregator with a lower one is outdated."""
+        """Identifies the newest aggregator with which a handshake has succeeded, by a number that rises each
+        time the aggregator is replaced. An aggregator with a lower one is outdated, and is rejected."""
         self.server_key = curve_key(key) if encryption == "Curve" else None
         self._context = context
         self._endpoint = endpoint
@@ -60,11 +66,17 @@ class Connector(Generic[M]):
         self._turns = count()
 
     def next_endpoint(self) -> str:
-        """Return the next of the aggregator's addresses. Raises ConnectionLost."""
+        """Resolve the aggregator's host name, and return one of its addresses, the next one on each call.
+
+        Raises ConnectionLost.
+        """
         return resolve(self._endpoint, next(self._turns))
 
     def open(self, endpoint: str, max_payload: int) -> Link[M]:
-        """Begin to connect to one of those addresses, without a handshake."""
+        """Begin to connect to `endpoint`, encrypted if the job asks for that, but without the handshake.
+
+        `max_payload` is the size in bytes of the largest payload that the link may receive.
+        """
         address = Address(endpoint, self.server_key)
         return Link(self._context, address, self._wire, max_payload, self._decoder)
 
@@ -77,7 +89,13 @@ class Connector(Generic[M]):
         check: Callable[[], None],
         endpoint: str | None = None,
     ) -> tuple[Link[M], S]:
-        """Authenticate both sides; `proof` puts a MAC in a message. Raises ConnectionLost, errors.Refused."""
+        """Connect to the aggregator, authenticate both sides, and return the link and the welcome message.
+
+        `hello` is the first message to send, `proof` wraps this side's MAC in the second, and `welcome` is
+        the type of the final answer. `max_payload` limits received payloads, in bytes. `check` may raise to
+        cancel a wait. `endpoint` defaults to the aggregator's next address. Raises ConnectionLost,
+        errors.Refused.
+        """
         link = self.open(endpoint or self.next_endpoint(), max_payload)
         try:
             link.send(hello)
@@ -100,9 +118,11 @@ class Connector(Generic[M]):
         unlisted_seconds: float = 0.0,
         pause: Callable[[], None] = lambda: time.sleep(_RETRY_SECONDS),
     ) -> T:
-        """Repeat `attempt`, because the aggregator may start late or be replaced. Raises errors.Refused.
+        """Call `attempt` until it connects, and return its result. Raises errors.Refused.
 
-        NOT_A_MEMBER is final only after `unlisted_seconds`, as the aggregator's desired state may be old.
+        Lost connections are retried, because the aggregator may start late or be replaced. The refusal
+        NOT_A_MEMBER is retried for `unlisted_seconds`, as the aggregator's list of the job's workers may be
+        out of date. `check` runs before each try and may raise to cancel, and `pause` waits between tries.
         """
         began_at = time.monotonic()
         logged_at = began_at
@@ -152,7 +172,11 @@ class Connector(Generic[M]):
 def expect(
     link: Link[M], kind: type[T], seconds: float, check: Callable[[], None] = lambda: None
 ) -> tuple[T, Buffer | None]:
-    """Wait for the next message, which must be a `kind`. Raises ConnectionLost, errors.Refused."""
+    """Wait up to `seconds` for the next message, which must be a `kind`; return it and its payload, if any.
+
+    `check` is called during the wait, and may raise to cancel it. Raises errors.Refused if the aggregator
+    refuses, and ConnectionLost on a timeout, another kind of message, or a handshake that it has dropped.
+    """
     deadline = time.monotonic() + seconds
     while (received := link.receive()) is None:
         check()

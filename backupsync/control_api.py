@@ -37,22 +37,29 @@ then exits, so that the planner learns from the pod how the ranks have ended."""
 
 Phase = Literal["Joining", "Training", "Evaluating", "Suspended", "Succeeded", "Failed"]
 SlowdownCause = Literal["throttling", "contention", "compute"]
-"""A slow aggregator is stopped by its CPU limit, waits for a CPU, or needs more CPU time for its work."""
+"""Why the aggregator is slow: its CPU limit stops it (throttling), it waits for a CPU (contention), or it
+needs more CPU time for its work (compute)."""
 
 
 class DesiredMember(Struct, frozen=True, forbid_unknown_fields=True):
-    """A (rank, attempt) that the planner has assigned."""
+    """A worker that the aggregator should admit to the job.
+
+    It is identified by its rank and its attempt number, which rises each time that rank's worker is replaced.
+    """
 
     rank: int
     attempt: int
     candidate: bool = False
-    """Whether it is a surge replacement, which is promoted at its first complete gradient."""
+    """Whether the worker is a replacement that starts while its predecessor still runs. It takes over when it
+    delivers its first complete gradient."""
 
 
 class DesiredShard(Struct, frozen=True, forbid_unknown_fields=True):
-    """A shard replica that the planner has assigned.
+    """A parameter server shard that should belong to the job.
 
-    If an index is listed twice, the aggregator moves the state to the higher attempt once that connects.
+    It is identified by its index and its attempt number, which rises with each replacement. If an index is
+    listed twice, the shard is being replaced: the aggregator moves its state to the newer one once that
+    connects.
     """
 
     index: int
@@ -60,7 +67,7 @@ class DesiredShard(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class JobOutcome(Struct, frozen=True, forbid_unknown_fields=True):
-    """How a DDP job has ended, which the planner decides from the exits of its workers."""
+    """How a DDP job has ended, which the operator or the local runner decides from the workers' exits."""
 
     phase: Literal["Succeeded", "Failed"]
     reason: reasons.Reason
@@ -89,7 +96,7 @@ class LiveSettings(Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, spec: JobSpec) -> Self:
-        """Return the settings that `spec` asks for."""
+        """Return the values that `spec` has in the fields whose edits a running aggregator applies."""
         return cls(
             window_iterations=spec.stragglers.window.iterations,
             window_seconds=spec.stragglers.window.seconds,
@@ -98,52 +105,68 @@ class LiveSettings(Struct, frozen=True, kw_only=True):
 
 
 class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):
-    """The complete desired state of a running job.
+    """The complete desired state of a running job, which the operator or local runner sends the aggregator.
 
-    The aggregator rejects unknown fields and may be one version older than the backend. A newer field must
+    The aggregator rejects unknown fields and may be one version older than the sender. A newer field must
     therefore keep its default, which omits it, unless the aggregator `speaks` that version.
     """
 
     term: int
-    """Term of the operator's leader lease; always 0 in local runs."""
+    """The leadership term of the operator that has sent this state, by which the aggregator rejects an
+    earlier leader's states. Always 0 in local runs."""
     generation: int
     members: tuple[DesiredMember, ...]
     workers: int
     backup_workers: int
     suspend: bool = False
     stop: bool = False
-    """Write a checkpoint, release the workers and exit (Ctrl-C)."""
+    """Whether the aggregator should write a checkpoint, tell the workers to exit, and exit itself, as after
+    Ctrl-C."""
     restart: tuple[tuple[int, int], ...] = ()
-    """(rank, attempt) pairs to restart in place. The backend removes a pair once it has restarted."""
+    """The workers to restart in place, without a new pod, each as its rank and attempt number (which rises
+    with each replacement). The operator or the local runner removes a worker from it once that has
+    restarted."""
     waiting: bool = False
-    """Missing workers cannot start yet, so `belowQuorum`'s deadline is paused. Since version 2."""
+    """Whether missing workers cannot start yet, which pauses the deadline of `belowQuorum` for having enough
+    workers. Since `CONTROL_VERSION` 2."""
     notice: str = ""
-    """The taints that announce the loss of the aggregator's node, or of every copy of some part. After each
-    change, the aggregator writes checkpoints without waiting for their interval. Since version 3."""
+    """The taints that announce the loss of the aggregator's node, or of the nodes with all copies of some
+    shard's parameters. After each change, the aggregator writes checkpoints without waiting for their
+    interval. Since `CONTROL_VERSION` 3."""
     shards: tuple[DesiredShard, ...] = ()
-    """Empty unless `aggregation.shards` is above 1. Since version 4."""
+    """The shards that belong to the job; empty unless `aggregation.shards` is above 1. Since
+    `CONTROL_VERSION` 4."""
     chief: int = 0
-    """The attempt of the chief; 0 unless `program.chief` is true. Since version 4."""
+    """Which chief the aggregator should admit, by a number that rises with each replacement. The chief is the
+    process that runs the script's optimizer. 0 unless `program.chief` is true. Since `CONTROL_VERSION` 4."""
     outcome: JobOutcome | None = None
-    """Only in a DDP job. The aggregator ends the trace with it, and reports it until it is told to stop."""
+    """How a DDP job has ended; None while it runs. The aggregator ends the trace with it, and reports it
+    until it is told to stop."""
     continues_from: tuple[int, int] = (0, 0)
-    """Only in a DDP job: the iterations and examples that earlier aggregators had counted."""
+    """In a DDP job, the numbers of iterations and examples that earlier aggregators had counted, from which
+    this one counts on."""
     settings: LiveSettings | None = None
-    """Set once they differ from those that the aggregator was launched with. Since version 5."""
+    """The spec's fields that can be edited during training; None until they differ from those that the
+    aggregator was launched with. Since `CONTROL_VERSION` 5."""
     hand_over: bool = False
-    """Write a checkpoint and exit as after SIGTERM, so that the next aggregator can continue elsewhere. If
-    the checkpoint fails, the aggregator acknowledges this state and keeps training. Since version 6."""
+    """Whether the aggregator should write a checkpoint and exit as after SIGTERM, so that the next one can
+    continue elsewhere. If the checkpoint fails, it acknowledges this state and keeps training. Since
+    `CONTROL_VERSION` 6."""
     group: DesiredGroup | None = None
-    """Only in a DDP job whose ranks can restart inside their pods. Since version 7."""
+    """Tells the pods of a DDP job when to start and stop their ranks; None unless the ranks can restart
+    without new pods. Since `CONTROL_VERSION` 7."""
 
     @property
     def order(self) -> tuple[int, int]:
-        """The key by which desired states are ordered."""
+        """The key (term, generation) by which desired states are compared; the newer one has the higher key.
+
+        The term rises with each new leader of the operator, and the generation with each change of the state.
+        """
         return (self.term, self.generation)
 
 
 class MemberId(NamedTuple):
-    """Identifies a worker: one attempt of one rank, as assigned by the planner."""
+    """Identifies a worker by its rank and its attempt number, which rises each time it is replaced."""
 
     rank: int
     attempt: int
@@ -156,22 +179,27 @@ class MemberStatus(WorkerMetrics, frozen=True, kw_only=True):
     start: int
     state: Literal["Live", "Candidate", "Lost", "Fenced"]
     phase: str
-    """The phase that the worker reports: starting, waiting, data, compute, push or evaluate."""
+    """The phase that the worker reports: starting, waiting, data (reading a mini-batch), compute, push
+    (sending the gradient) or evaluate."""
     accepted: int = 0
     dropped: int = 0
     refused: int = 0
     commits: int = 0
-    """Gradients of this attempt that reached COMMIT, whatever their outcome."""
+    """How many gradients this worker has sent completely (up to the COMMIT message), whether they were then
+    accepted, dropped as late or refused as invalid."""
     busy_p50_seconds: float | None = None
-    """Median time from sending the parameters to COMMIT in the last window, on the aggregator's clock."""
+    """The worker's median step time in the last metrics window, from sending it the parameters to having its
+    whole gradient, on the aggregator's clock. None until it is known."""
     last_outcome: str | None = None
     is_catching_up: bool = False
-    """Whether it is still reading its stream up to the job's position, and so cannot stand in for another."""
+    """Whether the worker is still skipping the examples of its streaming dataset that the job has already
+    consumed, and so cannot stand in for another worker."""
     silent_seconds: float | None = None
-    """In a DDP job, for how long neither its agent nor its ranks have been heard, while other workers were.
-    None until that has lasted for `wire.timeoutSeconds`; from then on, `state` is Lost."""
+    """In a DDP job, for how long neither the worker's torchrun agent nor its ranks have sent a heartbeat,
+    while other workers did. None until that has lasted for `wire.timeoutSeconds`; from then on, `state` is
+    Lost."""
     finished: bool = False
-    """In a DDP job, whether the script has returned without an error in all its ranks."""
+    """In a DDP job, whether the script has returned without an error in all of the worker's ranks."""
 
 
 class SupervisorStatus(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -179,18 +207,23 @@ class SupervisorStatus(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     rank: int
     pod_attempt: int
-    """The attempt in which the pod was created."""
+    """Identifies this pod, by the DDP job's attempt number when the pod was created. That number rises with
+    each restart of the ranks, and a pod may outlive several restarts."""
     attempt: int
-    """That of the ranks that it runs, or ran last; 0 before the first."""
+    """The attempt number of the ranks that the pod runs, or ran last. It rises with each restart of the
+    ranks, and is 0 before their first start."""
     phase: Literal["Running", "Stopping", "Waiting"]
-    """Waiting: no process of that attempt is left."""
+    """The state of the pod's training processes. Waiting means that all have ended, or none has started
+    yet."""
     exit_code: int | None = None
     message: str = ""
-    """The exit code and the termination message with which the attempt has ended."""
+    """The termination message with which the pod's training processes have ended, along with `exit_code`."""
     was_stopped: bool = False
-    """Whether it was told to stop the attempt, because a later one had been allocated."""
+    """Whether the pod's training processes were stopped on command, because all of the job's ranks are being
+    restarted."""
     called_off: int = 0
-    """The latest `DesiredGroup.stop_request` for which no step ended in time."""
+    """The number of the latest request to stop the ranks after their current step
+    (`DesiredGroup.stop_request`) that was abandoned because no step ended in time; 0 if none was."""
 
 
 class ShardStatus(ShardMetrics, frozen=True, kw_only=True):
@@ -198,44 +231,51 @@ class ShardStatus(ShardMetrics, frozen=True, kw_only=True):
 
     attempt: int
     state: Literal["Waiting", "Live", "Leaving", "Lost"]
-    """Waiting: it holds nothing yet. Leaving: it is live, but has received SIGTERM."""
+    """The shard's state. Waiting: it holds nothing yet. Leaving: it is live, but has received SIGTERM."""
     detail: str = ""
-    """Why it is lost."""
+    """Why the shard is lost, if its `state` is Lost."""
 
 
 class ShardSilence(Struct, frozen=True, kw_only=True):
-    """A wait for shards that have been silent for a timeout, and have the last copy of some part."""
+    """A period in which the aggregator waits for shards that have stopped answering.
+
+    It waits beyond the timeout because they hold the last copy of some parameters.
+    """
 
     number: int
-    """It is the aggregator's first, second, ... such wait."""
+    """The sequence number of this wait for shards that do not answer, counted from 1 in each aggregator."""
     shards: tuple[tuple[int, int], ...]
-    """(index, attempt) of all shards that are silent; after the wait, of those that were at its beginning."""
+    """The shards that do not answer, each as its index and attempt number (which rises with each
+    replacement). Once the aggregator has stopped waiting for them, it lists those that were silent when it
+    began to wait."""
     seconds: float
     has_ended: bool = False
 
 
 class PartStatus(Struct, frozen=True, kw_only=True):
-    """Where the part that belongs to the shard `index` is."""
+    """Which shards hold one portion of the parameters: the one that normally belongs to shard `index`."""
 
     index: int
     primary: int
-    """The shard that serves it to the workers."""
+    """The index of the shard that serves this portion of the parameters to the workers."""
     mirror: int | None = None
-    """The shard that holds a second, up-to-date copy, if there is one."""
+    """The index of the shard that holds a second, up-to-date copy of this portion of the parameters, if
+    any."""
     same_node: bool = False
-    """Whether both copies are on one node."""
+    """Whether the primary and the mirror shard of this portion of the parameters run on the same node."""
 
 
 class ChiefStatus(ChiefMetrics, frozen=True, kw_only=True):
-    """The status of the chief that has connected to this aggregator."""
+    """The aggregator's view of the chief, the copy of the user's script that runs the optimizer."""
 
     attempt: int
     state: Literal["Live", "Lost"]
-    """Lost: its connection has closed, or it has sent no heartbeat for `wire.stallSeconds`."""
+    """Whether the aggregator is in contact with the chief, the process that runs the script's optimizer.
+    Lost: its connection has closed, or it has sent no heartbeat for `wire.stallSeconds`."""
 
 
 class Refusal(Struct, frozen=True):
-    """A rejected connection, reported to explain why a worker never joins."""
+    """A connection that the aggregator has rejected, reported to explain why a worker never joins."""
 
     peer: str
     code: str
@@ -244,45 +284,49 @@ class Refusal(Struct, frozen=True):
 
 
 class SplitChoice(Struct, frozen=True):
-    """The latest result of `aggregation.choose`."""
+    """The latest decision of `aggregation.choose` on how to split the machines into workers and backups."""
 
     reason: reasons.Reason
-    """SplitKept, SplitRecommended, SplitChanged or SplitUnknown."""
+    """What was decided about the job's numbers of workers and backup workers: SplitKept, SplitRecommended,
+    SplitChanged or SplitUnknown."""
     message: str
 
 
 class AggregatorTiming(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The last few seconds of training, compared with this aggregator's past."""
+    """The aggregator's speed in the last few seconds of training, compared with its own usual speed."""
 
     iteration_seconds: float
     exchange_seconds: float
-    """The part of an iteration in which neither the slowest accepted worker nor the chief was working."""
+    """The time per iteration that goes to transfers and to the aggregator's own work. In it, neither the
+    slowest worker whose gradient was accepted, nor the chief (which runs a script's optimizer) was
+    working."""
     usual_exchange_seconds: float
     cause: SlowdownCause | None = None
-    """Why the aggregator is slow; None if it is not."""
+    """Why the aggregator is slow; None if it is not, or its slowdown is not confirmed yet."""
     slow_seconds: float = 0.0
-    """How long the slowdown has lasted."""
+    """For how long the aggregator's current slowdown has lasted, even if it is not confirmed yet; 0 without
+    one."""
     lost_seconds: float = 0.0
-    """The time that it has cost the job."""
+    """The training time that the aggregator's current slowdown has cost the job so far; 0 without one."""
 
     @property
     def delay_seconds(self) -> float:
-        """By how much the exchange takes longer than usual."""
+        """How much longer than usual an iteration spends on transfers and on the aggregator's work."""
         return max(0.0, self.exchange_seconds - self.usual_exchange_seconds)
 
 
 class VirtualStatus(Struct, frozen=True, kw_only=True):
-    """The simulated workers of a job in virtual time."""
+    """The simulated workers of a job in virtual time, where a simulated clock decides who is late."""
 
     seconds: float
-    """Time on the virtual clock."""
+    """The seconds that have passed on the job's simulated clock."""
     required: int
     backups: int
     members: tuple[MemberStatus, ...]
 
 
 class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
-    """The response to `GET /status`."""
+    """A job's progress, workers and warnings, as its aggregator reports them in response to `GET /status`."""
 
     job: str
     uid: str
@@ -294,18 +338,22 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     speaks: int = 1
     """Version of the desired state that this aggregator understands (see `CONTROL_VERSION`)."""
     applied: tuple[int, int] = (0, 0)
-    """(term, generation) of the applied desired state."""
+    """Identifies the latest desired state that the aggregator has applied, by the operator's leadership term
+    and the state's generation, which rises with each change."""
     settings: LiveSettings | None = None
-    """The settings in use; None before version 5."""
+    """The values in use of the spec's fields that can be edited during training; None if the aggregator's
+    control API is older than version 5."""
     trace_limit: int | None = None
-    """The trace's size limit in bytes, which is fixed at launch; None before version 5."""
+    """The trace's size limit in bytes, which is fixed at launch; None if the aggregator's control API is
+    older than version 5."""
     required: int = 0
     backups: int = 0
     fewest_workers: int = 0
-    """While `belowQuorum.policy: Redistribute` applies, the live workers that are enough to train. It is 0
-    during the wait for N workers before the first start, and if the workers cannot redistribute."""
+    """With `belowQuorum.policy: Redistribute`, the smallest number of live workers with which training
+    continues. It is 0 while the job waits for N workers before its first start, and if the workers cannot
+    take over each other's examples."""
     iterations_total: int | None = None
-    """Total number of updates, exact or estimated."""
+    """The number of updates that the whole job will have, exact or estimated; None if unknown."""
     examples_total: int | None = None
     rate: float = 0.0
     """Recent iterations per second."""
@@ -314,49 +362,58 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     """The message or traceback that explains why the latest evaluation has no result; else empty."""
     members: tuple[MemberStatus, ...] = ()
     supervisors: tuple[SupervisorStatus, ...] = ()
-    """In a DDP job with `program.resumes`, those that have been heard within `wire.timeoutSeconds`."""
+    """In a DDP job with `program.resumes`, the reports of the processes that start and stop the ranks in each
+    pod. Only those that have reported within `wire.timeoutSeconds` are listed."""
     shards: tuple[ShardStatus, ...] = ()
     parts: tuple[PartStatus, ...] = ()
-    """Empty until the shards are filled, and in a job whose shards cannot take over from each other."""
+    """For each portion of the parameters, the shards that hold its copies. Empty until the shards have
+    received the parameters, and in a job whose shards cannot take over from each other."""
     shard_silence: ShardSilence | None = None
-    """The current or the latest one. An older aggregator gives silent shards up instead."""
+    """The current or latest period in which the aggregator waited for shards that had stopped answering. None
+    if there was none, and from an older aggregator, which treats such shards as lost."""
     chief: ChiefStatus | None = None
     refusals: tuple[Refusal, ...] = ()
     left_out: int = 0
-    """Mini-batches skipped because every worker that tried them exited, which explains those exits."""
+    """The number of mini-batches that were skipped because every worker that tried them exited. Those exits
+    are due to the data, not to the workers."""
     remarks: tuple[Remark, ...] = ()
     """Warnings about the run; see `backupsync.run_warnings`."""
     after_loop: tuple[tuple[int, int], ...] | None = None
-    """(rank, attempt) of the workers whose script has left its loop at the end of training. None for a
-    Program, and from an older aggregator."""
+    """The workers whose script has left its training loop at the end of training, each as its rank and
+    attempt number (which rises with each replacement). None in a job that runs a `Program` class instead of a
+    script, and from an older aggregator."""
     choice: SplitChoice | None = None
     standstill: Hang | None = None
-    """Like `hang`, but set after a few seconds, when the wait may still be normal. It stays as it was when
-    a waiting rank fails, so that it explains a timeout, and is cleared by progress or a restart."""
+    """In a DDP job that makes no progress, which ranks wait for which. It is set after a few seconds, earlier
+    than `hang`, when the wait may still be normal. It stays as it was when a waiting rank fails, so that it
+    explains a timeout, and is cleared by progress or a restart."""
     timing: AggregatorTiming | None = None
-    """None until the aggregator knows its usual times, in a local run or a DDP job, and from an older one."""
+    """The aggregator's recent speed compared with its usual one. It is None until the aggregator knows its
+    usual times, and always in a local run, in a DDP job and from an older aggregator."""
     memory_needs: MemoryNeeds | None = None
-    """None until the model is known, in a DDP job, and from an older aggregator."""
+    """The memory that the aggregator and the shards need. None until the model is known, in a DDP job, and
+    from an older aggregator."""
     virtual: VirtualStatus | None = None
-    """Set in virtual time; `members` are then the processes that compute."""
+    """The simulated workers of a job that runs on a simulated clock (virtual time), or None. If it is set,
+    this status's own `members` lists the processes that compute the gradients for the simulated workers."""
 
     @property
     def is_training(self) -> bool:
-        """Whether it is in a phase in which iterations run."""
+        """Whether the aggregator is in a phase in which iterations run."""
         return self.phase in ("Training", "Evaluating")
 
     @property
     def live_workers(self) -> int:
-        """The number of workers that are connected."""
+        """The number of connected workers, without replacements that have not taken over yet."""
         return sum(member.state == "Live" for member in self.members)
 
     @property
     def older_evaluation(self) -> int | None:
-        """The iteration of `evaluation`, if updates were applied after it."""
+        """The iteration of the latest evaluation if updates were applied after it, else None."""
         return None if self.evaluation_iteration == self.iteration else self.evaluation_iteration
 
     def for_display(self) -> Self:
-        """Return the status to display, which lists the simulated workers of a job in virtual time."""
+        """Return the status to display. For a job on a simulated clock, it lists the simulated workers."""
         virtual = self.virtual
         if virtual is None:
             return self

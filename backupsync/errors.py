@@ -23,4 +23,4 @@ class CheckpointError(BackupSyncError):
 
 
 class Fenced(BackupSyncError):  # noqa: N818 -- a state, not a fault
-    """A newer aggregator has taken over this job's checkpoint directory."""
+    """Raised in an aggregator whose replacement has taken over the job's checkpoint directory."""

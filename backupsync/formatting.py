@@ -4,7 +4,10 @@ from collections.abc import Collection, Iterable, Sequence
 
 
 def percent(ratio: float) -> str:
-    """Format a fraction without rounding it to none or to all: 0%, <1%, 37%, >99%."""
+    """Format a fraction as a percentage, such as 37%.
+
+    A value between 0 and 1 that would round to 0% or 100% gives <1% or >99%.
+    """
     text = f"{ratio:.0%}"
     if text == "0%" and ratio > 0:
         return "<1%"
@@ -14,7 +17,10 @@ def percent(ratio: float) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Format a time with two digits or more: 0.35 s, 12 s, 2 min 5 s."""
+    """Format a duration as `0.35 s`, `12 s`, `2 min 5 s` or `1 h 20 min`.
+
+    Below a minute, it is rounded to two significant digits.
+    """
     if seconds < 60:
         return f"{seconds:.2g} s"
     minutes, rest = divmod(int(seconds), 60)
@@ -52,7 +58,7 @@ def was_or_were(count: int) -> str:
 
 
 def join_clauses(*clauses: str) -> str:
-    """Join the parts of a message that are not empty."""
+    """Join the non-empty `clauses` of a message with semicolons."""
     return "; ".join(filter(None, clauses))
 
 
@@ -71,7 +77,10 @@ def shorten(text: str, longest: int) -> str:
 
 
 def first_and_last_line(message: str) -> str:
-    """Keep the first line, which says who failed, and the last, which ends a traceback with the error."""
+    """Shorten an error message to its first and last line, joined by an ellipsis.
+
+    The first line says which process failed, and the last line of a traceback has the exception.
+    """
     first, *rest = message.strip().splitlines() or [""]
     if not rest:
         return first

@@ -13,11 +13,14 @@ from typing import Final
 from msgspec import Struct
 
 _HORIZON: Final = 64
-"""Effective number of samples in the moving average. It is limited because G shrinks during training."""
+"""The effective number of updates in the moving average behind the gradient noise scale. It is limited
+because the true gradient shrinks during training."""
 _MIN_SAMPLES: Final = 8
-"""The fewest samples that are averaged before their ratio is taken. A single one may even be negative."""
+"""The fewest per-update estimates of gradient variance and squared norm that are averaged before their ratio,
+the noise scale, is taken. A single estimate may even be negative."""
 MAX_NOISE_SCALE: Final = 1e9
-"""The noise scale of pure noise, where every further gradient helps in full."""
+"""The upper limit of the gradient noise scale, in mini-batches. It stands for gradients that are pure noise,
+where progress grows in proportion to the number that are averaged."""
 _NORMALIZING: Final = (
     "Adam",
     "RMSprop",
@@ -29,16 +32,21 @@ _NORMALIZING: Final = (
     "Muon",
     "Rprop",
 )
-"""Optimizers that normalize by the gradient's magnitude."""
+"""Name prefixes of the optimizers that normalize by the gradient's magnitude. Their learning rate scales with
+the square root of the number of averaged gradients."""
 
 
 class NoiseSample(Struct, frozen=True):
-    """One update's estimate of noise and signal. Either may be negative; only their means are meaningful."""
+    """One update's estimates of the gradients' variance (noise) and of the true gradient's squared norm.
+
+    Either may be negative; only their means over many updates are meaningful.
+    """
 
     variance: float
-    """S: the expected squared distance from G of the gradient of a mini-batch with mean weight."""
+    """The expected squared distance between one mini-batch's gradient and the true gradient (S in McCandlish
+    et al.). If mini-batches have different weights, it is that of one with the mean weight."""
     signal: float
-    """|G|²."""
+    """An estimate of |G|², the squared norm of the expected gradient over the whole dataset."""
 
 
 class NoiseScale(Struct, frozen=True):
@@ -46,7 +54,7 @@ class NoiseScale(Struct, frozen=True):
 
     value: float
     error: float
-    """Standard error, assuming independent updates."""
+    """The standard error of the noise scale's `value`, assuming independent updates."""
 
     def __str__(self) -> str:
         """Format as value ± error, with two significant digits of the error."""
@@ -55,9 +63,10 @@ class NoiseScale(Struct, frozen=True):
 
 
 def sample_noise(norms: Sequence[float], weights: Sequence[float], mean_norm: float) -> NoiseSample | None:
-    """Estimate noise and signal from the `norms` of an update's gradients and the norm of their mean.
+    """Estimate one update's gradient variance, and the squared norm of the expected gradient.
 
-    Returns None with fewer than two gradients, or if a value is not finite.
+    `norms` are the norms of the update's gradients, `weights` their weights in the mean, and `mean_norm` the
+    norm of that mean. Returns None with fewer than two positive weights, or if a value is not finite.
     """
     total = math.fsum(weights)
     count = sum(weight > 0 for weight in weights)
@@ -77,22 +86,32 @@ def sample_noise(norms: Sequence[float], weights: Sequence[float], mean_norm: fl
 
 
 def adascale_gain(gradients: float, reference: int, noise_scale: float) -> float:
-    """Return the progress of an update with `gradients` relative to one with `reference`: AdaScale's gain."""
+    """Return AdaScale's gain: the progress of an update relative to a reference update.
+
+    The update averages `gradients` gradients, and the reference update averages `reference`. `noise_scale` is
+    the gradient noise scale, in mini-batches.
+    """
     return gradients * (reference + noise_scale) / (reference * (gradients + noise_scale))
 
 
 def rate_factor(gradients: int, reference: int, noise_scale: float, optimizer: str) -> float:
-    """Return the factor for a learning rate tuned for `reference` gradients; Adam-like ones use the root."""
+    """Return the factor for the learning rate when an update averages `gradients` gradients.
+
+    The rate was tuned for `reference` gradients. If `optimizer` names an Adam-like one, the factor is the
+    square root of the ratio of the two. Otherwise it is AdaScale's gain at `noise_scale`, the gradient noise
+    scale in mini-batches.
+    """
     if optimizer.startswith(_NORMALIZING):
         return math.sqrt(gradients / reference)
     return adascale_gain(gradients, reference, noise_scale)
 
 
 def mean_noise_scale(samples: Sequence[tuple[int, NoiseSample]]) -> float | None:
-    """Return the noise scale over a period of training, from (number of gradients, sample) pairs.
+    """Return the gradient noise scale over a period of training, from (number of gradients, sample) pairs.
 
-    The scale grows during training, so each part is weighted by its progress, which is the fraction of signal
-    in its updates. With this mean n, the updates needed for the period are proportional to 1 + n/N.
+    The scale grows during training, so each group of consecutive samples is weighted by its progress, which
+    is the fraction of signal in its updates. With the result n, the number of updates needed for the period
+    is proportional to 1 + n/N. Return None if the samples show neither signal nor noise.
     """
     progress = 0.0
     lost = 0.0
@@ -108,17 +127,19 @@ def mean_noise_scale(samples: Sequence[tuple[int, NoiseSample]]) -> float | None
 
 
 class NoiseMeter(Struct, omit_defaults=True):
-    """An exponential moving average of noise samples."""
+    """Estimates the gradient noise scale from a moving average of each update's variance and signal."""
 
     weight: float = 0.0
-    """Sum of the samples' weights."""
+    """The sum of the weights of all per-update samples in the noise scale's exponential moving average."""
     squares: float = 0.0
-    """Sum of the squared weights."""
+    """The sum of the squared weights of the per-update samples in the noise scale's moving average. The
+    effective number of samples is `weight`² divided by this."""
     sums: tuple[float, float, float, float, float] = (0.0, 0.0, 0.0, 0.0, 0.0)
-    """Weighted sums of S, |G|², S², |G|⁴ and S·|G|²."""
+    """The exponentially weighted sums of S, |G|², S², |G|⁴ and S·|G|², where S is a mini-batch gradient's
+    variance and G the true gradient."""
 
     def add(self, sample: NoiseSample) -> None:
-        """Add the sample of one update."""
+        """Add one update's estimates of gradient variance and squared norm to the moving average."""
         variance = sample.variance
         signal = sample.signal
         keep = 1 - 1 / _HORIZON
@@ -135,13 +156,16 @@ class NoiseMeter(Struct, omit_defaults=True):
 
     @property
     def guess(self) -> float:
-        """The best estimate of the noise scale, however uncertain."""
+        """The best estimate of the gradient noise scale, in mini-batches, however uncertain.
+
+        It is `MAX_NOISE_SCALE` without samples, or if they show only noise.
+        """
         variance, signal = self.sums[:2]
         return min(MAX_NOISE_SCALE, max(0.0, variance) / signal) if signal > 0 else MAX_NOISE_SCALE
 
     @property
     def scale(self) -> NoiseScale | None:
-        """The noise scale; None while there are too few samples or the error is too large."""
+        """The estimated gradient noise scale; None with too few samples or too large an error."""
         samples = self.weight * self.weight / self.squares if self.squares else 0.0
         if samples < _MIN_SAMPLES:
             return None

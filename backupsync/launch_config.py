@@ -15,30 +15,37 @@ WORKER_VARIABLE = "BACKUPSYNC_WORKER"
 AGGREGATOR_VARIABLE = "BACKUPSYNC_AGGREGATOR"
 SHARD_VARIABLE = "BACKUPSYNC_SHARD"
 NODE_VARIABLE: Final = "BACKUPSYNC_NODE"
-"""The node's name. A pod learns it only at run time, so it overrides the launch configuration."""
+"""The environment variable with the name of the pod's node. A pod learns that only at run time, so it
+overrides the launch configuration."""
 OBSERVE_VARIABLE: Final = "BACKUPSYNC_OBSERVE"
-"""Observes the ranks of another launcher. `backupsync_lightning_hook` reads it before it imports this."""
+"""The environment variable that makes BackupSync monitor a script started by another launcher, such as
+torchrun. `backupsync_lightning_hook` reads it before it imports this module."""
 START_VARIABLE: Final = "BACKUPSYNC_START"
-"""Start counter of a worker that re-executed itself. The higher of this and `WorkerLaunch.start` applies."""
+"""The environment variable that counts how often a worker has restarted by re-executing itself. The higher of
+its value and `WorkerLaunch.start` applies."""
 STORAGE_VARIABLE: Final = "BACKUPSYNC_STORAGE_BYTES"
-"""The pod's ephemeral storage limit in bytes, set if the trace is stored there."""
+"""The environment variable with the pod's ephemeral storage limit in bytes. It is set if the job's trace is
+kept in that storage."""
 HASH_SEED_VARIABLE: Final = "PYTHONHASHSEED"
 HASH_SEED: Final = "0"
-"""The default string hash seed. It fixes the order of sets across workers, loader processes and resumes, so
-that a program that numbers its classes by iterating over a set gets the same numbers everywhere."""
+"""The default PYTHONHASHSEED of a job. It fixes the order of sets across workers, loader processes and
+resumes, so that a program that numbers its classes by iterating over a set gets the same numbers
+everywhere."""
 
 _MAX_VARIABLE_BYTES: Final = 128_000
-"""Maximum bytes in one variable: Linux does not start a process with more than 128 KiB in one."""
+"""The most bytes that are put into one environment variable. Linux does not start a process with more than
+128 KiB in one."""
 _PART_LENGTH: Final = _MAX_VARIABLE_BYTES // 4
-"""Characters in each part of a longer value, at up to four bytes each."""
+"""The characters per environment variable when a launch configuration is too long for one and is split. A
+character takes up to four bytes."""
 
 
 class _Launch(Struct, frozen=True, kw_only=True):
-    """The settings that all roles share."""
+    """The start-up settings that the processes of all roles get: workers, the aggregator and shards."""
 
     job: str
     uid: str
-    """UID of the job, which HELLO must match."""
+    """The job's UID. The aggregator admits only peers whose handshake names the same one."""
     manifest: dict[str, Any]
     """The complete manifest with defaults filled in (`BackupSyncJob.model_dump(by_alias=True)`)."""
     key_file: str
@@ -51,7 +58,7 @@ class _Launch(Struct, frozen=True, kw_only=True):
     """In a local DDP job, whether the script sees one torchrun node instead of one for each worker."""
 
     def key(self) -> bytes:
-        """Read the job's key. Raises BackupSyncError."""
+        """Read the job's secret key, with which its processes authenticate. Raises BackupSyncError."""
         try:
             key = bytes.fromhex(Path(self.key_file).read_text(encoding="ascii").strip())
         except (OSError, ValueError) as error:
@@ -67,59 +74,77 @@ class _Launch(Struct, frozen=True, kw_only=True):
 
 
 class WorkerLaunch(_Launch, frozen=True, kw_only=True):
-    """The launch configuration of a worker, or of a chief, which runs the same program."""
+    """The configuration with which a worker process is launched.
+
+    It also launches the chief, a further copy of the script that runs the optimizer and computes no
+    gradients.
+    """
 
     rank: int
     attempt: int
     start: int = 0
-    """Number of earlier in-place restarts."""
+    """How often this worker's process has already been restarted in place, that is, without a new pod."""
     restart_in_place: Literal["exit", "exec"] = "exit"
-    """How to restart in place: "exit" with code 75 for the backend to start it again or, in a pod, "exec"
-    itself with `start` incremented."""
+    """How the process restarts without being replaced. With "exit", it exits with code 75 and is started
+    again. With "exec", as in a worker's pod, it re-executes itself with `start` incremented."""
     scratch_directory: str | None = None
-    """A directory that survives container restarts, for the start counter. None outside a pod."""
+    """A directory that survives container restarts, in which the worker counts its restarts. None outside a
+    pod."""
     node: str = "local"
-    """Name of the node. Local runs make one up per attempt, for injection rules that select nodes."""
+    """The name of the worker's node. Local runs make up a new one for each replacement, so that injected
+    slowdowns can select nodes."""
     program_directory: str = "."
     """Directory that contains the entrypoint or script."""
     metrics_port: int | None = None
     """Port of /metrics; 0 picks a free one, and None disables it."""
     metrics_file: str | None = None
-    """File to which the chosen port is written, in local runs."""
+    """In local runs, the file to which the worker writes the port of its /metrics endpoint."""
     injection: dict[str, Any] | None = None
-    """The injection profile, with defaults filled in."""
+    """The profile of the artificial slowdowns and faults to inject into the worker, with defaults filled in;
+    None if there are none."""
     threads: int = 1
     virtual: bool = False
-    """Whether it computes for any simulated worker in virtual time, and so has no data shard of its own."""
+    """Whether the job runs on a simulated clock (virtual time). This process then computes gradients for any
+    of the simulated workers, and so has no data shard of its own."""
     chief: bool | UnsetType = UNSET
-    """The process is the job's chief. Its `rank` is 0, and its `attempt` is `Desired.chief`."""
+    """Whether the process is the job's chief, the copy of the script that runs the optimizer. Its `rank` is
+    then 0, and its `attempt` numbers the job's successive chiefs, like `Desired.chief`."""
     resume: bool | UnsetType = UNSET
-    """An earlier chief has trained, so this one must resume from a checkpoint of the script. In a DDP job,
-    the working directory must be the one that an earlier job has left."""
+    """For a chief (the copy of the script that runs the optimizer), whether a predecessor has trained, so
+    that it must resume from the script's checkpoint. For a DDP worker, whether the job continues an earlier
+    one, whose files must then be in the working directory."""
     working_directory: str | UnsetType = UNSET
-    """In the pods of a job with DDP, a chief or an upload, the directory in which the script runs."""
+    """The directory in which the user's script runs in a pod. It is set if the job uses DDP, if the script
+    runs its own optimizer (`program.chief`), or if the code was uploaded."""
     upload: str | UnsetType = UNSET
-    """Identifies the upload in `program_directory`. The script runs from a copy in `working_directory`."""
+    """Identifies the user's uploaded project, which is in `program_directory`. The script runs from a copy in
+    `working_directory`."""
     rendezvous: str | UnsetType = UNSET
-    """In a DDP job, HOST:PORT of worker 0 of this attempt: the script's MASTER_ADDR and MASTER_PORT."""
+    """In a DDP job, HOST:PORT of worker 0 for this start of the ranks: the script's MASTER_ADDR and
+    MASTER_PORT."""
     rendezvous_host: str | UnsetType = UNSET
-    """In a pod, that HOST with `{attempt}` in place of the attempt in which worker 0's pod was created."""
+    """In a DDP job's pod, a template for the host name of worker 0 (MASTER_ADDR). `{attempt}` stands for the
+    number that ends the name of worker 0's pod, which rises whenever that pod is replaced."""
     supervised: bool | UnsetType = UNSET
-    """In a DDP job, the worker outlives its ranks, and starts new ones when the aggregator says so."""
+    """In a DDP job, whether the worker outlives its ranks, and starts new ones when the aggregator says
+    so."""
     standby: bool | UnsetType = UNSET
-    """Such a worker also waits for the aggregator before it starts its first ranks."""
+    """In a DDP job whose ranks restart inside their pods, whether this worker starts even its first ranks
+    only when the aggregator tells it to, instead of at once."""
     run_directory: str | UnsetType = UNSET
-    """In a local job with a chief or an `output_file`, a shared directory that is removed after the run."""
+    """A temporary directory that a local job's processes share, as for lock files, and that is removed after
+    the run. It is set if the script runs its own optimizer (`program.chief`), or with an `output_file`."""
     output_file: str | UnsetType = UNSET
     """In a local job that shows its program's output, the file to which workers append `OutputRecord`s."""
     gpus: int | UnsetType = UNSET
     """The number of GPUs that the pod was given. If torch cannot use them, the process exits."""
     machine_gpus: int | UnsetType = UNSET
-    """In a local DDP job, the number of GPUs that all workers have together. A single one may count as 0."""
+    """In a local DDP job, the number of GPUs that all workers have together. On a machine with a single GPU,
+    it may be 0 instead of 1."""
 
 
 class PodGracePeriods(Struct, frozen=True, kw_only=True):
-    """The terminationGracePeriodSeconds of the pods that a checkpoint needs."""
+    """The terminationGracePeriodSeconds of the aggregator and parameter shards, which write checkpoints."""
 
     aggregator: float
     shard: float | None = None
@@ -132,45 +157,57 @@ class AggregatorLaunch(_Launch, frozen=True, kw_only=True):
     """The launch configuration of an aggregator."""
 
     epoch: int
+    """The aggregator's attempt number, which rises each time it is replaced. It is not a pass over the
+    data."""
     desired: dict[str, Any]
-    """Initial desired state (see backupsync.control_api.Desired)."""
+    """The workers that should belong to the job, and its other settings that can change while it runs, as
+    they are at the aggregator's start. It is an encoded `backupsync.control_api.Desired`."""
     begun: bool | None = None
     """Whether an earlier aggregator has trained, so that this one must resume; None if unknown."""
     checkpoint_directory: str | None = None
     storage_field: str | UnsetType = UNSET
-    """The manifest's field that sets the size of that directory's volume, if one does."""
+    """The name of the manifest field that sets the size of the checkpoint volume, if one does."""
     grace_periods: PodGracePeriods | UnsetType = UNSET
-    """Unset outside a pod."""
+    """The termination grace periods of the aggregator's and the shards' pods. Unset outside Kubernetes."""
     http_host: str = "127.0.0.1"
     """Address of the HTTP server; "*" means all IPv4 and IPv6 addresses."""
     http_port: int = 0
     """Port of /status, /control, /metrics and /healthz; 0 picks a free one."""
     http_file: str | None = None
-    """File to which the chosen port is written, as JSON {"port": ..., "epoch": ...}."""
+    """File to which the aggregator writes its HTTP port, as JSON {"port": ..., "epoch": ...}."""
     trace_file: str | None = None
     trace_limit: int = 64 << 20
     """Maximum size of the trace in bytes; 0 disables it."""
     replay_file: str | None = None
-    """Trace of a run to replay."""
+    """The trace file of an earlier run that this job replays; None in a normal run."""
     injection: dict[str, Any] | None = None
-    """Injection profile, for the trace's header."""
+    """The profile of the job's artificial slowdowns and faults, which is recorded in the trace's header; None
+    if there are none."""
     virtual: bool = False
-    """Whether `injection` simulates the manifest's workers, and the actual workers only compute for them."""
+    """Whether the job runs on a simulated clock (virtual time). The step times of its N + b simulated workers
+    then come from the slowdown profile `injection`, and the real worker processes only compute their
+    gradients."""
     worker_threads: int = 1
     """Intra-op threads of every worker, for the trace's header."""
     threads: int = 1
     shard_endpoint: str | None = None
-    """ZeroMQ endpoint on which the aggregator listens for its shards; None in a job without shards."""
+    """ZeroMQ endpoint on which the aggregator listens for its shards, the processes that each hold a part of
+    the parameters; None in a job without shards."""
     project_archive: str | UnsetType = UNSET
     """The archive of an uploaded project, which the aggregator serves to the job's pods."""
     resumed_by: str | UnsetType = UNSET
-    """With `checkpoint.resumeFrom`, the job's own UID. `uid` is then that of the job that it continues."""
+    """If the job continues an earlier one (`checkpoint.resumeFrom`), its own UID. The field `uid` then has
+    the earlier job's."""
     debug: bool | UnsetType = UNSET
-    """Whether a debugger may suspend the worker, which then never counts as silent."""
+    """Whether the job runs for a debugger, which may pause a worker for any time. The aggregator then never
+    times out a worker that sends nothing."""
 
 
 class ShardLaunch(_Launch, frozen=True, kw_only=True):
-    """The launch configuration of a shard. Its `endpoint` is the aggregator's `shard_endpoint`."""
+    """The launch configuration of a shard, a process that holds part of the parameters and optimizer state.
+
+    Its `endpoint` is the aggregator's `shard_endpoint`.
+    """
 
     index: int
     attempt: int
@@ -179,7 +216,8 @@ class ShardLaunch(_Launch, frozen=True, kw_only=True):
     the host `*`, workers are given the address from which the shard reaches the aggregator."""
     threads: int = 1
     checkpoint_directory: str | None = None
-    """The aggregator's `checkpoint_directory`, if the shard can write there too."""
+    """The directory of the aggregator's checkpoints, if this parameter shard can write there too; else
+    None."""
 
 
 Launch = WorkerLaunch | AggregatorLaunch | ShardLaunch
@@ -191,7 +229,10 @@ _VARIABLES: Final = {
 
 
 def same_rank_remedy(launch: Launch) -> str:
-    """Return the remedy for ranks of a DDP job that act as one. It names `--standalone` if that can help."""
+    """Return the advice for a DDP script whose ranks all seem to train on the same data.
+
+    It suggests `--standalone` if that can help.
+    """
     remedy = "take the rank from RANK or torch.distributed.get_rank(), and divide the data by it"
     if launch.standalone is False:
         return f"pass --standalone to `backupsync run` if the script is written for one machine, or {remedy}"
@@ -199,7 +240,7 @@ def same_rank_remedy(launch: Launch) -> str:
 
 
 def hash_seed(environment: Mapping[str, str] = os.environ) -> str:
-    """Return the hash seed for a new job: the user's PYTHONHASHSEED, or `HASH_SEED`."""
+    """Return the hash seed for a new job: the user's PYTHONHASHSEED if it is a number, else `HASH_SEED`."""
     user_seed = environment.get(HASH_SEED_VARIABLE, "")
     return user_seed if user_seed.isdecimal() else HASH_SEED
 
@@ -254,7 +295,7 @@ def from_environment(kind: type[L], environment: Mapping[str, str] = os.environ)
 
 
 def _with_runtime_values(launch: WorkerLaunch, environment: Mapping[str, str]) -> WorkerLaunch:
-    """Add the values that are known only at run time: the node and the start counter."""
+    """Return `launch` with the node's name and the count of in-place restarts from the environment."""
     start = environment.get(START_VARIABLE, "0")
     if not start.isdecimal():
         raise BackupSyncError(f"{START_VARIABLE} = {start!r}: must be a whole number, 0 or more")

@@ -10,7 +10,7 @@ def markdown_table(
     right: Container[int] = (),
     pad: bool = False,
 ) -> str:
-    """Return a table, without a final newline. Each cell becomes one line, with its bars escaped.
+    """Return a Markdown table, without a final newline. Each cell becomes one line, with `|` escaped.
 
     The columns whose indexes are in `right` are aligned right. With `pad`, columns line up as plain text.
     """

@@ -20,7 +20,7 @@ _DESCRIPTION: Final = re.compile(f"{_AGGREGATOR_NEEDS}(?:{_SHARDS_NEED})?".repla
 
 
 def server_template(spec: JobSpec, role: ServerRole) -> dict[str, Any] | None:
-    """Return the pod template of the aggregator or of the shards."""
+    """Return the manifest's pod template for the aggregator or the shards; None if it has none."""
     section = spec.aggregator if role == "aggregator" else spec.shard
     return None if section is None else section.template
 
@@ -33,7 +33,10 @@ class ContainerMemory(Struct, frozen=True):
 
     @classmethod
     def of(cls, pod: Mapping[str, Any] | None, container_name: str) -> Self:
-        """Read them from a pod or a pod template. A container without its own has those of the whole pod."""
+        """Read a container's memory request and limit from a pod or a pod template.
+
+        A container without its own has those of the whole pod. If no request is set, it equals the limit.
+        """
         spec = value_at(pod, "spec")
         containers = list_at(spec, "containers")
         container = next((entry for entry in containers if value_at(entry, "name") == container_name), None)
@@ -46,11 +49,11 @@ class ContainerMemory(Struct, frozen=True):
 
     @classmethod
     def in_spec(cls, spec: JobSpec, role: ServerRole) -> Self:
-        """Read them from a role's template."""
+        """Read the memory request and limit from the job's pod template for the aggregator or the shards."""
         return cls.of(server_template(spec, role), role)
 
     def covers(self, mebibytes: int) -> bool:
-        """Whether this much is requested. Kubernetes allows no limit below the request."""
+        """Whether the memory request is at least `mebibytes`. The limit cannot be below the request."""
         return parse_quantity(self.request) >= mebibytes * MEBIBYTE
 
     def describe(self) -> str:
@@ -61,17 +64,18 @@ class ContainerMemory(Struct, frozen=True):
 
 
 class MemoryNeeds(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The values for the memory requests and limits of a job's parameter server."""
+    """The memory that a job's aggregator and each of its shards need as their request and limit."""
 
     aggregator_mebibytes: int
     shard_mebibytes: int = 0
     shards: int = 0
     is_tiny: bool = False
-    """The model adds so little to the processes' own memory that it deserves no warning."""
+    """Whether the model adds so little to the processes' base memory that pods with too low a memory request
+    deserve no warning."""
 
     @classmethod
     def parse(cls, text: str) -> Self | None:
-        """Find the result of `describe` in a termination message."""
+        """Parse the memory needs that `describe` wrote into a termination message; None if there are none."""
         match = _DESCRIPTION.search(text)
         if match is None:
             return None
@@ -80,20 +84,23 @@ class MemoryNeeds(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def by_role(self) -> dict[ServerRole, int]:
-        """The mebibytes for each role that the job has."""
+        """The mebibytes of memory needed by the aggregator and, if the job has shards, by each shard."""
         if not self.shards:
             return {"aggregator": self.aggregator_mebibytes}
         return {"aggregator": self.aggregator_mebibytes, "shard": self.shard_mebibytes}
 
     def describe(self) -> str:
-        """Return the values as a sentence, which operators of other versions also parse."""
+        """Return a sentence such as "the aggregator needs 512Mi of memory".
+
+        Operators of other versions parse it, so its wording must stay.
+        """
         text = _AGGREGATOR_NEEDS.format(self.aggregator_mebibytes)
         if self.shards:
             text += _SHARDS_NEED.format(self.shards, self.shard_mebibytes)
         return text
 
     def manifest_lines(self) -> list[str]:
-        """Return a line of YAML for each role, which belongs under the manifest's `spec`.
+        """Return YAML lines for `spec` that request the memory that the aggregator and shards need.
 
         Each sets the limit too, because a LimitRange's default limit may be below the new request.
         """
@@ -105,6 +112,9 @@ class MemoryNeeds(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return lines
 
     def manifest_block(self) -> str:
-        """Return the same in short lines, which a terminal does not wrap."""
+        """Return YAML for `spec` that sets the memory requests and limits of the aggregator and shards.
+
+        Its lines are short, so that a terminal does not wrap them.
+        """
         sections = yaml.safe_load("\n".join(self.manifest_lines()))
         return yaml.safe_dump(sections, default_flow_style=None, sort_keys=False).rstrip()

@@ -13,61 +13,75 @@ from typing import Final, Literal, NamedTuple
 from backupsync.spec.stragglers import CooldownSpec, StragglerSpec
 
 RUNNING_FACTOR: Final = 2.0
-"""A pod may take this many times as long as expected, because a new node has none of the old one's caches."""
+"""A replacement pod may take this many times as long to start as the job's workers did, because a new node
+has none of the old one's caches."""
 PULL_SECONDS: Final = 1800.0
-"""A scheduled pod has at least this long to start its container. The measured start may have had a cached
-image, whereas a new GPU node often needs ten minutes to pull one."""
+"""The minimum time that a replacement pod is given to pull its image and start its container, unless
+`Policy.extends_start` is False. The start time measured for the job's workers may have had a cached image,
+whereas a new GPU node often needs ten minutes to pull one."""
 SCHEDULING_SECONDS: Final = 30.0
-"""How long a restart waits for the scheduler's first answer about a pod that it could do without."""
+"""When a DDP job restarts and one of its pods should change nodes, how long the restart waits for the
+scheduler to place or reject the new pod. After that, the old pod stays."""
 ROOM_SECONDS: Final = 10.0
-"""How long an optional move's pod may be refused. A quota counts a pod for a moment after it has gone."""
+"""When a parameter server shard tries to follow a worker to another node, how long its new pod may be
+rejected or unschedulable before the try is given up. A ResourceQuota still counts a pod for a moment after it
+has gone."""
 NOTICE_RETRY_SECONDS: Final = 15.0
-"""The first backoff after a notice, which lasts only two minutes on a spot instance."""
+"""The first pause before trying again to move a pod off a node that has a termination notice. It is short
+because a spot instance gives only two minutes' notice."""
 RETRY_SECONDS: Final = 60.0
-"""The first backoff is short, because an autoscaler may just have added a node for the withdrawn pod."""
+"""The first pause before trying again to replace a slow pod. It is short because an autoscaler may just have
+added a node for the previous try's pod."""
 MAX_RETRY_SECONDS: Final = 900.0
-"""The backoff doubles up to this. A try costs only a pending pod, and a node may become free at any time."""
+"""The longest pause between two tries to start a replacement pod; the pause doubles up to this. A try costs
+only a pending pod, and a node may become free at any time."""
 _MAX_DOUBLINGS: Final = 32
-"""Every cap is reached sooner. Without a limit, the power would overflow after about 1,000 tries."""
+"""The most doublings of a backoff. Every cap is reached sooner. Without a limit, the power would overflow
+after about 1,000 tries."""
 _SEE_FIELD: Final = " (see spec.stragglers.surge.pendingSeconds)"
 
 
 class Cause(Enum):
-    """Why a pod moves."""
+    """Why a pod is replaced by a new one that starts beside it and then takes over."""
 
     TERMINATING = auto()
-    """It is a shard that is being deleted, and holds state until a successor has received that."""
+    """The pod is a parameter server shard that is being deleted. It holds its parameters and optimizer state
+    until a successor has received them."""
     NOTICE = auto()
-    """Its node is about to be removed."""
+    """The pod's node is about to be removed."""
     RESTART = auto()
-    """The ranks of a DDP job restart anyway, and it crashes repeatedly or its node has a notice."""
+    """The ranks of a DDP job restart anyway, and the pod should leave its node, because it crashes repeatedly
+    or the node has a termination notice."""
     SLOW = auto()
     SLOW_BY_THRESHOLD = auto()
-    """It is a slow worker under the threshold rule."""
+    """The pod is a worker that is replaced under the Threshold rule, because its step time has stayed above a
+    fixed multiple of its peers'."""
     FOLLOWS_WORKER = auto()
-    """It is a shard whose worker has left the node."""
+    """The pod is a parameter server shard that shared a node with a worker, and follows that worker to its
+    new node."""
 
 
 class Stage(Enum):
-    """How far a new pod has got."""
+    """How far a replacement pod has got on its way from being requested to taking over."""
 
     REQUESTED = auto()
-    """Neither the API server nor the scheduler has answered yet."""
+    """The replacement pod was requested, and has been neither rejected, scheduled nor found unschedulable
+    yet."""
     REFUSED = auto()
-    """The API server has rejected it."""
+    """The API server has rejected the request to create the replacement pod."""
     UNSCHEDULED = auto()
-    """The scheduler has found no node."""
+    """The scheduler has found no node for the replacement pod."""
     STARTING = auto()
-    """It has a node, and pulls its image or runs its init containers."""
+    """The replacement pod has a node, and pulls its image or runs its init containers."""
     LOADING = auto()
-    """It prepares to take over."""
+    """The replacement pod is running, and prepares to take over, for example by loading the program."""
     READY = auto()
     BROKEN = auto()
-    """It will never take over."""
+    """The replacement pod has failed, and will never take over from the old one."""
 
     @property
     def has_no_node(self) -> bool:
-        """Whether the pod is still waiting for room."""
+        """Whether the new pod is not scheduled yet: it is only requested, rejected or unschedulable."""
         return self in (Stage.REQUESTED, Stage.REFUSED, Stage.UNSCHEDULED)
 
 
@@ -84,77 +98,90 @@ class NewPod(NamedTuple):
 
 
 class Move(NamedTuple):
-    """The current try of a move."""
+    """One try to replace running pods by new ones, which start beside them and then take over."""
 
     cause: Cause
     pods: Sequence[NewPod]
     since: float
     obstacle: str = ""
-    """Why the move has become pointless."""
+    """Why replacing the old pods has become pointless, so that the new ones are withdrawn; empty if it has
+    not."""
     yields_to: str = ""
-    """Says which more important pod finds no room, if one does."""
+    """A message that names a more important pod that finds no room in the cluster; empty if there is none.
+    The replacement pods may be withdrawn to make room for it."""
     can_take_over: bool = True
-    """Whether the old pods could stop now without losing anything."""
+    """Whether the old pods could stop now without losing training progress."""
     is_paused: bool = False
-    """The pods cannot show their progress at the moment, so they do not time out."""
+    """Whether the replacement pods cannot show their progress at the moment, and therefore do not time
+    out."""
     waits_if_refused: bool = True
-    """Whether the backend keeps trying to create a pod that the API server has rejected."""
+    """Whether to keep waiting for a replacement pod that the API server has rejected, while its creation is
+    retried. If False, a rejection withdraws the replacement pods at once."""
 
 
 class Timing(NamedTuple):
-    """What a job's usual time limits are derived from."""
+    """A job's timeout for pending pods and its measured start time, which limit a new pod's start."""
 
     pending_seconds: float
     start_seconds: float
-    """How long its workers took to start; 0 if that is unknown."""
+    """How long the job's workers took to start; 0 if that is unknown."""
 
     @property
     def starting_seconds(self) -> float:
-        """The time for a pod to find a node, pull its image and run its init containers."""
+        """The time limit for a replacement pod to find a node, pull its image and run its init containers."""
         return max(PULL_SECONDS, self.pending_seconds + RUNNING_FACTOR * self.start_seconds)
 
     @property
     def loading_seconds(self) -> float:
-        """The time for a running pod to load the program."""
+        """The time limit for a replacement pod to load the program, once it is running."""
         return RUNNING_FACTOR * max(self.pending_seconds, self.start_seconds)
 
 
 class Backoff(NamedTuple):
-    """The pause between two tries, which doubles."""
+    """An exponential backoff: the pause between two tries doubles, up to `longest_seconds`."""
 
     first_seconds: float
     longest_seconds: float = MAX_RETRY_SECONDS
     immediate_retries: int = 0
 
     def after_tries(self, tries: int) -> float:
-        """Return the pause after so many tries have failed."""
+        """Return the seconds to pause after `tries` consecutive tries have failed."""
         doublings = min(tries - self.immediate_retries - 1, _MAX_DOUBLINGS)
         return 0.0 if doublings < 0 else min(self.longest_seconds, self.first_seconds * 2.0**doublings)
 
     def after_pause(self, seconds: float) -> float:
-        """Return the pause that follows one of this length, or the first one for 0."""
+        """Return the pause that follows one of `seconds`: twice as long, up to `longest_seconds`.
+
+        If `seconds` is 0, there was no pause yet, and the result is `first_seconds`.
+        """
         return min(self.longest_seconds, 2 * seconds or self.first_seconds)
 
 
 RESTART_BACKOFF: Final = Backoff(0.5, 60.0, immediate_retries=1)
-"""For a replica that has failed. It restarts at once after a single failure, which need not repeat."""
+"""The backoff of a replica that has failed. It restarts at once after a single failure, which need not
+repeat."""
 
 
 class Policy(NamedTuple):
-    """How the moves with one cause are treated."""
+    """The retries and time limits for replacing a pod. Each `Cause` of a replacement has its own."""
 
     backoff: Backoff = Backoff(0.0)
-    """Without one, the cause itself decides whether there is another try."""
+    """The pause between two tries to replace a pod. The default is no pause, for cases in which the code that
+    asks for the replacement decides whether to try again."""
     yields: bool = True
-    """Whether the new pod is withdrawn in favour of a pod that training needs."""
+    """Whether a replacement pod is withdrawn if a pod that training needs finds no room in the cluster."""
     uses_budget: Literal["never", "if scheduled", "always"] = "never"
-    """When a try counts against `stragglers.budget`. One that found no room has cost the job nothing."""
+    """When a failed try to replace a pod counts against `stragglers.budget`. "if scheduled" exempts a try
+    whose new pod found no node, which has cost the job nothing."""
     without_room_seconds: float | None = None
-    """How long a pod may be refused or unscheduled, if not for `pending_seconds`."""
+    """How long a replacement pod may stay rejected by the API server or unschedulable before it is withdrawn;
+    None for the job's `pendingSeconds`."""
     requested_seconds: float | None = None
-    """How long it may wait for the first answer, if not for `pending_seconds`."""
+    """How long a replacement pod may wait to be rejected, scheduled or found unschedulable before it is
+    withdrawn; None for the job's `pendingSeconds`."""
     extends_start: bool = True
-    """Whether a pod with a node has more than `pending_seconds` to start."""
+    """Whether a replacement pod that has a node gets extra time to pull its image and start. If False, it
+    gets only the job's `pendingSeconds`."""
 
 
 POLICIES: Final = {
@@ -170,26 +197,27 @@ POLICIES: Final = {
 
 
 class Wait(NamedTuple):
-    """The new pods need more time."""
+    """The decision to keep waiting for replacement pods, at the latest until the time `until`."""
 
     until: float = math.inf
 
 
 class TakeOver(NamedTuple):
-    """The new pods are ready, and the old ones can stop."""
+    """The decision that the replacement pods are ready to take over, so the old ones can stop."""
 
 
 class Withdraw(NamedTuple):
-    """The try has failed, and the old pods stay."""
+    """The decision to give up the replacement pods and keep the old ones."""
 
     why: str
     uses_budget: bool
     pod: NewPod | None = None
-    """The pod that has failed or is overdue, if one is the cause."""
+    """The replacement pod that has failed or timed out; None if the replacement is given up for another
+    reason."""
 
 
 def advance(move: Move, timing: Timing, now: float) -> Wait | TakeOver | Withdraw:
-    """Decide what happens to the new pods of a move."""
+    """Decide whether to wait for the replacement pods of `move`, let them take over, or give them up."""
     policy = POLICIES[move.cause]
     if move.yields_to and policy.yields:
         return _withdraw(policy, move.yields_to)
@@ -243,22 +271,23 @@ def _withdraw(policy: Policy, why: str, pod: NewPod | None = None) -> Withdraw:
 
 
 class BudgetRefusal(NamedTuple):
-    """The setting of `spec.stragglers` that keeps a slow pod from moving."""
+    """The setting of `spec.stragglers` that forbids replacing a slow pod now."""
 
     field: Literal["perRank", "perJob", "cooldown"]
     used: int
-    """The moves that count against it."""
+    """The number of recent replacements that count against the limit named in `field`."""
     until: float = math.inf
-    """When the cooldown ends."""
+    """The Unix time at which the rank's cooldown between replacements ends; infinity if the refusal is due to
+    a used-up budget instead."""
 
 
 def budget_refusal(
     spec: StragglerSpec, own_moves: Sequence[float], job_moves: int, now: float
 ) -> BudgetRefusal | None:
-    """Return why a slow pod may not move now, if there is a reason.
+    """Return the budget or cooldown that forbids replacing a slow pod now, or None if it is allowed.
 
-    `own_moves` has the times of its rank's moves within the budget period, and `job_moves` counts those of
-    all ranks.
+    `own_moves` has the times at which its rank was replaced within the budget period, and `job_moves` counts
+    the replacements of all ranks.
     """
     if len(own_moves) >= spec.budget.per_rank:
         return BudgetRefusal("perRank", len(own_moves))
@@ -270,5 +299,8 @@ def budget_refusal(
 
 
 def cooldown_after(cooldown: CooldownSpec, steps: int) -> float:
-    """Return a rank's cooldown in seconds after `steps` remediations within the budget period."""
+    """Return the seconds that must pass before a slow rank is restarted or replaced again.
+
+    `steps` is how often that has already happened within the budget period.
+    """
     return min(cooldown.maximum_seconds, cooldown.seconds * cooldown.factor ** (steps - 1))

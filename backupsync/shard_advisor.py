@@ -13,9 +13,11 @@ from backupsync.spec.aggregation import MAX_SHARDS
 from backupsync.trace import Traffic
 
 MIN_PART_BYTES: Final = 128 * 1024
-"""A shard's smallest useful part of a gradient. Below it, latency matters more than bytes."""
+"""The fewest bytes of a gradient per shard for which more shards are recommended. Below it, latency matters
+more than bandwidth."""
 _EQUAL_TIME_RATIO: Final = 1.05
-"""Iterations that take at most this many times as long as the shortest count as equally fast."""
+"""A number of shards counts as being as fast as the best one if its predicted iteration time is at most this
+many times the shortest."""
 
 
 class ShardCount(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -32,18 +34,22 @@ class ShardAdvice(Struct, frozen=True, kw_only=True, rename="camel"):
     recommended: ShardCount
     current: ShardCount
     counts: tuple[ShardCount, ...]
-    """The candidates, from 1."""
+    """The prediction for each number of shards that was considered, in ascending order from 1."""
     dedicated: bool
     """Whether the shards have machines of their own, and do not run beside the workers."""
 
     @property
     def speed(self) -> float:
-        """The speed with the recommended number, relative to the current one."""
+        """The training speed with the recommended number of shards, relative to the current number."""
         return self.current.iteration_seconds / self.recommended.iteration_seconds
 
 
 def link_load(machines: int, shards: int, *, dedicated: bool = False) -> float:
-    """Return how many gradients, and as many copies of the parameters, cross the busiest link."""
+    """Return the traffic per iteration on the busiest link, in units of one gradient plus the parameters.
+
+    Each of the `machines` runs one worker. Several `shards` run on those machines too, unless they have
+    `dedicated` ones. A single parameter server is assumed to have its own.
+    """
     if shards == 1 or dedicated:
         return max(1.0, machines / shards)
     # A shard exchanges with the worker on its own machine without the link.
@@ -51,21 +57,27 @@ def link_load(machines: int, shards: int, *, dedicated: bool = False) -> float:
 
 
 class ExchangeModel(Struct, frozen=True, kw_only=True):
-    """The time of one exchange among `machines` workers, as a function of S."""
+    """Predicts the time to exchange gradients and parameters with `machines` workers, by shard count."""
 
     traffic: Traffic
     machines: int
     copy_seconds: float
     """Time that a link needs for one gradient and one copy of the parameters."""
     update_seconds: float = 0.0
-    """Time that a single process needs for the whole update."""
+    """The time that a single process needs to average the gradients and step the optimizer for the whole
+    model."""
     dedicated: bool = False
 
     @classmethod
     def of_link(
         cls, traffic: Traffic, machines: int, gigabits: float, update: float, *, dedicated: bool = False
     ) -> "ExchangeModel":
-        """Build the model from a link speed in Gbit/s, and the aggregator's measured `update` time."""
+        """Build the timing model from the bytes per iteration in `traffic` and a link speed in Gbit/s.
+
+        `machines` is the number of worker machines, and `dedicated` says that shards have their own. `update`
+        is the seconds of the aggregator's optimizer step, and is ignored if it was measured with several
+        shards.
+        """
         return cls(
             traffic=traffic,
             machines=machines,
@@ -78,9 +90,12 @@ class ExchangeModel(Struct, frozen=True, kw_only=True):
     def of_measurement(
         cls, traffic: Traffic, machines: int, exchange: float, update: float, *, dedicated: bool = False
     ) -> "ExchangeModel":
-        """Build the model from an `exchange` with the run's shards, which includes the aggregator's `update`.
+        """Build the timing model from the measured seconds of one exchange of gradients and parameters.
 
-        Shards step while the workers wait for the parameters, so their update time counts as transfer time.
+        `exchange` was measured with `traffic.shards` shards, and includes `update`, the aggregator's
+        optimizer step. Shards step while the workers wait for the parameters, so their update time counts as
+        transfer time. `machines` is the number of worker machines, and `dedicated` says that shards have
+        their own.
         """
         update = min(update, exchange) if traffic.shards == 1 else 0.0
         return cls(
@@ -93,20 +108,25 @@ class ExchangeModel(Struct, frozen=True, kw_only=True):
 
     @property
     def useful_shards(self) -> tuple[int, ...]:
-        """The candidates: the largest number of shards that helps, and the powers of two below it."""
+        """The shard counts worth comparing, in ascending order: a maximum, and the powers of two below it.
+
+        The maximum is at least 1. Above that, it is limited by the number of worker machines, by
+        `MAX_SHARDS`, and by leaving each shard `MIN_PART_BYTES` of a gradient.
+        """
         most = max(1, min(self.machines, MAX_SHARDS, self.traffic.gradient_bytes // MIN_PART_BYTES))
         return (*(2**power for power in range((most - 1).bit_length())), most)
 
     def seconds(self, shards: int) -> float:
-        """Return the time of one exchange, including the update."""
+        """Predict the time to send the gradients, step the optimizer and return the parameters."""
         load = link_load(self.machines, shards, dedicated=self.dedicated)
         return load * self.copy_seconds + self.update_seconds / shards
 
     def advise(self, working: float, shortest_working: float = math.inf) -> ShardAdvice:
-        """Recommend the current S if it is as fast as any, and otherwise the lowest candidate that is.
+        """Recommend a number of shards: the current one if it is about as fast as the best.
 
-        Workers compute for `working` seconds per iteration. If that is going to fall to `shortest_working`, S
-        is chosen for the shorter time.
+        Otherwise it is the lowest number that is about as fast as the best. Workers compute for `working`
+        seconds per iteration. If that is going to fall to `shortest_working`, the number is chosen for the
+        shorter time.
         """
 
         def count(shards: int) -> ShardCount:

@@ -2,7 +2,7 @@
 
 
 class SilenceTimer:
-    """Counts the time during which its owner was running and could have heard a peer.
+    """Measures how long a peer has been silent, leaving out pauses of the measuring process itself.
 
     The owner calls `advance` regularly. A long gap between two calls means that the owner itself was busy,
     stopped or asleep, so only a limited part of each gap counts. An owner that watches several peers can use
@@ -11,12 +11,17 @@ class SilenceTimer:
 
     def __init__(self, now: float = 0.0) -> None:
         self.seconds = 0.0
-        """The time that has been counted since the last reset."""
+        """The seconds for which the peer has been silent since the last reset, without this process's own
+        pauses."""
         self.checked_at = now
-        """The time up to which the timer has counted."""
+        """The time up to which the peer's silence has been counted."""
 
     def advance(self, now: float, longest_gap: float) -> float:
-        """Count the time since the last call, but at most `longest_gap` seconds, and return what counted."""
+        """Add the time since the last call to the peer's silence, and return the seconds that were added.
+
+        At most `longest_gap` seconds are added, because a longer gap means that this process itself was
+        paused.
+        """
         gap = max(0.0, now - self.checked_at)
         counted_seconds = min(gap, longest_gap)
         self.seconds += counted_seconds
@@ -24,7 +29,7 @@ class SilenceTimer:
         return counted_seconds
 
     def skip_to(self, now: float) -> None:
-        """Leave out the time since the last call, because the owner was not listening."""
+        """Move the timer to `now` without counting the elapsed time, as this process was not listening."""
         self.checked_at = now
 
     def reset(self) -> None:

@@ -19,21 +19,24 @@ _S = TypeVar("_S", bound=Struct)
 
 
 class Hang(Struct, frozen=True, kw_only=True, rename="camel"):
-    """Ranks of a DDP job that wait for a rank that does not come."""
+    """A hang of a DDP job: its ranks wait in a collective that some rank does not join."""
 
     cause: str = "Unknown"
     """Stuck (in the script's code), DataLoader, OutOfData, Exited, Mismatch (of collectives), StuckGpu,
-    Unresponsive (the rank's process does not answer), Silent (nor does its worker's agent) or Unknown."""
+    Unresponsive (the rank's process does not answer), Silent (its whole worker is frozen or unreachable) or
+    Unknown."""
     seconds: float = 0.0
     """How long no rank has made progress."""
     ranks: tuple[int, ...] = ()
-    """Up to 16 of the missing ranks, as the script's process group numbers them. Empty if unknown."""
+    """Up to 16 of the ranks that the others wait for in a hung DDP job, as the script's process group numbers
+    them. Empty if unknown."""
     workers: tuple[int, ...] = ()
-    """The workers of these ranks."""
+    """The workers that run the ranks for which the others wait."""
     message: str = ""
-    """The missing ranks with their nodes and lines, and the collective in which the others wait."""
+    """The ranks that the others wait for, with their nodes and source lines, and the collective in which the
+    others wait."""
     remedy: str = ""
-    """What to do about it. Empty if the facts fit several causes."""
+    """What to do about the hang. Empty if the facts fit several causes."""
 
 
 class TrainingMetrics(Struct, frozen=True, kw_only=True):
@@ -48,13 +51,15 @@ class TrainingMetrics(Struct, frozen=True, kw_only=True):
     gradient_norm: float | None = None
     """Mean norm of the gradients accepted in the last iteration, before clipping."""
     best: Best | None = None
-    """The best evaluation so far. Its parameters are in model-best.safetensors."""
+    """The best evaluation so far, by the metric that the manifest selects. Its parameters are in
+    model-best.safetensors."""
     noise_scale: NoiseScale | None = None
     """Gradient noise scale, if known: the number of mini-batches beyond which averaging more gains little."""
     examples: int = 0
     """Number of training examples applied so far."""
     data_epochs: float | None = None
-    """Number of passes over the dataset so far. Unset for a stream, with a chief and in a DDP job."""
+    """Number of passes over the dataset so far. Unset for a stream, and if the script runs its own optimizer
+    (program.chief or program.ddp)."""
     checkpoint_iteration: int | None = None
     """Iteration of the latest checkpoint, from which training would resume."""
     evaluation: dict[str, float] = field(default_factory=dict)
@@ -64,19 +69,23 @@ class TrainingMetrics(Struct, frozen=True, kw_only=True):
     metrics: dict[str, float] = field(default_factory=dict)
     """The metrics that the program logged last, averaged over the accepted gradients."""
     skipped_ratio: float | None = None
-    """In a DDP job, the fraction of all backward passes that were skipped."""
+    """In a DDP job, the fraction of all backward passes that slow workers skipped, so that the others need
+    not wait."""
     saved_seconds: float | None = None
-    """In a DDP job, the estimated time saved over plain DDP. With b = 0, what b = 1 would have saved."""
+    """In a DDP job, the estimated time saved over plain DDP. Without backup workers, what one would have
+    saved."""
     time_breakdown: TimeBreakdown | None = None
     """How much of the training time the ranks have spent waiting, for which ranks, and why."""
     hang: Hang | None = None
-    """In a DDP job, set while ranks have waited for a minute and far longer than an iteration takes, or while
-    they wait for a silent worker."""
+    """The current hang of a DDP job. It is set once ranks have waited for another for a minute and far longer
+    than an iteration takes, or while they wait for a frozen or unreachable worker."""
     standstill_note: str | None = None
-    """What the job waits for, after a minute without progress. In a DDP job, each rank's line, if none waits
-    for another. This may be normal, so it is no hang, and `runPolicy.hangTimeoutSeconds` ignores it."""
+    """What the job waits for, after a minute without progress. In a DDP job, the source line at which each
+    rank is, if none waits for another. This may be normal, so it is no hang, and
+    `runPolicy.hangTimeoutSeconds` ignores it."""
     catching_up: str | None = None
-    """Which workers are still reading their stream up to the job's position, and how far they are."""
+    """Which workers are still fast-forwarding their streaming dataset past the data that the job has already
+    used, and how far they are."""
 
 
 class WorkerMetrics(Struct, frozen=True, kw_only=True):
@@ -87,9 +96,10 @@ class WorkerMetrics(Struct, frozen=True, kw_only=True):
     device: str = ""
     """The device that holds the worker's model: cpu, or the indexes and the name of its GPUs."""
     skipped_ratio: float | None = None
-    """In a DDP job, the fraction of its backward passes that this rank skipped, over all its attempts."""
+    """In a DDP job, the fraction of its backward passes that this rank skipped because it was late, across
+    all restarts."""
     batch_size: int | None = None
-    """The worker's current batch size, if the job balances its batches."""
+    """The worker's current batch size, if the job gives slower workers smaller batches."""
 
 
 class ShardMetrics(Struct, frozen=True, kw_only=True):
@@ -108,14 +118,17 @@ class ShardMetrics(Struct, frozen=True, kw_only=True):
 
 
 class ChiefMetrics(Struct, frozen=True, kw_only=True):
-    """The values that the aggregator reports for the chief, and that `status.chief` shows."""
+    """The timing of the chief, the process that runs the script's optimizer, as `status.chief` shows it."""
 
     step_seconds: float | None = None
-    """Median time between sending the chief a mean gradient and receiving its new parameters."""
+    """Median time between sending a mean gradient to the chief, which runs the script's optimizer, and
+    receiving its new parameters."""
     busy_seconds: float = 0.0
-    """How long the workers have been waiting for the chief's current step, evaluation or checkpoint."""
+    """How long the workers have been waiting for the current step, evaluation or checkpoint of the chief,
+    which runs the script's optimizer."""
     busy_at: str | None = None
-    """The script's current line, during a long wait."""
+    """The line of the script that the chief, which runs the optimizer, is at. Set only while the workers have
+    waited long for it."""
 
 
 def values_of(kind: type[Struct], source: Struct) -> dict[str, Any]:
@@ -160,15 +173,16 @@ class JobTime(Struct, frozen=True, kw_only=True, rename="camel"):
     restart_seconds: float = 0.0
     """The time for which the job stood still while a replica was replaced or restarted."""
     hidden_seconds: float = 0.0
-    """The capacity that slow workers lost behind a backup worker, a skipped pass or a smaller batch, in
-    seconds of the whole job. It is part of the training time."""
+    """The capacity lost to slow workers without delaying the job, thanks to a backup worker, a skipped
+    backward pass or a smaller batch, as the equivalent running time of the whole job. It is part of the
+    training time."""
     repeated_seconds: float = 0.0
     """The time of the iterations that were lost by a return to a checkpoint, and had to be computed again.
     It is part of the training time and of the waiting for slow workers."""
 
     @property
     def seconds(self) -> float:
-        """The whole time."""
+        """The job's total time: training, waiting for slow workers and restarts."""
         return self.training_seconds + self.slow_worker_seconds + self.restart_seconds
 
     @property
@@ -178,11 +192,15 @@ class JobTime(Struct, frozen=True, kw_only=True, rename="camel"):
 
     @property
     def repeated_ratio(self) -> float:
-        """The fraction of the whole time whose iterations were lost."""
+        """The fraction of the job's time spent on iterations that a return to a checkpoint has undone."""
         return self.repeated_seconds / self.seconds if self.seconds else 0.0
 
     def shares(self, breakdown: TimeBreakdown | None) -> dict[str, float]:
-        """Return the account of this time, divided further by the aggregator's analysis if there is one."""
+        """Return the fraction of the job's time that went to each category, such as slow workers or restarts.
+
+        `breakdown` is the aggregator's account of what the ranks waited for. If given, it divides the time
+        into finer categories.
+        """
         if breakdown is not None:
             return breakdown.shares(self.restart_ratio, self.repeated_ratio)
         running_seconds = self.training_seconds + self.slow_worker_seconds
@@ -194,14 +212,16 @@ class AppliedRule(Struct, frozen=True, kw_only=True, rename="camel"):
     """The rule that decides when a slow worker is replaced."""
 
     name: str = ""
-    """BreakEven or Threshold."""
+    """The rule that decides when a slow worker is replaced: BreakEven (once it has cost the job twice as much
+    time as a replacement would) or Threshold (once its step times persistently exceed stragglers.slow)."""
     reason: str = ""
-    """Why this rule applies."""
+    """Why the job uses this rule for replacing slow workers."""
     price_seconds: float | None = None
-    """Under BreakEven, the time that the next replacement is taken to cost. A slow worker is replaced once it
-    has cost the job twice as much."""
+    """Under the rule BreakEven, the training time that replacing a worker is taken to cost. A slow worker is
+    replaced once it has cost the job twice as much."""
     missed_saving_seconds: float | None = None
-    """Under BreakEven in the modes Observe and DryRun, the time that Enforce would have saved so far."""
+    """Under the rule BreakEven in the modes Observe and DryRun, the time that replacing slow workers (mode
+    Enforce) would have saved so far."""
 
 
 class Aggregator(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -226,7 +246,8 @@ class Member(WorkerMetrics, frozen=True, kw_only=True):
     """The worker at one rank: its pod and its failure history."""
 
     attempt: int = 0
-    """Number of times that this rank's worker has started. A pod is named after its first attempt."""
+    """The worker's attempt number, which rises with each replacement, and with each restart of a DDP job's
+    ranks. A pod is named after its first attempt."""
     pod: str = ""
     """Name of the worker's pod."""
     node: str = ""
@@ -240,7 +261,7 @@ class Member(WorkerMetrics, frozen=True, kw_only=True):
     losses: int = 0
     """Total number of disruptions (pod deleted, node lost), which do not count as crashes."""
     evictions: int = 0
-    """Total number of pods that were evicted, preempted or shut down with their node."""
+    """Total number of this worker's pods that were evicted, preempted or shut down with their node."""
     restarts: int = 0
     """Total number of restarts in place, within the same pod."""
     slow: bool = False
@@ -250,22 +271,25 @@ class Member(WorkerMetrics, frozen=True, kw_only=True):
     busy_ratio: float | None = None
     """The worker's median time per mini-batch divided by that of its peers, in the latest metrics window."""
     cause: str = ""
-    """Where a slow worker spends its time: data, compute, push, contention or throttling."""
+    """Where a slow worker spends its time: data (loading), compute, push (sending gradients), contention
+    (waiting for a CPU) or throttling (by its CPU limit)."""
     lost_seconds: float | None = None
-    """What a slow worker has cost the job since it became slow, including the capacity that a backup worker,
-    a skipped pass or a smaller batch hides."""
+    """The time that a slow worker has cost the job since it became slow. It includes lost capacity that
+    caused no delay, thanks to a backup worker, a skipped backward pass or a smaller batch."""
     reason: str = ""
-    """Explanation of the assessment, including why no action was taken. Not set for a healthy worker."""
+    """Explanation of the worker's health verdict, including why no action was taken. Not set for a healthy
+    worker."""
     decision: str = ""
     """The part of `reason` that says why a straggler is not restarted or replaced now."""
 
 
 @_camel_case
 class Shard(ShardMetrics, frozen=True, kw_only=True):
-    """The shard at one index: its pod, its timing and its failure history."""
+    """The parameter server shard at one index: its pod, its timing and its failure history."""
 
     attempt: int = 0
-    """The current shard's attempt. Its pod is named JOB-shard-INDEX-ATTEMPT."""
+    """The shard's attempt number, which rises each time it is replaced. Its pod is named
+    JOB-shard-INDEX-ATTEMPT."""
     pod: str = ""
     """Name of the shard's pod."""
     node: str = ""
@@ -273,39 +297,44 @@ class Shard(ShardMetrics, frozen=True, kw_only=True):
     phase: str = ""
     """State of the pod: Pending, Running, Exited or Absent."""
     state: str = ""
-    """As the running aggregator reports it: Waiting (for its parameters), Live, Leaving or Lost."""
+    """The shard's state, as the running aggregator reports it: Waiting (for its parameters), Live, Leaving or
+    Lost."""
     served_by: int | None = None
-    """With mirrors or a chief, the index of the shard that serves this shard's part to the workers now."""
+    """The index of the shard that now serves this shard's parameters to the workers. Set if shards can take
+    over from each other (if they hold copies of each other's parameters, or with program.chief)."""
     mirrored_by: int | None = None
-    """The index of the shard that holds a second, up-to-date copy of this shard's part, if one does."""
+    """The index of the shard that holds a second, up-to-date copy of this shard's parameters, if one does."""
     crashes_total: int = 0
-    """Total number of crashes at this index."""
+    """Total number of crashes of this shard, over all its pods."""
     losses: int = 0
     """Total number of disruptions (pod deleted, node lost), which do not count as crashes."""
     evictions: int = 0
-    """Total number of pods that were evicted, preempted or shut down with their node."""
+    """Total number of this shard's pods that were evicted, preempted or shut down with their node."""
 
 
 @_camel_case
 class Chief(ChiefMetrics, frozen=True, kw_only=True):
-    """The chief, if program.chief is true: its pod, its timing and its failure history."""
+    """The pod that runs the script's optimizer, if program.chief is true: its timing and failure history."""
 
     attempt: int = 0
-    """Number of chiefs created so far. The current pod is named JOB-chief-ATTEMPT."""
+    """Number of pods created so far to run the script's optimizer. The current one is named
+    JOB-chief-ATTEMPT."""
     pod: str = ""
-    """Name of the chief's pod."""
+    """Name of the pod that runs the script's optimizer."""
     node: str = ""
-    """The node that the pod runs on."""
+    """The node of the pod that runs the script's optimizer."""
     phase: str = ""
     """State of the pod: Pending, Running, Exited or Absent."""
     state: str = ""
-    """As the running aggregator reports it: Live or Lost. Not set before the script's first step."""
+    """State of the process that runs the script's optimizer, as the running aggregator reports it: Live or
+    Lost. Not set before the script's first step."""
     crashes_total: int = 0
-    """Total number of crashes of the chief."""
+    """Total number of crashes of the chief, which runs the script's optimizer."""
     losses: int = 0
     """Total number of disruptions (pod deleted, node lost), which do not count as crashes."""
     evictions: int = 0
-    """Total number of pods that were evicted, preempted or shut down with their node."""
+    """How often the pod that runs the script's optimizer was evicted, preempted or shut down with its
+    node."""
 
 
 @_camel_case
@@ -313,14 +342,16 @@ class Progress(TrainingMetrics, frozen=True, kw_only=True):
     """Training progress. Updates are rate-limited, so it may lag behind the Prometheus metrics by seconds."""
 
     iterations: int | None = None
-    """Total number of updates, exact or estimated, if known."""
+    """Number of updates that the whole job will have, exact or estimated, if known."""
     percent: float | None = None
     """Percentage of the training that is complete, from 0 to 100."""
     iterations_per_second: float = 0.0
     """Recent number of iterations per second."""
     window_iterations: int | None = None
-    """The value of stragglers.window.iterations that the aggregator uses. Older aggregators omit it."""
+    """The value of stragglers.window.iterations that the aggregator uses, for the period over which step
+    times are compared. Older aggregators omit it."""
     window_seconds: float | None = None
-    """The value of stragglers.window.seconds that the aggregator uses. Older aggregators omit it."""
+    """The value of stragglers.window.seconds that the aggregator uses, for the period over which step times
+    are compared. Older aggregators omit it."""
     last_update_time: datetime | None = None
     """When these values were recorded."""

@@ -28,7 +28,8 @@ _MORE_FOLLOWS: Final = int(zmq.DONTWAIT | zmq.SNDMORE)
 _HANDSHAKE_FAILED: Final = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 _NEVER_MS: Final = 24 * 60 * 60 * 1000
 SLICE: Final = 0.1
-"""Maximum seconds that a wait holds the lock, so that signals and heartbeats get through."""
+"""The longest single poll of a connection, in seconds. A poll holds the connection's lock, so it must be
+short to let signals and heartbeats through."""
 M = TypeVar("M")
 
 
@@ -40,17 +41,17 @@ class Address(NamedTuple):
     """The address of an aggregator or a shard."""
 
     endpoint: str
-    """An endpoint with an IP address or a path, not a host name."""
+    """The server's ZeroMQ endpoint, with an IP address or a socket's path, and not a host name."""
     server_key: bytes | None = None
-    """The server's CURVE public key (z85), if the connection is encrypted."""
+    """The server's CURVE public key (z85); None if the connection is not encrypted."""
     name: str = "the aggregator"
 
 
 class Link(Generic[M]):
     """One thread-safe ZeroMQ connection to a server, which sends messages of type `M`.
 
-    Automatic reconnection is disabled, because the server would see an unknown peer. Once the connection
-    is lost and all received messages are read, every method raises ConnectionLost.
+    Automatic reconnection is disabled, because the server would see an unknown peer. Once the connection is
+    lost and all received messages are read, `send`, `receive` and `wait` raise ConnectionLost.
     """
 
     def __init__(
@@ -66,12 +67,15 @@ class Link(Generic[M]):
         self._lock = threading.RLock()
         self._max_payload = max_payload
         self._ending: str | None = None
-        """Why the connection has ended. Messages that arrived before may still be waiting."""
+        """Why the connection has ended; None until a disconnect is noticed. Messages that arrived before may
+        still be waiting to be read."""
         self._lost: str | None = None
-        """The same, once there is nothing left to read, or the link has been closed."""
+        """Why the link can no longer be used, as after it was closed, or disconnected with nothing left to
+        read; None while it can."""
         self._timeout = wire.timeout_seconds
         self.last_received = time.monotonic()
-        """The time of the last message from the server."""
+        """The `time.monotonic()` at which the server's last message was read, or else at which the link was
+        created."""
         self.sent_bytes = 0
         self.received_bytes = 0
         self._socket = context.socket(zmq.DEALER)
@@ -82,7 +86,8 @@ class Link(Generic[M]):
                 self._socket.curve_serverkey = address.server_key
             self._monitor = self._socket.get_monitor_socket(_LOST)
             self.sockets = (self._socket, self._monitor)
-            """One of these is readable when a message or a disconnect is waiting."""
+            """The connection's ZeroMQ socket and its monitor socket. One of them is readable when a message
+            or a disconnect is waiting."""
             self.also_wait_for(())
             self._socket.connect(address.endpoint)
         except BaseException:
@@ -104,7 +109,11 @@ class Link(Generic[M]):
             self.sent_bytes += sum(map(len, frames))
 
     def try_send(self, message: Message) -> bool:
-        """Send `message` unless the link is busy or its buffer is full; return whether it was sent."""
+        """Send `message` without waiting, and return whether it was sent.
+
+        It is not sent if another thread is using the link, the send buffer is full, or the connection is
+        lost.
+        """
         if not self._lock.acquire(blocking=False):
             return False
         try:
@@ -119,7 +128,10 @@ class Link(Generic[M]):
             self._lock.release()
 
     def receive(self) -> tuple[M, Buffer | None] | None:
-        """Return the next received message, or None. The payload stays valid while it is referenced."""
+        """Return the next received message and its payload, or None at once if no message is waiting.
+
+        The payload stays valid while it is referenced.
+        """
         with self._lock:
             self._check_open()
             frames = self._receive_frames()
@@ -139,13 +151,13 @@ class Link(Generic[M]):
                 self._lose(f"{self._name} sent an invalid message: {error}")
 
     def also_wait_for(self, others: "Iterable[zmq.Socket[bytes]]") -> None:
-        """Make `wait` return for these sockets too, in place of any given earlier."""
+        """Make `wait` also return when one of the sockets `others` is readable. Replaces earlier ones."""
         self._poller = zmq.Poller()
         for watched in (*self.sockets, *others):
             self._poller.register(watched, zmq.POLLIN)
 
     def wait(self, seconds: float) -> None:
-        """Wait for a message or a disconnect, for at most `seconds` and at most SLICE."""
+        """Wait for a message or a disconnect, for at most `seconds` and never more than 0.1 s (`SLICE`)."""
         with self._lock:
             self._check_open()
             self._poller.poll(max(0, int(min(seconds, SLICE) * 1000)))

@@ -5,7 +5,8 @@ from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple, Self
 
 PATTERN: Final = r"checkpoint-(\d{8,})-epoch-(\d{8,})(?:-(\d+))?"
-"""Matches the iteration, the aggregator's epoch and, if that name was already taken, a counter."""
+"""Matches the name of a checkpoint directory. The groups are the iteration, the aggregator's epoch (a number
+that rises each time it is replaced) and, if that name was already taken, a counter."""
 STATE: Final = "state.safetensors"
 DOCUMENT: Final = "checkpoint.json"
 SUMS: Final = "SHA256SUMS"
@@ -14,16 +15,19 @@ AVERAGED: Final = "model-ema.safetensors"
 BEST: Final = "model-best.safetensors"
 INITIAL: Final = "backupsync-initial.safetensors"
 EVALUATING: Final = "backupsync-evaluating.safetensors"
-"""The parameters of an earlier iteration that were still being evaluated at the newest checkpoint."""
+"""The file with the parameters of an earlier iteration that were still being evaluated when the newest
+checkpoint was written."""
 ITERATION_KEY: Final = "backupsync.iteration"
-"""In the metadata of a model file, the number of updates behind its parameters."""
+"""The key in a model file's metadata for the number of updates behind its parameters."""
 BEST_KEY: Final = "backupsync.best"
-"""In the metadata of the best model, its score and iteration. Stored files have it, so it must not change."""
+"""The key in the best model's metadata for its score and iteration. Stored files have it, so it must not
+change."""
 MODELS: Final = (MODEL, AVERAGED, BEST)
 PARTS: Final = (STATE, DOCUMENT, SUMS)
-"""The files of a checkpoint that the aggregator has written by itself."""
+"""The file names in a checkpoint that the aggregator has written alone, without files from shards."""
 AGGREGATOR_STATE: Final = "state-aggregator.safetensors"
-"""With the shards' own files, this takes the place of `STATE`."""
+"""The aggregator's file in a checkpoint for which the parameter server shards write their own files. It takes
+the place of `state.safetensors`."""
 FILE_PATTERN: Final = r"state(-aggregator|-\d{5}-of-\d{5})?\.safetensors|checkpoint\.json|SHA256SUMS"
 """Matches the files of a checkpoint in any format."""
 PROGRESS: Final = "backupsync-progress.json"
@@ -39,12 +43,17 @@ _RESUMING: Final = ", resuming "
 
 
 class CheckpointKey(NamedTuple):
-    """Sort key of a checkpoint. Later epochs come last, since they descend from earlier checkpoints."""
+    """Identifies and orders a checkpoint: by the aggregator that wrote it (`epoch`), then by iteration.
+
+    `epoch` rises each time the aggregator is replaced. A later aggregator's checkpoints come last even with a
+    lower iteration, since they descend from earlier ones.
+    """
 
     epoch: int
     iteration: int
     again: int = 0
-    """Tells apart the checkpoints of the same epoch and iteration."""
+    """A counter that tells apart checkpoints which one aggregator has written at the same iteration; 0 for
+    the first."""
 
     @classmethod
     def of(cls, name: str) -> Self | None:
@@ -62,34 +71,41 @@ class CheckpointKey(NamedTuple):
         return f"{name}-{self.again}" if self.again else name
 
     def with_unused_name(self, taken: Iterable["CheckpointKey"]) -> Self:
-        """Return a key with an unused name, so that no checkpoint is ever overwritten."""
+        """Return this key with its counter `again` set so that its directory name is not among `taken`.
+
+        That way, no checkpoint is overwritten.
+        """
         counters = (key.again for key in taken if (key.epoch, key.iteration) == (self.epoch, self.iteration))
         return self._replace(again=max(counters, default=-1) + 1)
 
 
 class ClaimOwner(NamedTuple):
-    """The job whose aggregator has claimed an epoch."""
+    """The job named in a claim file, with which an aggregator takes over a checkpoint directory."""
 
     job: str
-    """Its UID."""
+    """The UID of the job whose aggregator has written the claim file to take over the checkpoint
+    directory."""
     run: str
     """The UID of the job that began the training. It differs from `job` after `checkpoint.resumeFrom`."""
 
     @classmethod
     def of(cls, text: str) -> Self:
-        """Parse the `owner` in a claim file."""
+        """Parse the `owner` field of a claim file, which says which job writes to a checkpoint directory."""
         job, _, _ = text.partition(" ")
         _, _, run = text.partition(_RESUMING)
         return cls(job, run or job)
 
     def text(self, host: str) -> str:
-        """Return the `owner` for a claim file. All versions take its first word for the job's UID."""
+        """Format the `owner` field of a claim file, which says which job writes to a checkpoint directory.
+
+        Its first word must be the job's UID, because every version of BackupSync reads it that way.
+        """
         resuming = "" if self.run == self.job else f"{_RESUMING}{self.run}"
         return f"{self.job} on {host}{resuming}"
 
 
 def shard_state_file(index: int, shards: int) -> str:
-    """Return the name of a shard's file in a checkpoint."""
+    """Return the name of the checkpoint file of parameter server shard `index`, out of `shards` in all."""
     return f"state-{index:05d}-of-{shards:05d}.safetensors"
 
 
@@ -99,7 +115,7 @@ def is_checkpoint_file(name: str) -> bool:
 
 
 def checkpoint_files(files: Iterable[str], folder: str) -> list[str]:
-    """Return the paths of the checkpoint files in `folder`, which is "" for the top level."""
+    """Return those paths among `files` that are checkpoint files directly in `folder` ("" for the top)."""
     paths = []
     for file in files:
         parent, _, name = file.rpartition("/")
@@ -109,38 +125,62 @@ def checkpoint_files(files: Iterable[str], folder: str) -> list[str]:
 
 
 def complete_checkpoints(files: Iterable[str]) -> list[CheckpointKey]:
-    """Return the complete checkpoints among these paths, newest first."""
+    """Return the checkpoints that have their SHA256SUMS file, and are thus complete, newest first.
+
+    `files` are paths relative to the directory that holds the job's checkpoints.
+    """
     folders = (file.removesuffix(f"/{SUMS}") for file in files if file.endswith(f"/{SUMS}"))
     return sorted(filter(None, map(CheckpointKey.of, folders)), reverse=True)
 
 
 def newest_checkpoint_files(files: Collection[str]) -> list[str]:
-    """Return the paths of the files of the newest complete checkpoint, if there is one."""
+    """Return those `files` that belong to the newest complete checkpoint; empty if there is none.
+
+    The paths are relative to the directory that holds the job's checkpoints.
+    """
     keys = complete_checkpoints(files)
     return checkpoint_files(files, keys[0].name) if keys else []
 
 
 def claim_file(epoch: int) -> str:
-    """Return the name of an epoch's claim file."""
+    """Return the name of the file that an aggregator creates to take over the checkpoint directory.
+
+    `epoch` is the aggregator's attempt number, which rises each time it is replaced.
+    """
     return f"epoch-{epoch:08d}.json"
 
 
 def claimed_epochs(names: Iterable[str]) -> list[int]:
-    """Return the epochs that these files claim, in ascending order."""
+    """Return the epochs of the aggregators that have claimed a checkpoint directory, ascending.
+
+    An epoch is a number that rises each time the aggregator is replaced. They are parsed from the file names
+    `epoch-NNNNNNNN.json` among `names`.
+    """
     matches = (re.fullmatch(r"epoch-(\d{8,})\.json", name) for name in names)
     return sorted(int(match[1]) for match in matches if match)
 
 
 def highest_claim(names: Iterable[str]) -> int:
-    """Return the highest epoch that these files claim, 0 for none."""
+    """Return the epoch of the newest aggregator that has claimed a checkpoint directory, or 0.
+
+    An epoch is a number that rises each time the aggregator is replaced. It is parsed from the file names
+    `epoch-NNNNNNNN.json` among `names`.
+    """
     return max(claimed_epochs(names), default=0)
 
 
 def trace_file(epoch: int) -> str:
-    """Return the name of an epoch's trace on a cluster. Sorted by name, the files form one trace."""
+    """Return the name of the trace file that a job's `epoch`-th aggregator writes on a cluster.
+
+    Each replacement of the aggregator starts a new file. Sorted by name, the files form one trace.
+    """
     return f"trace-epoch-{epoch:08d}.jsonl"
 
 
 def state_key_prefix(role: str) -> str:
-    """Return the key prefix in a checkpoint's state for tensors with this role."""
+    """Return the prefix of a tensor's key in a checkpoint, given its `role` in the model's schema.
+
+    A tensor that the forward pass writes ("written") gets "buffer", or "trainable" if it is also trained
+    ("trained-and-written"). Any other role is its own prefix.
+    """
     return {"trained-and-written": "trainable", "written": "buffer"}.get(role, role)

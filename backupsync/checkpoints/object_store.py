@@ -17,7 +17,7 @@ from backupsync.errors import CheckpointError
 from backupsync.spec.store_urls import is_store_url
 
 RETRY_SECONDS: Final = 30.0
-"""How long a store may fail before an operation gives up."""
+"""How long requests to an object store may keep failing before they are no longer retried."""
 _FIRST_DELAY_SECONDS: Final = 0.25
 _LONGEST_DELAY_SECONDS: Final = 8.0
 _TRANSIENT_STATUSES: Final = (408, 429, 500, 502, 503, 504)
@@ -42,7 +42,8 @@ _TRANSIENT_CLASSES: Final = (
     "TimeoutError",
     "TransientError",
 )
-"""Base classes in Python, botocore and aiohttp. They are matched by name, as these packages are optional."""
+"""The names of the exception base classes in Python, botocore and aiohttp after which an operation is
+retried. They are matched by name, as these packages are optional."""
 _Result = TypeVar("_Result")
 _S3: Final = ("s3://", "s3a://")
 _REMEDIES: Final[dict[type, str]] = {
@@ -78,14 +79,14 @@ _log = logging.getLogger(__name__)
 
 
 class TransientError(OSError):
-    """An operation failed although no request did, and can be retried."""
+    """A retryable failure of a store operation whose requests succeeded, as when a file changes mid-read."""
 
 
 class Retries:
-    """Repeats operations on one store with exponential backoff.
+    """Retries operations on one object store with exponential backoff.
 
-    All operations share one clock, which a success resets. A long outage therefore stalls training once,
-    not at every checkpoint.
+    The time limit counts from the first failure of any operation since the last success. A long outage
+    therefore stalls training once, not at every checkpoint.
     """
 
     def __init__(self) -> None:
@@ -123,7 +124,7 @@ class Retries:
 
 
 def is_transient(error: BaseException) -> bool:
-    """Whether the same operation may succeed later."""
+    """Whether `error` is temporary, so that the object store operation that raised it is worth retrying."""
     chain = list(_chain(error))
     if any(isinstance(cause, ssl.SSLCertVerificationError) for cause in chain):
         return False
@@ -131,7 +132,7 @@ def is_transient(error: BaseException) -> bool:
 
 
 def describe(error: BaseException) -> str:
-    """Return the message of an error, without its number and its full stop."""
+    """Return the message of an error, without its errno and its final period."""
     return (getattr(error, "strerror", None) or str(error) or type(error).__name__).rstrip(".")
 
 
@@ -188,7 +189,10 @@ class ObjectStore:
             raise StoreError(f"{self.label}: cannot be reached: {error}; {_REMEDY}") from error
 
     def names(self, folder: str = "") -> list[str]:
-        """List the files under a folder, relative to the address; "" if the address is itself a file."""
+        """Return the sorted paths of all files under `folder`, relative to the store's URL.
+
+        If the URL is itself a file, the only path is "".
+        """
         keys = self._run("cannot be listed", partial(self._find, self._key(folder)))
         return [name[len(self._root) + 1 :] for name in sorted(keys) if not name.endswith("/")]
 
@@ -225,11 +229,11 @@ class ObjectStore:
         self._run(f"{name} cannot be downloaded".strip(), partial(self._download, self._key(name), str(file)))
 
     def copy(self, name: str, other: str) -> None:
-        """Copy a file within the store, and wait until the copy is complete."""
+        """Copy the file `name` to `other` within the store, and wait until the copy is complete."""
         self._run(f"{other} cannot be written", partial(self._copy, self._key(name), self._key(other)))
 
     def remove(self, *names: str) -> None:
-        """Delete files, in this order."""
+        """Delete files in the given order, ignoring those that do not exist."""
         for name in names:
             self._run(f"{name} cannot be deleted", partial(self._remove, self._key(name)))
 
@@ -328,7 +332,10 @@ class ObjectStore:
 
 
 def _is_copied_in_azure(files: Any, target: str) -> bool:
-    """Ask Azure for the status of a copy, which adlfs does not pass on."""
+    """Whether Azure has finished the copy to `target`. Raises TransientError if the copy has failed.
+
+    It asks Azure directly, because the adlfs file system `files` does not pass the status on.
+    """
     from fsspec.asyn import sync  # noqa: PLC0415 -- the operator has none
 
     container, blob, _ = files.split_path(target)

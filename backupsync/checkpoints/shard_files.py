@@ -22,20 +22,20 @@ _COPY_BYTES: Final = 16 * 1024 * 1024
 
 
 class StoredPiece(NamedTuple):
-    """Bytes of a tensor in one of the checkpoint's files."""
+    """A contiguous piece of a model's tensor: `size` bytes at `offset` within the entry `key` of `file`."""
 
     file: str | None
-    """None for zeros."""
+    """The file that holds the piece; None if the piece is all zeros."""
     key: str
     offset: int
     size: int
 
 
 class StoredTensor(Struct, frozen=True):
-    """A tensor of the whole model."""
+    """One tensor of a sharded checkpoint: its dtype, its shape, and its pieces in the shards' files."""
 
     dtype: str
-    """As safetensors names it."""
+    """The tensor's dtype, as safetensors names it."""
     shape: tuple[int, ...]
     pieces: tuple[StoredPiece, ...]
 
@@ -50,7 +50,10 @@ def is_sharded(document: Mapping[str, Any]) -> bool:
 def safetensors_header(
     tensors: Mapping[str, tuple[str, tuple[int, ...], int]], metadata: Mapping[str, str]
 ) -> bytes:
-    """Return the start of a safetensors file for tensors with this dtype, shape and size in bytes."""
+    """Return the header of a safetensors file, after which the tensors' bytes must follow in order.
+
+    `tensors` maps each tensor's name to its dtype, shape and size in bytes.
+    """
     header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
     offset = 0
     for name, (dtype, shape, size) in tensors.items():
@@ -62,7 +65,10 @@ def safetensors_header(
 
 
 def merge_shard_files(folder: Path, document: Mapping[str, Any], target: Path) -> dict[str, Any]:
-    """Write the checkpoint's tensors to the new file `target`, and return the document in format 1.
+    """Merge the shards' files of the checkpoint in `folder` into the new safetensors file `target`.
+
+    `document` is the contents of its `checkpoint.json`. The result is that document in the single-file format
+    1.
 
     Raises OSError, or ValueError if the document does not match the files.
     """
@@ -92,7 +98,7 @@ def merge_shard_files(folder: Path, document: Mapping[str, Any], target: Path) -
 
 
 class _Source:
-    """An open safetensors file."""
+    """One shard's open safetensors file, from which pieces of tensors are copied into a merged checkpoint."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file

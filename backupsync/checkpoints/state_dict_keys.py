@@ -18,12 +18,18 @@ _WRAPPERS: Final = frozenset({COMPILED, "module", "_checkpoint_wrapped_module"})
 
 
 def current_name(name: str) -> str:
-    """Strip the activation checkpointing wrapper from a first-version tensor name or pattern."""
+    """Remove the activation checkpointing wrapper's prefix from a tensor name or pattern.
+
+    BackupSync's first version kept that prefix in the names.
+    """
     return name.replace(_WRAPPER, "")
 
 
 def has_legacy_names(schema: Schema) -> bool:
-    """Whether the schema has tensor names from the first version that have since changed."""
+    """Whether any tensor's name contains the prefix of torch's activation checkpointing wrapper.
+
+    Only BackupSync's first version kept that prefix in the names.
+    """
     return any(current_name(entry.name) != entry.name for entry in schema.entries)
 
 
@@ -51,30 +57,40 @@ class KeyTranslator:
                     self._modules.setdefault(_unwrapped(parts[:end]), parts[:end])
 
     def key(self, saved: str) -> str:
-        """Return the model's key for a saved one, also for an old name that a load hook knows."""
+        """Return the model's `state_dict` key for the key `saved`, allowing for wrappers such as DDP.
+
+        If the model has no such tensor, only the module path is translated, as a load hook may know the old
+        name.
+        """
         if saved in self._keys:
             return saved
         module, _, name = saved.rpartition(".")
         return self._by_unwrapped.get(_unwrapped_key(saved)) or f"{self.module(module)}.{name}".lstrip(".")
 
     def module(self, saved: str) -> str:
-        """Return the model's path of a saved module; the root's path is empty."""
+        """Translate a module's dotted path in a saved `state_dict` into its path in the model.
+
+        They differ by wrappers such as DDP's `module`. The root module's path is empty.
+        """
         path = _unwrapped(saved.split(".") if saved else ())
         matched = next((end for end in range(len(path), -1, -1) if path[:end] in self._modules), 0)
         return ".".join([*self._modules.get(path[:matched], ()), *path[matched:]])
 
     def translate(self, saved: Mapping[str, T]) -> dict[str, T]:
-        """Return `saved` with the model's keys. Keys that would become the same one stay as they are."""
+        """Return the `state_dict` `saved` with its keys renamed to the model's, as by removing `module.`.
+
+        Keys that would collide after renaming stay as they are.
+        """
         keys = {key: self.key(key) for key in saved}
         counts = Counter(keys.values())
         return {keys[key] if counts[keys[key]] == 1 else key: value for key, value in saved.items()}
 
 
 def with_tied(tensors: Mapping[str, T], tied: Iterable[Sequence[str]]) -> dict[str, T]:
-    """Return `tensors` with every name of each group of tied weights, where the file has at least one.
+    """Return `tensors` with all names of each group of `tied` weights, if it has at least one of them.
 
-    safetensors keeps a tied tensor under one name only. Of several values the last wins, as it does in
-    `load_state_dict`.
+    safetensors keeps a tied tensor under one name only. If several names of a group have a value, the last
+    wins, as it does in `load_state_dict`.
     """
     filled = dict(tensors)
     for names in tied:

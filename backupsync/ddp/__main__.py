@@ -52,7 +52,7 @@ def _with_option_name(message: str) -> str:
 
 
 def main() -> None:
-    """Run the script."""
+    """Parse the command line, turn on DDP mode in this rank, and run the user's script or module."""
     parser = _parser()
     options = parser.parse_args()
     command = options.command

@@ -18,56 +18,71 @@ from backupsync.spec import SkipPolicy
 from backupsync.wire.ddp_messages import Decision, Done, Pace, Ready
 
 WARM_UP: Final = 2
-"""Iterations in which nothing is skipped, while their times are measured."""
+"""The number of iterations after the ranks start in which no backward pass is skipped, while their times are
+measured."""
 _GRACE: Final = 0.05
-"""The share of an iteration by which a rank may be late for a backward pass under IterationTime."""
+"""Under the skip policy IterationTime, the shortest time for which a late worker is awaited at a backward
+pass before it may skip it, as a fraction of an iteration."""
 _MAX_GRACE: Final = 2 * TOLERANCE
-"""The grace grows with the spread of the first N workers, but only to this share of an iteration, so that
-one late worker among them does not keep an even later one from skipping."""
+"""Under the skip policy IterationTime, the longest time for which a late worker is awaited at a backward pass
+before it may skip it, as a fraction of an iteration. The wait grows with the spread of the first N workers'
+arrival times. It is capped, so that one late worker among them cannot keep an even later one from
+skipping."""
 _DELAY_WORTH_ASKING: Final = 0.5
-"""A rank asks about late data from this fraction of the time that a pass's examples are worth. A skip pays
-only above the whole of that time; the rest is a margin, because the limit comes from earlier iterations."""
+"""How late a rank's data must be before the rank asks whether to skip its backward pass. The unit is the
+iteration time divided by the number of backward passes of all workers. Skipping lowers the time per trained
+example only for a delay above 1. This value is lower as a margin, because the iteration time is estimated
+from earlier iterations."""
 _CLEAR_CHANGE: Final = 1.25
-"""The factor by which the limit for late data must change, because each change is a message to all ranks."""
+"""The threshold from which a rank's data counts as late is updated only if it changes by this factor, because
+each update is a message to all ranks."""
 _MAX_OPEN: Final = 4096
-"""Passes that are remembered while an iteration stays incomplete, which bounds the aggregator's memory."""
+"""The most backward passes that are remembered for iterations which not all ranks have finished. It bounds
+the aggregator's memory."""
 
 
 class Update(NamedTuple):
-    """An iteration that all ranks have reported."""
+    """The times and the skipped backward passes of one DDP iteration that all ranks have reported."""
 
     iteration: int
     seconds: float
     saved_seconds: float
-    """The estimated time saved or, without backup workers, the time that one would have saved."""
+    """The estimated time that skipped backward passes saved in this iteration. With b = 0, the time that one
+    backup worker would have saved."""
     timeline: Timeline
     skips: Skips
-    """The passes that were skipped or, without backup workers, those that one would have skipped."""
+    """By rank, the indices of the backward passes that were skipped. In a job without backup workers, those
+    that would have been skipped with one."""
     costs: list[list[float]]
-    """By rank, the time of each pass on a machine that is not slow."""
+    """By rank, the forward and backward seconds of each micro-batch, scaled to a machine that is not slow."""
 
     @property
     def skipped_costs(self) -> list[float]:
-        """The costs of `skips`."""
+        """The seconds that each skipped micro-batch would take, forward and backward, on a normal machine."""
         return [self.costs[rank][index] for rank, indexes in self.skips.items() for index in indexes]
 
 
 @dataclass
 class _OpenPass:
-    """A backward pass of an iteration that is not complete yet."""
+    """Tracks which ranks have reached one backward pass of an unfinished iteration, and who may skip it."""
 
     arrivals: dict[int, Arrival] = field(default_factory=dict)
-    """By rank."""
+    """For each rank that has reached this backward pass, its `Ready` message and when that came."""
     ready_ranks: Counter[int] = field(default_factory=Counter)
-    """By worker."""
+    """By worker, how many of its ranks have reached this backward pass."""
     workers_ready_at: list[float] = field(default_factory=list)
-    """When each worker had all its ranks ready."""
+    """The times at which workers had all their ranks ready for this backward pass, earliest first."""
     permitted: set[int] = field(default_factory=set)
-    """The workers that may skip."""
+    """The workers that have been allowed to skip this backward pass; at most as many as the job has backup
+    workers."""
 
 
 class Decider:
-    """The decisions for one start of `workers` (N + b) workers with `processes` ranks each."""
+    """Decides which ranks of a DDP job may skip each backward pass.
+
+    The job has `workers` (N + b) workers with `processes` ranks each. At most `backups` (b) workers may skip
+    the same pass, and `policy` chooses them. A restart of the ranks needs a new instance.
+    """
 
     def __init__(
         self, workers: int, backups: int, processes: int = 1, policy: SkipPolicy = SkipPolicy.THROUGHPUT
@@ -82,23 +97,30 @@ class Decider:
         else:
             self.policy = IterationTime(self.history, workers)
         self.unequal_passes = False
-        """Whether ranks have had different numbers of passes in an iteration, which ends all skipping."""
+        """Whether ranks have had different numbers of backward passes in one iteration. From then on, no rank
+        may skip one."""
         self._passes: dict[tuple[int, int], _OpenPass] = {}
-        """By iteration and index."""
+        """The backward passes of unfinished iterations, by (iteration, index of the pass in the
+        iteration)."""
         self._deadlines: dict[tuple[int, int], float] = {}
-        """When the ranks that have not reached a pass are permitted to skip it, under IterationTime."""
+        """By (iteration, pass index), the time from which ranks that have not reached that backward pass may
+        skip it. Only the policy IterationTime sets these."""
         self._work: defaultdict[tuple[int, int], Work] = defaultdict(Work)
-        """By iteration and rank."""
+        """The forward and backward passes that the ranks have reported, by (iteration, rank)."""
         self._finished_ranks: defaultdict[int, set[int]] = defaultdict(set)
-        """The ranks that have reported the last pass of each iteration."""
+        """By iteration, the ranks that have reported finishing its last backward pass."""
         self._last_iteration: int | None = None
         self._last_ended_at = 0.0
         self._late_seconds: float | None = None
-        """The time between two passes from which a rank's data counts as late."""
+        """A rank's data counts as late if the rank spends more than this between a backward pass and the next
+        forward pass. None during the warm-up, and under the skip policy IterationTime."""
 
     @property
     def due(self) -> float | None:
-        """When `expire` must be called next."""
+        """The time at which `expire` must next be called to let late ranks skip a backward pass.
+
+        It is on the clock of the `now` arguments, and None if no deadline is pending.
+        """
         return min(self._deadlines.values(), default=None)
 
     @property
@@ -106,7 +128,7 @@ class Decider:
         return self.workers > 1 and len(self.history.seconds) >= WARM_UP and not self.unequal_passes
 
     def pace(self, rank: int) -> Pace:
-        """Return when a rank should ask for a decision."""
+        """Return the message that tells `rank` in which cases to ask whether to skip a backward pass."""
         if not self._is_deciding:
             return Pace(slow=False)
         has_backups = bool(self.backups)
@@ -114,7 +136,10 @@ class Decider:
         return Pace(slow=is_slow, late_seconds=self._late_seconds, asks_if_late=has_backups)
 
     def on_ready(self, rank: int, ready: Ready, now: float) -> Decision | None:
-        """Note that a rank is ready for a backward pass, and return the answer if it waits for one."""
+        """Record that a rank has reached a backward pass, and decide whether it skips that pass.
+
+        Return the answer to send, or None if the rank has not asked whether to skip (`ready.waits` is false).
+        """
         key = (ready.iteration, ready.index)
         worker = rank // self.processes
         arrival = Arrival(ready, now)
@@ -138,7 +163,10 @@ class Decider:
         return Decision(ready.iteration, ready.index, skip=should_skip and self._permit(open_pass, worker))
 
     def expire(self, now: float) -> list[tuple[int, Decision]]:
-        """Return the permissions, by rank, for the ranks that are late by now."""
+        """Let the ranks that are late at time `now` skip their backward pass, for at most b workers.
+
+        Return the messages to send, as (rank, decision) pairs.
+        """
         permissions = []
         expired = [key for key, deadline in self._deadlines.items() if deadline <= now]
         for iteration, index in expired:
@@ -157,7 +185,10 @@ class Decider:
         return permissions
 
     def on_done(self, rank: int, done: Done, now: float) -> Update | None:
-        """Note a rank's pass, and return the iteration if this report completes it."""
+        """Record that a rank has finished a backward pass.
+
+        Return the iteration's summary if all ranks have now finished it, else None.
+        """
         passes = self._work[done.iteration, rank].passes
         passes.append(self.history.add_pass(rank, done))
         del passes[:-_MAX_OPEN]
@@ -168,7 +199,11 @@ class Decider:
         return self._complete(done.iteration, now)
 
     def _on_worker_ready(self, key: tuple[int, int], open_pass: _OpenPass, now: float) -> None:
-        """Set the deadline of a pass once N workers have reached it, and remove it once all have."""
+        """Record that all ranks of one more worker have reached the backward pass `key`, (iteration, index).
+
+        Once N workers have, this sets the deadline after which the others may skip it. Once all have, it
+        removes that deadline.
+        """
         open_pass.workers_ready_at.append(now)
         ready_workers = len(open_pass.workers_ready_at)
         if ready_workers == self.workers:
@@ -186,7 +221,10 @@ class Decider:
         return worker in open_pass.permitted
 
     def _complete(self, iteration: int, now: float) -> Update:
-        """Learn from an iteration that all ranks have reported, and plan the next."""
+        """Record and summarize a DDP iteration that all ranks have reported.
+
+        This also plans which ranks skip a backward pass in the next iteration.
+        """
         work = [self._work[iteration, rank] for rank in range(len(self.history.ranks))]
         timeline = Timeline(work)
         last_indexes = {rank_work.passes[-1].done.index for rank_work in work}
@@ -214,7 +252,7 @@ class Decider:
         return Update(iteration, seconds, saved_seconds, timeline, skips, self._costs(work))
 
     def _predicted_skips(self, timeline: Timeline) -> Skips:
-        """Return the passes that one backup worker would have skipped, as far as they can be skipped."""
+        """Return, by rank, the backward passes that would have been skipped with one backup worker."""
         skips = {}
         for rank, chosen in self.policy.predict(timeline).items():
             passes = timeline.work[rank].passes
@@ -237,7 +275,11 @@ class Decider:
             self._update_late_seconds()
 
     def _update_late_seconds(self) -> None:
-        """Data is late if it exceeds the usual time between steps by a delay that is worth asking about."""
+        """Recompute the time between two steps above which a rank's data counts as late.
+
+        It is the usual time plus a delay from which skipping a backward pass may pay. Small changes are
+        ignored.
+        """
         timelines = self.history.timelines
         usual_seconds = min(map(_median_seconds_before_first_pass, timelines))
         delay_seconds = self.policy.part_of_iteration(
@@ -251,7 +293,7 @@ class Decider:
         self._late_seconds = late_seconds
 
     def _forget(self, iteration: int) -> None:
-        """Drop what is kept about this iteration and all earlier ones."""
+        """Discard the ranks' reports and the deadlines for this iteration and all earlier ones."""
         for table in (self._passes, self._deadlines, self._work):
             old_keys = [key for key in table if key[0] <= iteration]
             for key in old_keys:

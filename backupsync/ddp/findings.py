@@ -18,24 +18,33 @@ from backupsync.waiting.steps import MAX_SIZE_EXPONENT
 from backupsync.wire.ddp_messages import Done, Wait
 
 _MIN_ITERATIONS: Final = 5
-"""The iterations in which something must happen before it is reported, so that a single event is not."""
+"""The number of iterations that must show waiting, biased skipping or equal losses on all ranks before a
+warning reports it, so that a single event causes none."""
 _MIN_ITERATIONS_IF_AMBIGUOUS: Final = 3 * _MIN_ITERATIONS
-"""For a cause that looks like a slow machine at first. The history needs up to eleven iterations to tell."""
+"""The number of iterations in which ranks must wait before a warning blames costly batches or an unknown
+cause. Both look like a slow machine at first, and ruling that out takes up to eleven iterations."""
 _MIN_WAIT_SECONDS: Final = 0.02
-"""Seconds below which a wait is not worth a warning."""
+"""The seconds below which the wait of the other ranks for a late one is not worth a warning."""
 _MIN_SHARE: Final = 0.05
-"""The share of the training time that the waits of one kind must take."""
+"""The fraction of the training time that the ranks must have waited for one cause before a warning reports
+it."""
 _MIN_SHARE_OF_ITERATION: Final = 0.1
-"""The share of its iteration that a single wait must take to count. Ranks never arrive exactly together."""
+"""The fraction of an iteration for which the other ranks must wait for the slowest rank before that counts
+toward a warning. Ranks never arrive exactly together."""
 _ONE_WORKERS_SHARE: Final = 0.8
-"""A warning names a worker only if it has caused more than this share of the waiting."""
+"""A warning that ranks have waited names a specific worker only if that worker caused more than this fraction
+of the waiting."""
 _EXPLAINED_SHARE: Final = 0.5
-"""A cause is given for a wait if it explains more than this share, and so more than all others together."""
+"""A cause, such as late data, is blamed for a rank's delay only if it explains more than this fraction of it,
+and thus more than all other causes together."""
 _BIAS_FACTOR: Final = 1.3
-"""The factor in cost between the skipped and the computed mini-batches from which a bias is reported. The
-cost of a skipped pass is an estimate, so a small difference may be its error."""
+"""A warning about biased training is given only if the mini-batches whose backward pass was skipped differ
+from the others in compute time by more than this factor. The time of a skipped pass is an estimate, so a
+small difference may be its error."""
 _BIAS_STANDARD_ERRORS: Final = 4
-"""How sure that difference must be. It is tested after each skip, which gives chance many tries."""
+"""By how many standard errors the mini-batches whose backward pass was skipped must differ from the others in
+compute time for a warning about biased training. It is high because the test is repeated in every iteration
+with a skipped pass, which gives chance many tries."""
 _UNEQUAL: Final = Remark(
     reasons.SKIPPING_UNSAFE,
     "no more backward passes are skipped, because the ranks had different numbers of them in one iteration",
@@ -121,7 +130,11 @@ class Findings:
             yield Remark(cause.reason, fact, remedy)
 
     def _count_waits(self, update: Update, decider: Decider) -> dict[str, Remark]:
-        """Add the wait for the last rank of each stage to the totals, and return the causes by remedy."""
+        """Add up, by cause and worker, how long the ranks waited for the last one in this iteration.
+
+        Each collective is counted separately. Returns the warnings that explain these waits, keyed by their
+        advice text.
+        """
         causes: dict[str, Remark] = {}
         if decider.workers <= 1:
             return causes
@@ -140,9 +153,10 @@ class Findings:
 
 
 def _reference_costs(update: Update) -> Iterator[float]:
-    """Yield, for each skipped pass, the mean cost of the computed passes at the same position.
+    """Yield, for each skipped backward pass, the compute time to compare its micro-batch with.
 
-    The positions of a step may differ in cost, so a pass is not compared with those at other positions.
+    That is the mean time of the ranks that computed the micro-batch with the same index in the iteration.
+    Other indexes are left out, as they may differ in cost.
     """
     for rank, indexes in update.skips.items():
         for index in indexes:
@@ -155,7 +169,11 @@ def _reference_costs(update: Update) -> Iterator[float]:
 
 
 def _cause(update: Update, decider: Decider, rank: int, wait: float, ends_with: Wait | None) -> Remark | None:
-    """Explain why all ranks have waited for this one. The fact continues "the ranks have waited for it"."""
+    """Return a warning that explains why the other ranks waited for `rank`, or None if none is needed.
+
+    They waited `wait` seconds in the collective `ends_with`, which is None for DDP's all-reduce. The
+    warning's text continues the sentence "the ranks have waited 3 s for worker 1".
+    """
     work = update.timeline.work
     history = decider.history.ranks[rank]
     extra_other_seconds = work[rank].other_seconds - min(other.other_seconds for other in work)
@@ -176,7 +194,10 @@ def _cause(update: Update, decider: Decider, rank: int, wait: float, ends_with: 
 
 
 def _seconds_explained_by_size(work: list[Work], rank: int) -> float:
-    """Return the most extra time that a rank can need because its input is larger than the smallest."""
+    """Return the most extra time that `rank` can need because its input is larger than the smallest rank's.
+
+    `work` has each rank's input sizes and compute time in one iteration.
+    """
     sizes = [sum(pass_.done.size for pass_ in other.passes) for other in work]
     size_ratio = sizes[rank] / max(1, min(sizes))
     fastest_seconds = min(other.compute_seconds for other in work)

@@ -9,31 +9,38 @@ from backupsync import reasons
 from backupsync.reasons import Remark
 
 _STEP_SHARE: Final = 1 / 4
-"""The part for which a stop waits for a step, if nothing is known about what the script does on SIGTERM."""
+"""The fraction of the grace period for which a DDP job that is told to stop waits for the current step to end
+before it signals the script. It applies if nothing is known about what the script does on SIGTERM."""
 _STEP_SHARE_IF_SAVING: Final = 2 / 3
-"""The part with `savesOnSigterm`. Such a script saves between two steps, so a signal in the middle of one
-gains it nothing, and can leave one rank saving while another waits for it in a collective. The rest is for a
-script that never gets there, as in a long evaluation."""
+"""With `savesOnSigterm`, the fraction of the grace period for which a DDP job that is told to stop waits for
+the current step to end before it signals the script. Such a script saves between two steps, so a signal in
+the middle of one gains it nothing, and can leave one rank saving while another waits for it in a collective.
+The rest of the period is for a script whose step does not end in time, as in a long evaluation."""
 _JUDGED_ITERATIONS: Final = 5
-"""The fewest whose median ignores two long ones, such as an evaluation and the save that follows it."""
+"""The number of recent iterations whose median time is compared with the grace period. Five is the fewest
+whose median ignores two long ones, such as an evaluation and the save that follows it."""
 _ADVISED_ITERATIONS: Final = 2
-"""The grace period to advise, in iterations. A step that is a third longer then still fits its part."""
+"""The grace period that is advised if the current one is too short, as a multiple of the iteration time. Even
+a step that takes a third longer than usual then ends before the script is signalled."""
 
 
 def step_wait_seconds(grace_seconds: float, *, saves_on_sigterm: bool) -> float:
-    """Return how long a stop waits for a step to end, before the ranks are signalled wherever they are."""
+    """Return how long a DDP job that is told to stop waits for the current training step to end.
+
+    After that, the ranks get the signal to stop even in the middle of a step.
+    """
     return grace_seconds * (_STEP_SHARE_IF_SAVING if saves_on_sigterm else _STEP_SHARE)
 
 
 class GracePeriodCheck:
-    """Notices that the iterations of a job with `savesOnSigterm` are longer than a stop waits for them."""
+    """Warns if a job with `savesOnSigterm` has iterations too long to finish and save in its grace period."""
 
     def __init__(self) -> None:
         self._seconds: deque[float] = deque(maxlen=_JUDGED_ITERATIONS)
         self._has_warned = False
 
     def take(self, iteration_seconds: float, grace_seconds: float) -> Remark | None:
-        """Count an iteration, and return the warning when it first applies."""
+        """Record an iteration's time, and return a warning, only once, if the grace period is too short."""
         self._seconds.append(iteration_seconds)
         if self._has_warned or len(self._seconds) < _JUDGED_ITERATIONS:
             return None

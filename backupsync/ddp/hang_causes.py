@@ -10,7 +10,8 @@ from backupsync.wire.ddp_messages import Counts, Position
 Positions = Mapping[int, Position]
 
 _GPU_HAS_ARRIVED: Final = ("all_reduce", "waiting")
-"""The phases in which a GPU has nothing to do but communicate."""
+"""The values of `Position.gpu_phase` which show that a rank's GPU has finished computing and has reached the
+collective."""
 _GPU_WORK: Final = {
     "other": "the work before its forward pass",
     "forward": "its forward pass",
@@ -19,10 +20,11 @@ _GPU_WORK: Final = {
 
 
 class Cause(NamedTuple):
-    """How a value of `Hang.cause` is presented."""
+    """The wording and the advice that messages use for one cause of a hang (a value of `Hang.cause`)."""
 
     state: str
-    """Completes the sentence "the missing ranks are ..." in a message."""
+    """Describes the ranks that the others wait for, in words that follow "rank 3 is", such as "out of
+    data"."""
     remedy: str = ""
 
 
@@ -59,17 +61,18 @@ CAUSES: Final = {
 
 
 class Verdict(NamedTuple):
-    """Whom the ranks wait for."""
+    """The diagnosis of a hung DDP job: the cause, and the ranks that the others wait for."""
 
     cause: str
     ranks: list[int]
-    """Empty if the positions do not tell."""
+    """The ranks that the others wait for; empty if that cannot be told from where each rank is."""
     has_remedy: bool = True
-    """False if something else may have led to this state, so that the cause's remedy could mislead."""
+    """Whether to show the usual advice for this cause of a hang; False if something else, such as an
+    exception, may have led to it."""
 
 
 def waiting_ranks(positions: Positions) -> dict[int, Position]:
-    """Return the ranks that wait in a collective.
+    """Return the entries of `positions` (where each rank is) for the ranks that wait in a collective.
 
     Without the flight recorder, a rank also waits if it has started more collectives than another.
     """
@@ -83,7 +86,10 @@ def waiting_ranks(positions: Positions) -> dict[int, Position]:
 
 
 def find_late_ranks(positions: Positions, waiting: Positions) -> Verdict | None:
-    """Return the ranks that have not reached the collective in which the others wait, if there are any."""
+    """Return the ranks that have not reached the collective in which the others wait, with the cause.
+
+    Return None if there are no such ranks.
+    """
     groups = {position.group for position in waiting.values()}
     most = _extreme(max, positions.values())
     late = [
@@ -100,7 +106,10 @@ def find_late_ranks(positions: Positions, waiting: Positions) -> Verdict | None:
 
 
 def compare_waiting_ranks(waiting: Positions, counts: Mapping[int, Counts]) -> Verdict:
-    """Explain a standstill in which all ranks wait. Older ranks send no `counts`."""
+    """Diagnose a hang in which every rank waits in a collective, such as a mismatch or a stuck GPU.
+
+    `counts` has each rank's numbers of batches and backward passes. Ranks of older versions send none.
+    """
     conflicts = [groups for groups in _conflicts(waiting) if len(groups) > 1]
     if not conflicts:
         stuck = _ranks_with_stuck_gpus(waiting)
@@ -122,7 +131,10 @@ def compare_waiting_ranks(waiting: Positions, counts: Mapping[int, Counts]) -> V
 
 
 def unfinished_gpu_work(position: Position) -> str:
-    """Name what a rank's GPU has to finish before it can communicate; empty if there is nothing."""
+    """Name what a rank's GPU must finish before it can join a collective, such as "its forward pass".
+
+    The result is empty if there is nothing.
+    """
     return _GPU_WORK.get(position.gpu_phase, "")
 
 
@@ -133,7 +145,7 @@ def are_in_one_collective(positions: Iterable[Position]) -> bool:
 
 
 def grouped(ranks: Iterable[int], key: Callable[[int], Hashable]) -> list[list[int]]:
-    """Group ranks, the largest group first."""
+    """Group the ranks by their value of `key`, and return the groups, the largest first."""
     groups = defaultdict[Hashable, list[int]](list)
     for rank in ranks:
         groups[key(rank)].append(rank)
@@ -141,7 +153,7 @@ def grouped(ranks: Iterable[int], key: Callable[[int], Hashable]) -> list[list[i
 
 
 def _extreme(choose: Callable[[int, int], int], positions: Iterable[Position]) -> dict[str, int]:
-    """Return the fewest or the most collectives that a rank has started in each process group."""
+    """Return, by process group, the fewest or most collectives that a rank started (`choose`: min or max)."""
     counts: dict[str, int] = {}
     for position in positions:
         for group, count in position.started.items():
@@ -150,7 +162,11 @@ def _extreme(choose: Callable[[int, int], int], positions: Iterable[Position]) -
 
 
 def _is_behind(position: Position, awaited_groups: set[str], most_started: dict[str, int]) -> bool:
-    """Whether the waiting ranks can be waiting for a rank that does not wait itself."""
+    """Whether the rank at `position`, which is in no collective, may be one that the others wait for.
+
+    `awaited_groups` names the process groups in which they wait, with "" for an unknown one. `most_started`
+    has, by process group, the most collectives that any rank has started.
+    """
     if not position.started:  # it has no process group yet
         return True
     if not position.recorded:
@@ -160,7 +176,10 @@ def _is_behind(position: Position, awaited_groups: set[str], most_started: dict[
 
 
 def _had_fewer_batches(ended: list[int], counts: Mapping[int, Counts]) -> bool:
-    """Whether the ranks whose data has ended got fewer batches. Without counts, that is likeliest."""
+    """Whether the ranks in `ended`, whose data has run out, fetched fewer batches than some other rank.
+
+    Without counts it returns True, as that is the likeliest case.
+    """
     ended_batches = [counts[rank].batches for rank in ended if rank in counts]
     other_batches = [count.batches for rank, count in counts.items() if rank not in ended]
     if not ended_batches or not other_batches:
@@ -169,7 +188,10 @@ def _had_fewer_batches(ended: list[int], counts: Mapping[int, Counts]) -> bool:
 
 
 def _ranks_with_stuck_gpus(waiting: Positions) -> list[int]:
-    """A host queues a collective at once, but its GPU joins it only after all earlier kernels."""
+    """Return the ranks whose GPU is still computing while another GPU has reached the same collective.
+
+    A host queues a collective at once, but its GPU joins it only after all earlier kernels.
+    """
     if not are_in_one_collective(waiting.values()):
         return []
     if not any(position.gpu_phase in _GPU_HAS_ARRIVED for position in waiting.values()):
@@ -178,7 +200,10 @@ def _ranks_with_stuck_gpus(waiting: Positions) -> list[int]:
 
 
 def _conflicts(waiting: Positions) -> Iterator[list[list[int]]]:
-    """Yield ranks that should be in the same collective, grouped by the one that they are in."""
+    """Yield each set of waiting ranks that should all be in one collective, as a list of groups.
+
+    The ranks of a group are in the same collective, so more than one group means a mismatch.
+    """
     numbered = [rank for rank, position in waiting.items() if position.number is not None]
     for ranks in grouped(numbered, lambda rank: (waiting[rank].group, waiting[rank].number)):
         yield grouped(ranks, lambda rank: waiting[rank].collective)
@@ -194,6 +219,6 @@ def _conflicts(waiting: Positions) -> Iterator[list[list[int]]]:
 
 
 def _waits_for(waiter: Position, other: Position) -> bool:
-    """Whether `other` is in the process group in which `waiter` waits, and is behind it there."""
+    """Whether `other` belongs to the process group that `waiter` waits in, and began fewer collectives."""
     group = waiter.group
     return group in other.started and other.started[group] < waiter.started.get(group, 0)

@@ -24,38 +24,46 @@ from backupsync.waiting.totals import name_ranks
 from backupsync.wire.ddp_messages import IDLE_SECONDS, Counts, Heartbeat, Position
 
 HANG_SECONDS: Final = 60.0
-"""A shorter wait is common in a healthy job, as while one rank saves."""
+"""How long a DDP job's ranks must wait for another rank before that counts as a hang. A shorter wait is
+common in a healthy job, as while one rank saves."""
 MAY_BE_NORMAL: Final = "this is normal during a long download, compilation, evaluation or save"
 _HANG_ITERATIONS: Final = 10
-"""A job with long iterations must also have stood still for the time of this many."""
+"""A wait is reported as a hang only if it lasts this many times as long as an iteration, in addition to
+lasting `HANG_SECONDS`."""
 _STANDSTILL_SECONDS: Final = IDLE_SECONDS + 3
-"""By then, every rank that can answer has sent its position."""
+"""The time without progress in any rank after which the job is examined for a hang. By then, every rank that
+can answer has reported where it is."""
 _UNHEARD_SECONDS: Final = _STANDSTILL_SECONDS - 1
-"""A rank without a heartbeat for this long does not respond. It is one heartbeat less than a standstill,
-so that a rank that froze just after the last progress already counts when the standstill is described."""
+"""A rank that has sent no heartbeat for this long counts as unresponsive. It is one heartbeat less than
+`_STANDSTILL_SECONDS`, so that a rank that froze just after the last progress already counts when the job is
+first examined for a hang."""
 _LONGEST_GAP_SECONDS: Final = 2.0
-"""Heartbeats come every second. A gap beyond this may be a pause of the aggregator itself."""
+"""The most time that one gap between received heartbeats adds to the hang detector's clock. Heartbeats come
+every second, so a longer gap may be a pause of the aggregator itself."""
 _MAX_RANKS: Final = 16
-"""The missing ranks and workers that a job's status lists."""
+"""The most ranks, and the most workers, that a job's status lists as the cause of a hang."""
 _MAX_STACKS: Final = 8
-"""The different stacks that are logged."""
+"""The most distinct stack traces that are logged for a hang."""
 _MAX_PLACES: Final = 4
-"""The groups of ranks with equal positions or counts that a message lists."""
+"""The most groups of ranks that a message about a hang lists. Ranks form a group if they are at the same
+line, or have done the same amount of work."""
 _MAX_MESSAGE: Final = 1000
-"""A job's status allows 1,024 characters."""
+"""The longest description of a hang. A job's status allows 1,024 characters."""
 _SAME_COLLECTIVE: Final = (
     "this report cannot tell a fault of the network from a stuck GPU, or from tensors that do not match"
 )
 _COUNTS_MATTER: Final = ("OutOfData", "Exited", "Mismatch", "Unknown")
-"""With the other causes, the counts differ only because the missing rank is still in its step."""
+"""The causes of a hang whose message includes each rank's numbers of batches and backward passes. With the
+other causes, these differ only because the awaited rank is still in its step."""
 
 
 class Note(NamedTuple):
-    """Where the ranks are when none of them moves, and none waits for another. It is not a hang."""
+    """A message on where each rank is while none makes progress and none waits for another (not a hang)."""
 
     message: str
     places: frozenset[str]
-    """Equal when the ranks stop at the same lines again, as for the evaluation after each epoch."""
+    """The distinct descriptions of where the ranks are, such as their source lines. They identify a pause
+    that recurs, such as the evaluation after each epoch, so that it is logged only once."""
     unresponsive: list[int]
 
 
@@ -63,20 +71,26 @@ class Note(NamedTuple):
 class _Rank:
     heard_at: float = 0.0
     progress: int = -1
-    """That of its last heartbeat; negative before the first."""
+    """The counter in the rank's last heartbeat that changes when it communicates or finishes a backward pass;
+    negative before the first heartbeat."""
     node: str = ""
     position: Position | None = None
     counts: Counts | None = None
     gone: bool = False
-    """Whether its script has finished, or its connection has closed."""
+    """Whether the rank's script has finished, or its connection has closed."""
     at_exit: Position | None = None
-    """Where it is while it waits for the threads and exit functions of its finished script."""
+    """Where the rank is while it waits for the threads and exit functions of its finished script; None until
+    the script has finished."""
 
 
 class HangDetector:
-    """Follows one start of a job's ranks, of which `processes` consecutive ones are a worker.
+    """Finds out from heartbeats whether a DDP job stands still, and which ranks the others wait for.
 
-    Its clock runs only while heartbeats arrive, so an aggregator that was paused or cut off blames nobody.
+    `RankServer` creates one for each start of the ranks, and calls it from a single thread. It does no I/O:
+    it only describes a hang, and the operator or the local runner decides about a restart. A worker consists
+    of `processes` consecutive ranks, and counts as unreachable after `timeout` seconds without a heartbeat.
+    The detector's clock runs only while heartbeats arrive, so an aggregator that was paused or cut off blames
+    nobody.
     """
 
     def __init__(self, ranks: int, processes: int, timeout: float) -> None:
@@ -84,16 +98,20 @@ class HangDetector:
         self._processes = processes
         self._timeout = timeout
         self._workers_heard_at: dict[int, float] = {}
-        """When any process of each worker was last heard. A worker enters once its agent has been heard."""
+        """By worker, when any of its processes last sent a heartbeat. A worker is added at the first
+        heartbeat of its torchrun agent."""
         self._timer = SilenceTimer()
-        """It is never reset, and all times in this class are its readings."""
+        """The detector's clock, which leaves out pauses of the aggregator itself. It is never reset, and all
+        times in this class are its readings."""
         self._progressed_at = 0.0
         self._nobody_waited_at = 0.0
-        """The last time at which the ranks stood still, but none was waiting."""
+        """The last time at which no rank was making progress, but none was waiting for another either. The
+        duration of a hang is never counted from before it."""
         self._missing: list[int] = []
-        """The ranks that the others wait for in the current standstill."""
+        """The ranks that the others wait for, while the job makes no progress."""
         self._waiting: set[int] = set()
-        """The ranks that were last seen waiting. Without the flight recorder, they name no collective."""
+        """The ranks that were last seen waiting for others. They are tracked here because, without PyTorch's
+        flight recorder, their heartbeats name no collective."""
         self._has_trained = False
         self._batches_differ_since: int | None = None
 
@@ -102,7 +120,10 @@ class HangDetector:
         return self._timer.seconds
 
     def on_heartbeat(self, rank: int, beat: Heartbeat, now: float) -> None:
-        """Note a rank's heartbeat."""
+        """Record from a rank's heartbeat that it is alive, where in its code it is, and any progress.
+
+        `now` is the time of its arrival, in seconds.
+        """
         state = self._ranks[rank]
         worker = rank // self._processes
         state.heard_at = self._advance(now)
@@ -121,16 +142,19 @@ class HangDetector:
             state.position = beat.position
 
     def on_heartbeat_at_exit(self, rank: int, beat: Heartbeat, now: float) -> None:
-        """Note the heartbeat of a rank whose script has finished."""
+        """Record the heartbeat of a rank whose script has finished, but whose process has yet to exit.
+
+        `now` is the time of its arrival, in seconds.
+        """
         self._ranks[rank].heard_at = self._advance(now)
         self._ranks[rank].at_exit = beat.position
 
     def on_agent(self, worker: int, now: float) -> None:
-        """Note the heartbeat of a worker's agent."""
+        """Record that a heartbeat from a worker's torchrun agent arrived at the time `now`, in seconds."""
         self._workers_heard_at[worker] = self._advance(now)
 
     def on_progress(self, *, trained: bool = False) -> None:
-        """Note that some rank has made progress, or even `trained` a pass."""
+        """Record that some rank has made progress. `trained` says that it was a training pass."""
         self._progressed_at = self._clock
         self._missing = []
         self._has_trained |= trained
@@ -143,7 +167,10 @@ class HangDetector:
             self._batches_differ_since = iteration
 
     def on_stack(self, rank: int, position: Position | None) -> None:
-        """Note the position of a rank that cannot answer, which its agent has read; None once it finishes."""
+        """Record where an unresponsive rank is, from the stack that its worker's torchrun agent has read.
+
+        `position` is None once the rank's script has finished.
+        """
         self._ranks[rank].position = position
 
     def on_exit(self, rank: int) -> None:
@@ -151,11 +178,11 @@ class HangDetector:
         self._ranks[rank].gone = True
 
     def on_agent_exit(self, worker: int) -> None:
-        """Note that a worker ends, so that its silence is expected."""
+        """Record that a worker's torchrun agent is exiting, so that the worker is not reported as silent."""
         self._workers_heard_at.pop(worker, None)
 
     def silent_workers(self) -> dict[int, float]:
-        """Return for how long each silent worker has not been heard."""
+        """Map each worker that has sent no heartbeat within the timeout to its seconds of silence."""
         silences = {worker: self._clock - heard_at for worker, heard_at in self._workers_heard_at.items()}
         return {worker: seconds for worker, seconds in silences.items() if seconds >= self._timeout}
 
@@ -189,7 +216,10 @@ class HangDetector:
         return self._describe_standstill(verdict, positions, waiting, seconds)
 
     def note(self, iteration_seconds: float) -> Note | None:
-        """Return where the ranks are if none has moved for long, and none waits for another."""
+        """Describe where each rank is, if none has made progress for long and none waits for another.
+
+        Return None otherwise. Long means `HANG_SECONDS`, and several times `iteration_seconds`.
+        """
         exiting = {}
         for rank in range(len(self._ranks)):
             if position := self._exit_position(rank):
@@ -216,7 +246,7 @@ class HangDetector:
         return Note(message[: _MAX_MESSAGE - len(ending)] + ending, frozenset(states.values()), unresponsive)
 
     def describe_early_finish(self, finished: Collection[int]) -> str:
-        """Compare the `finished` ranks with others that have trained for longer; empty if there are none."""
+        """Return a message if the script has finished in some ranks while others trained on; else ""."""
         passes = {rank: counts.backward_passes for rank, counts in self._counts().items()}
         most_passes = max((count for rank, count in passes.items() if rank not in finished), default=0)
         early = sorted(rank for rank, count in passes.items() if rank in finished and count < most_passes)
@@ -226,7 +256,10 @@ class HangDetector:
         return "; ".join([*parts, *self._describe_counts()])[:_MAX_MESSAGE]
 
     def stacks(self) -> str:
-        """Return the ranks' stacks, those of the missing ranks first, and equal ones only once."""
+        """Return the ranks' stack traces as text: the awaited ranks first, and equal stacks only once.
+
+        At most `_MAX_STACKS` different stacks are included.
+        """
         positions = {
             rank: self._exit_position(rank) or state.position for rank, state in enumerate(self._ranks)
         }
@@ -261,7 +294,10 @@ class HangDetector:
         return {rank for rank in gone if rank // self._processes not in silent}
 
     def _positions(self) -> dict[int, Position]:
-        """Return the current position of each idle rank, and the last one of each rank that has failed."""
+        """Return, by rank, where in its code it is stuck, or where it last was if it has exited.
+
+        Ranks that are making progress, and unresponsive ones, are left out.
+        """
         exited = self._exited()
         return {
             rank: state.position
@@ -273,7 +309,11 @@ class HangDetector:
         return {rank: state.counts for rank, state in enumerate(self._ranks) if state.counts}
 
     def _find_missing(self, positions: Positions, waiting: Positions) -> Verdict:
-        """Blame a rank that answers first, because one that does not may only have lost the aggregator."""
+        """Return the ranks that the `waiting` ranks wait for, with the cause.
+
+        A late rank that sends heartbeats is blamed first, because one that sends none may only have lost its
+        connection to the aggregator.
+        """
         if late := find_late_ranks(positions, waiting):
             return late
         absent = [rank for rank in range(len(self._ranks)) if rank not in positions]
@@ -342,7 +382,11 @@ class HangDetector:
         ]
 
     def _describe_counts(self) -> list[str]:
-        """Return the counts of each group of ranks, the smallest first, unless they are all equal."""
+        """Describe how many batches and backward passes the ranks have done; empty if all are equal.
+
+        There is one phrase for each of at most `_MAX_PLACES` groups of ranks with equal counts, the smallest
+        group first. A last phrase says when the counts began to differ, if that is known.
+        """
         counts = self._counts()
         groups = grouped(counts, counts.__getitem__)
         if len(groups) < 2:
@@ -373,7 +417,11 @@ def describe_place(position: Position) -> str:
 
 
 def _describe_state(state: str, position: Position) -> str:
-    """An exception comes first, because it is the likeliest reason for everything else."""
+    """Return the phrase that says what a rank is doing and where: `state`, followed by its place.
+
+    If the rank is handling an exception, that replaces `state`, as it is the likeliest reason for everything
+    else.
+    """
     if position.exception:
         place = describe_place(structs.replace(position, exception=""))
         return f"handling {position.exception}" + (f", now {place}" if place else "")
@@ -382,7 +430,11 @@ def _describe_state(state: str, position: Position) -> str:
 
 
 def _describe_work(counts: Counts, everyone: Collection[Counts]) -> str:
-    """Give the counts that differ. Batches and backward passes explain each other, so they come together."""
+    """Describe how much work a rank has done, as in "fetched 9 batches and begun 8 backward passes".
+
+    Only counts that differ among all ranks (`everyone`) are mentioned. Batches and backward passes explain
+    each other, so they are given together.
+    """
     parts = []
     if len({(count.batches, count.backward_passes) for count in everyone}) > 1:
         if any(count.batches for count in everyone):

@@ -14,50 +14,63 @@ from backupsync.waiting.time_per_example import MIN_SECONDS
 from backupsync.wire.ddp_messages import Done
 
 WINDOW: Final = 8
-"""The iterations over which a skip must pay."""
+"""The number of recent iterations from which it is judged whether skipping backward passes saves time."""
 _LONG_WINDOW: Final = 2 * WINDOW
-"""The iterations that are kept to find inputs of a comparable size, and to average a loader's stalls."""
+"""The number of recent iterations that are kept, to compare ranks on inputs of similar size and to average a
+data loader's stalls."""
 _LATENESS_WINDOW: Final = 32
-"""The iterations from which the chance of being late is estimated."""
+"""The number of recent iterations from which it is estimated how often a healthy rank is late by chance."""
 _MEDIAN_OF: Final = 3
-"""The values that are kept of a measured time. It is the fewest whose median ignores one outlier."""
+"""How many recent values of a measured time are kept for taking their median. Three is the fewest whose
+median ignores one outlier."""
 
 _LATE_FACTOR: Final = 1.1
-"""The factor by which a rank must take longer than others with as much input, to be late in an iteration."""
+"""A rank counts as late in an iteration if its compute time is more than this many times that of other ranks
+with as much input."""
 _SIMILAR_SIZE: Final = 0.95
-"""An input of this relative size counts as equally large. Otherwise, a rank whose input is always slightly
-the largest could never be compared."""
+"""When ranks' step times are compared, another rank's input counts as equally large if it has at least this
+fraction of the size. Otherwise, a rank whose input is always slightly the largest could never be compared."""
 _MAX_SEARCHED: Final = 256
-"""How many inputs of the next sizes are searched for comparable ones. It bounds the work in a large job."""
+"""The limit on how many recorded steps are searched for ones of similar input size to compare a rank's step
+with. It bounds the work in a large job."""
 _MAX_PEERS: Final = 15
-"""The most inputs that a rank is compared with. Further ones are ever larger, and would hide its slowness."""
+"""The most steps of other ranks that a rank's step time is compared with. They are taken in order of input
+size, starting at the rank's own, so more would include much larger inputs and hide its slowness."""
 _SHORTEST_SECONDS: Final = 1e-9
-"""Stands in for a reported time of zero in a division."""
+"""The lower bound of a reported time that is used as a divisor, which prevents a division by zero."""
 
 _LATE_IF_SLOW: Final = 0.95
 _ON_TIME_IF_SLOW: Final = 0.05
-"""The chances that a slow machine is late in an iteration, and that it is not, as with a cheap batch."""
+"""The assumed probability that a slow machine is nevertheless on time in an iteration, as with a cheap batch.
+The test for slow machines uses it, with its complement `_LATE_IF_SLOW`."""
 _MIN_CHANCE: Final = 0.1
-"""The least chance that a healthy machine is late. Near zero, one late iteration would prove it slow."""
+"""In the test for slow machines, the lower bound of the estimated probability that a healthy machine is late
+in an iteration. If that were near zero, one late iteration would prove a machine slow."""
 _MAX_CHANCE: Final = 0.5
-"""The highest such chance. Near that of a slow machine, lateness would be no evidence at all."""
+"""In the test for slow machines, the upper bound of the estimated probability that a healthy machine is late
+in an iteration. If healthy machines were late about as often as slow ones, lateness would be no evidence at
+all."""
 _SLOW_EVIDENCE: Final = 6.5
-"""The log-likelihood ratio from which a machine counts as slow. It takes three late iterations in a row at
-`_MIN_CHANCE`, and eleven at `_MAX_CHANCE`."""
+"""The log-likelihood ratio from which a machine counts as slow. Reaching it takes three late iterations in a
+row if healthy machines are rarely late (`_MIN_CHANCE`), and eleven if they often are (`_MAX_CHANCE`)."""
 _MAX_EVIDENCE: Final = _SLOW_EVIDENCE + 2.7
-"""Limits the evidence, so that a recovery shows at once. One iteration on time then ends the verdict, or two
-if the other ranks are late more than a quarter of the time."""
+"""The cap on the log-likelihood ratio that a machine is slow, so that a recovery shows at once. After one
+iteration on time it no longer counts as slow, or after two if the other ranks are late more than a quarter of
+the time."""
 
 _FIRST_RECHECK: Final = 2
-"""Skipped passes after which a rank that was only slow in backward computes one, as it may have recovered.
-The number doubles each time, because all ranks wait for that pass if it has not."""
+"""After this many skipped backward passes in a row, a rank that was slow only in backward computes one, to
+see whether it has recovered. The number doubles each time, because all ranks wait for that pass if it has
+not."""
 _LAST_RECHECK: Final = 32
-"""The doubling ends here, so that a recovery is still noticed in a long job."""
+"""The most backward passes that a rank that is slow only in backward skips in a row before it computes one to
+be measured again. The interval stops doubling here, so that a recovery is still noticed in a long job."""
 _ALL_REDUCE_NOISE: Final = 0.02
-"""The share of an iteration by which the all-reduce may take longer without that being blamed on a skip."""
+"""The fraction of an iteration by which the all-reduce may take longer than usual before the delay is blamed
+on a rank that skipped its backward pass."""
 _FORGET_ITERATIONS: Final = 200
-"""Iterations without a skip after which its cost is measured anew. Only a skip measures that cost, so one
-high value would otherwise prevent all further skips."""
+"""After this many iterations without a skipped backward pass, the estimated overhead of a skip is reset to
+zero. Only a skip measures that overhead, so one high value would otherwise prevent all further skips."""
 
 
 def _zeros(count: int) -> deque[float]:
@@ -66,56 +79,66 @@ def _zeros(count: int) -> deque[float]:
 
 @dataclass
 class RankHistory:
-    """A rank's recent times."""
+    """The recent timings of one rank of a DDP job, and the evidence that its machine is slow."""
 
     last: Done | None = None
-    """Its latest report."""
+    """The rank's report of its latest forward and backward pass; None before the first."""
     ratios: deque[float] = field(default_factory=lambda: deque(maxlen=_MEDIAN_OF))
-    """Backward time over forward time, in passes that it computed."""
+    """The rank's backward time divided by its forward time, in its last few passes that were not skipped."""
     skip_seconds: deque[float] = field(default_factory=lambda: _zeros(_MEDIAN_OF))
-    """What its backward passes took when it skipped them."""
+    """The seconds that the rank's last few skipped backward passes still took, which is the overhead of
+    skipping one."""
     skipped_in_a_row: int = 0
     recheck: int = _FIRST_RECHECK
-    """The skips in a row after which its backward pass is assumed to have recovered."""
+    """After how many skipped backward passes in a row the rank is assumed to have recovered, so that it
+    computes one and is measured again."""
     usual_other: deque[float] = field(default_factory=lambda: _zeros(_MEDIAN_OF))
-    """By how much its time between passes has exceeded that of the other ranks, while it did not skip."""
+    """The seconds by which the rank's time outside forward and backward, such as data loading, exceeded the
+    median of all ranks. It covers the last few iterations before which this rank had not skipped a backward
+    pass."""
     extra_other: deque[float] = field(default_factory=lambda: deque(maxlen=_LONG_WINDOW))
-    """What its skips have added to that, in each iteration."""
+    """For each recent iteration after the rank skipped a backward pass, the extra seconds that it then spent
+    outside forward and backward, as when its data loader cannot keep up."""
     late: deque[bool] = field(default_factory=lambda: deque(maxlen=_LATENESS_WINDOW))
-    """Whether it was late in recent iterations without counting as a slow machine."""
+    """For each recent iteration, whether the rank was late in it while not counting as a slow machine. This
+    shows how often healthy ranks are late by chance."""
     factors: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
-    """Its time over that of other ranks, since it has begun to be late."""
+    """The rank's compute time divided by that of other ranks with similar inputs, in each recent iteration
+    since it began to be late."""
     evidence: float = 0.0
-    """The log-likelihood ratio of a slow machine against lateness by chance."""
+    """The log-likelihood ratio that the rank's machine is slow, rather than late by chance."""
 
     @property
     def ratio(self) -> float:
-        """The usual backward time over forward time."""
+        """The rank's median recent ratio of backward time to forward time; 0 if unknown."""
         return median(self.ratios or [0.0])
 
     @property
     def is_slow(self) -> bool:
-        """Whether it counts as a slow machine."""
+        """Whether the rank has been late so consistently that its machine counts as slow."""
         return self.evidence >= _SLOW_EVIDENCE
 
     @property
     def is_due_for_recheck(self) -> bool:
-        """Whether it has skipped for so long that its backward time must be measured again."""
+        """Whether the rank has skipped so many backward passes in a row that it should time one again."""
         return self.skipped_in_a_row >= self.recheck
 
     @property
     def slowdown(self) -> float:
-        """The factor by which its machine is slower than the others; 1 if in doubt."""
+        """The factor by which the rank's machine is slower than the others; 1 unless it counts as slow."""
         return max(1.0, median(self.factors)) if self.is_slow else 1.0
 
     @property
     def loader_wait(self) -> float:
-        """The part of an iteration's saving that it then spends waiting for a loader that cannot keep up."""
+        """The mean extra seconds that the rank waits for its data loader after skipping a backward pass.
+
+        If the loader cannot keep up, this reduces the time that skipping saves.
+        """
         without_longest = sorted(self.extra_other)[:-1]  # the longest may have been a checkpoint
         return fmean(without_longest or [0.0])
 
     def judge(self, factor: float, chance: float) -> None:
-        """Update a CUSUM test of "a slow machine" against "late by chance, as often as the other ranks".
+        """Update the CUSUM test of whether this rank's machine is slow, or only late by chance.
 
         `factor` is its time over that of other machines, and `chance` is how often those are late.
         """
@@ -130,7 +153,10 @@ class RankHistory:
 
 
 class _Cost(NamedTuple):
-    """One rank's input and time in one iteration. They sort by size, and then the latest first."""
+    """One rank's input size and compute time in one iteration.
+
+    Instances sort by input size, and for equal sizes the latest iteration comes first.
+    """
 
     size: int
     minus_iteration: int
@@ -139,7 +165,7 @@ class _Cost(NamedTuple):
     seconds: float
 
     def covers(self, other: "_Cost") -> bool:
-        """Whether this input has about as many examples as the other or more, and no shorter ones."""
+        """Whether this input is about as much work as `other` or more, in number and length of examples."""
         as_long = self.size * other.examples >= _SIMILAR_SIZE * other.size * self.examples
         return as_long and self.examples >= _SIMILAR_SIZE * other.examples
 
@@ -149,53 +175,71 @@ class _LongestBackward(NamedTuple):
 
     seconds: float
     size: int
-    """The size of its input."""
+    """The number of elements in the input tensors of the longest backward pass so far, used to scale its time
+    to other inputs."""
 
 
 class History:
-    """Learns from the reports of all ranks, of which `processes` consecutive ones share a machine."""
+    """Estimates the speed of each rank of a DDP job, and the overhead of skipping a backward pass.
+
+    `decisions.py` creates it, and adds each reported pass and each finished iteration. The skip policies
+    decide from it. It does no I/O, and is called on one thread. `processes` is the number of consecutive
+    ranks that share a machine.
+    """
 
     def __init__(self, ranks: int, processes: int) -> None:
         self.ranks = [RankHistory() for _ in range(ranks)]
         self.processes = processes
         self.timelines: deque[Timeline] = deque(maxlen=_LONG_WINDOW)
-        """The latest first."""
+        """The timings of all ranks in each recent iteration, the latest first."""
         self.seconds: deque[float] = deque(maxlen=WINDOW)
         """How long recent iterations took."""
         self.plain_seconds: deque[float] = deque(maxlen=WINDOW)
-        """How long they would have taken without skips."""
+        """How long recent iterations would have taken if no rank had skipped a backward pass."""
         self._costs: deque[list[_Cost]] = deque(maxlen=_LONG_WINDOW)
-        """For each recent iteration, the latest first, the cost of each rank."""
+        """For each recent iteration, the latest first, the input size and compute time of each rank."""
         self._usual_all_reduce: deque[float] = deque(maxlen=_MEDIAN_OF)
-        """The wait for the all-reduce in iterations whose last pass no rank skipped."""
+        """The seconds that even the slowest rank waited for the all-reduce, in recent iterations whose last
+        backward pass no rank skipped."""
         self._lost_overlap = _zeros(_MEDIAN_OF)
         self._iterations_since_skip = 0
         self._longest = _LongestBackward(0.0, 1)
         self._deficits: defaultdict[int, float] = defaultdict(float)
-        """The weight that each position has lost so far."""
+        """For each micro-batch index within an iteration, how much weight in the gradient it has lost in
+        total, because its backward pass was skipped more often than those at other indexes."""
         self._iterations = 0
         self._previously_skipping = set[int]()
-        """The ranks that skipped a pass in the previous iteration."""
+        """The ranks that skipped a backward pass in the previous iteration."""
 
     @property
     def passes(self) -> int:
-        """The most passes that a recent iteration had."""
+        """The most backward passes per rank (gradient accumulation steps) that a recent iteration had."""
         return max(timeline.passes for timeline in self.timelines)
 
     @property
     def lost_overlap(self) -> float:
-        """How much longer the all-reduce takes after a skipped pass, because it does not overlap it."""
+        """The extra seconds that DDP's all-reduce takes if a rank skips an iteration's last backward pass.
+
+        The all-reduce normally overlaps with that pass. The value is 0 until it has been measured.
+        """
         return median(self._lost_overlap)
 
     def backward_ratio(self, rank: int) -> float:
-        """Return the ratio on which to decide. After some skips, it assumes that backward has recovered."""
+        """Return the ratio of backward to forward time with which to estimate the backward passes of `rank`.
+
+        After the rank has skipped several in a row, it is at most the median of all ranks, as the rank may
+        have recovered.
+        """
         history = self.ranks[rank]
         if history.is_due_for_recheck:
             return min(history.ratio, median(other.ratio for other in self.ranks))
         return history.ratio
 
     def add_pass(self, rank: int, done: Done) -> Pass:
-        """Note a report, and estimate what the rank did not do."""
+        """Record a rank's report of one forward and backward pass, and return it with two estimates added.
+
+        They are the time of the backward pass if it is computed, and the time that skipping it saves.
+        """
         history = self.ranks[rank]
         if done.skipped:
             history.skip_seconds.append(done.backward)
@@ -227,7 +271,11 @@ class History:
         return saved
 
     def add_weights(self, passes: int, skips: Skips) -> None:
-        """Note how the skips of an iteration have shifted the weight between its positions."""
+        """Record how an iteration's skipped backward passes shifted the weights of its micro-batches.
+
+        `passes` is the number of micro-batches per rank. A micro-batch index at which more ranks skipped than
+        at others has lost weight in the gradient. `positions` evens that out later.
+        """
         computed = []
         for index in range(passes):
             skipping_ranks = sum(index in indexes for indexes in skips.values())
@@ -237,9 +285,11 @@ class History:
             self._deficits[index] += 1 - weight
 
     def positions(self, count: int, candidates: Iterable[int], limit: float) -> list[int]:
-        """Choose up to `count` passes to skip, so that no position loses more weight than `limit` in total.
+        """Choose up to `count` of the micro-batch indexes `candidates` whose backward pass is to be skipped.
 
-        Passes may have different losses. Skipping them in turn keeps their weights the same on average.
+        Micro-batches at different indexes may have different losses, so they are skipped in turn, which keeps
+        their weights in the gradient equal on average. Unless `count` covers all passes, an index that has
+        already lost more weight than `limit` is not chosen. An index's full weight in one iteration is 1.
         """
         # Among equals, the later pass comes first.
         least_deficit_first = sorted(candidates, key=lambda index: (self._deficits[index], -index))
@@ -249,7 +299,7 @@ class History:
         return [index for index in chosen if self._deficits[index] <= limit]
 
     def _estimate_backward(self, history: RankHistory, done: Done) -> float:
-        """Return how long a skipped backward pass would have taken."""
+        """Return the seconds that the skipped backward pass in a rank's report `done` would have taken."""
         estimate = history.ratio * done.forward
         # A long forward pass may have had a pause. So the estimate is limited by the rank's previous pass,
         # or by the longest backward pass so far, scaled to this machine and this input.
@@ -261,7 +311,7 @@ class History:
         return max(done.backward, estimate)
 
     def _learn_backward(self, history: RankHistory, done: Done) -> None:
-        """Note the time of a computed backward pass."""
+        """Update a rank's ratio of backward to forward time from a backward pass that it has computed."""
         if history.is_due_for_recheck:
             history.ratios.clear()
             history.recheck = min(2 * history.recheck, _LAST_RECHECK)
@@ -307,7 +357,10 @@ class History:
         return lost
 
     def _judge_speeds(self, timeline: Timeline) -> None:
-        """Compare each rank with other machines on inputs that are as large as its own, or just larger."""
+        """Update each rank's test for a slow machine with the iteration in `timeline`.
+
+        A rank is compared with other machines on inputs that are as large as its own, or just larger.
+        """
         latest_costs = [self._cost(rank, work.passes) for rank, work in enumerate(timeline.work)]
         self._costs.appendleft(latest_costs)
         pool = sorted(chain.from_iterable(self._costs))
@@ -327,7 +380,11 @@ class History:
             history.judge(factor, min(max(chance, _MIN_CHANCE), _MAX_CHANCE))
 
     def _peers(self, pool: list[_Cost], cost: _Cost, min_size: float, excluded: set[int]) -> list[float]:
-        """Return the times of other workers on the smallest inputs from `min_size` on that cover `cost`."""
+        """Return the compute times of other workers' steps with which the step `cost` can fairly be compared.
+
+        These are the steps in `pool` with the smallest inputs that have at least `min_size` and are about as
+        much work or more. Ranks in `excluded` are left out.
+        """
         other_ranks = len(self.ranks) - self.processes - len(excluded - {cost.rank})
         wanted = min(_MAX_PEERS, max(1, other_ranks))
         worker = cost.rank // self.processes

@@ -16,64 +16,88 @@ from backupsync.waiting.time_per_example import MIN_SECONDS, pays
 from backupsync.wire.ddp_messages import Ready
 
 TOLERANCE: Final = 0.1
-"""The share of an iteration by which a rank may finish late under IterationTime."""
+"""Under the skip policy IterationTime, the fraction of an iteration by which a rank may finish after the N-th
+fastest worker without skipping a backward pass. N is the number of workers minus the backup workers."""
 _COSTLY_FORWARD: Final = 1.25
-"""A batch whose forward pass takes this much longer than usual is computed even if its data was late.
-Costly batches are often slow to load too, and skipping them would bias the training."""
+"""A rank whose data was late does not skip the backward pass if the forward pass took more than this many
+times as long as usual. Costly batches are often slow to load too, and skipping them would bias the
+training."""
 _COSTLY_SIZE: Final = 1.1
-"""So is a batch whose input is this much larger than usual. Sizes have no noise, so the margin is smaller."""
+"""A rank whose data was late does not skip the backward pass if the batch's input is more than this many
+times the usual size, as that would bias the training. Sizes have no noise, so the margin is smaller than for
+times."""
 _TOLERATED_EXCESS: Final = 0.25
-"""The part of a backward pass by which a slow rank may finish after the slowest one. Without it, a rank that
-is slightly behind would lose a whole pass's examples to save almost no time."""
+"""When several slow ranks skip backward passes, the fraction of a backward pass by which one may finish after
+the slowest, instead of skipping one more. Without it, a rank that is slightly behind would lose a whole
+pass's examples to save almost no time."""
 
 
 class Arrival(NamedTuple):
-    """A rank's `Ready`, and when it came."""
+    """A rank's message that it is ready for a backward pass, and the time at which it was received."""
 
     ready: Ready
     at: float
 
 
 class _Choice(NamedTuple):
-    """The passes that a rank skips in one iteration."""
+    """The indexes of the backward passes that a rank is to skip in one iteration."""
 
     iteration: int
     indexes: set[int]
 
 
 class Policy(ABC):
-    """Decides for `workers` workers. `backups` is at least 1: a job without any asks what one would do."""
+    """Base class of the policies that choose which backward passes the ranks of a DDP job skip.
+
+    `workers` includes the backup workers. The attribute `backups` is their number, but at least 1: in a job
+    without any, the policy predicts what one would skip.
+    """
 
     pushes: ClassVar[bool] = False
-    """Whether any rank that is late may skip, without asking."""
+    """Whether the aggregator sends any late rank a permission to skip its backward pass, without being
+    asked."""
 
     def __init__(self, history: History, workers: int) -> None:
         self.history = history
         self.workers = workers
         self.backups = 1
         self.asking: set[int] = set()
-        """The ranks that should ask before each backward pass."""
+        """The ranks that are slow, and must ask the aggregator before each backward pass whether to skip
+        it."""
         self.latest = [Arrival(Ready(-1, 0, 0.0), 0.0)] * len(history.ranks)
-        """The last pass that each rank has reached."""
+        """By rank, the latest backward pass that it has reached, and when it did."""
 
     @abstractmethod
     def plan(self) -> None:
-        """Update `asking` after an iteration."""
+        """After an iteration, choose the ranks that must ask before each backward pass whether to skip it."""
 
     @abstractmethod
     def skips(self, rank: int, arrival: Arrival, arrivals: Mapping[int, Arrival]) -> bool:
-        """Whether a rank should skip a pass, given the ranks that have reached it."""
+        """Whether `rank` should skip the backward pass that it has just reached (`arrival`).
+
+        `arrivals` has all ranks that have reached that pass so far.
+        """
 
     @abstractmethod
     def predict(self, timeline: Timeline) -> Skips:
-        """Return what one backup worker would have skipped in the iteration that has just ended."""
+        """Return, by rank, the backward passes that one backup worker would have let the ranks skip.
+
+        `timeline` has the times of the iteration that has just ended, in a job without backup workers.
+        """
 
     def part_of_iteration(self, fraction: float) -> float:
-        """Return a part of the shortest recent iteration, in seconds. Others may include an evaluation."""
+        """Return `fraction` of the shortest recent iteration's time, in seconds, and at least 5 ms.
+
+        The shortest is used because longer ones may include an evaluation.
+        """
         return max(MIN_SECONDS, fraction * min(self.history.seconds, default=0.0))
 
     def positions(self, count: int, candidates: range | list[int]) -> list[int]:
-        """Choose up to `count` of these passes, as far as the weights of the positions allow it."""
+        """Choose up to `count` of the micro-batch indexes `candidates` whose backward pass is to be skipped.
+
+        The indexes are skipped in turn over the iterations, so that all contribute about equally to the
+        gradients. One that has been left out too much is not chosen, unless all passes are skipped.
+        """
         return self.history.positions(count, candidates, self.backups / self.workers)
 
     def _worker(self, rank: int) -> int:
@@ -81,25 +105,32 @@ class Policy(ABC):
 
 
 class Throughput(Policy):
-    """Skips for a slow machine or for late data, and only if that lowers the time per trained example.
+    """The policy that skips a backward pass only if that lowers the time per trained example.
 
-    A slow machine's skips are planned from earlier iterations, so they do not depend on its current batch.
+    It skips only for a slow machine or for late data. A slow machine's skipped passes are planned from
+    earlier iterations, so they do not depend on its current batch.
     """
 
     def __init__(self, history: History, workers: int) -> None:
         super().__init__(history, workers)
         self._skips_per_iteration: dict[int, int] = {}
-        """How many passes of an iteration each slow rank skips."""
+        """For each slow rank, how many backward passes it is planned to skip in each iteration."""
         self._chosen: dict[int, _Choice] = {}
-        """For each rank, the choice in its latest iteration."""
+        """For each rank, the backward passes that were chosen to be skipped in its latest iteration."""
 
     def plan(self) -> None:
-        """Choose the skips that would have given the lowest time per example in the last iterations."""
+        """Choose how many backward passes each slow rank skips per iteration.
+
+        The choice is the one that would have given the lowest time per example in the last iterations.
+        """
         self._skips_per_iteration = self._best_option()
         self.asking = set(self._skips_per_iteration)
 
     def skips(self, rank: int, arrival: Arrival, arrivals: Mapping[int, Arrival]) -> bool:
-        """Whether the plan has this pass, or a skip makes up for late data."""
+        """Whether `rank` should skip the backward pass that it has reached.
+
+        It should if that was planned for its slow machine, or if the skip makes up for late data.
+        """
         ready = arrival.ready
         choice = self._chosen.get(rank)
         if choice is None or choice.iteration != ready.iteration:
@@ -110,7 +141,7 @@ class Throughput(Policy):
         return ready.index in choice.indexes
 
     def predict(self, timeline: Timeline) -> Skips:
-        """Return what `skips` has chosen."""
+        """Return, by rank, the backward passes that this policy chose to skip in the iteration just ended."""
         iteration = timeline.work[0].passes[-1].done.iteration
         return {
             rank: choice.indexes
@@ -119,7 +150,10 @@ class Throughput(Policy):
         }
 
     def _best_option(self) -> dict[int, int]:
-        """Replay recent iterations with each option, and return the best one that pays, if any."""
+        """Return how many backward passes per iteration each slow rank should skip; empty if no skip pays.
+
+        Recent iterations are replayed with each option, and the one with the lowest time per example wins.
+        """
         history = self.history
         slow_ranks = [rank for rank, rank_history in enumerate(history.ranks) if rank_history.is_slow]
         if not slow_ranks:
@@ -142,10 +176,11 @@ class Throughput(Policy):
         return best_option
 
     def _options(self, slow_ranks: list[int], window: list[Timeline]) -> Iterator[dict[int, int]]:
-        """Yield the numbers of passes that slow ranks could skip. `slow_ranks` has the slowest first.
+        """Yield candidate plans, each of which maps slow ranks to the backward passes to skip per iteration.
 
-        The slowest rank skips each possible number of passes. The slow ranks of up to b workers skip as many
-        as they then need to keep up with it.
+        `slow_ranks` has the slowest first, and `window` has the recent iterations. The slowest rank skips
+        each possible number of passes. Other slow ranks skip as many as they then need to keep up with it. No
+        plan involves more workers than there are backup workers.
         """
         passes = max((timeline.passes for timeline in window), default=0)
         full_seconds = {}
@@ -171,7 +206,10 @@ class Throughput(Policy):
                 yield option
 
     def _replay(self, option: dict[int, int], window: list[Timeline]) -> tuple[float, float]:
-        """Return the mean seconds that an option would have saved, and the share of examples left out."""
+        """Replay the iterations in `window` as if each rank skipped `option[rank]` backward passes in each.
+
+        Return the mean seconds saved per iteration, and the mean fraction of examples left out.
+        """
         savings = []
         shares = []
         for turn, timeline in enumerate(window):
@@ -184,7 +222,11 @@ class Throughput(Policy):
         return fmean(savings) - loader_wait, fmean(shares)
 
     def _planned(self, rank: int, ready: Ready) -> list[int]:
-        """Return the positions that a slow rank skips in this iteration, unless it has recovered."""
+        """Return the indexes of the backward passes that a slow rank skips in this iteration.
+
+        The list is empty if no skips are planned for the rank, or its forward time shows that it has
+        recovered.
+        """
         if rank not in self._skips_per_iteration:
             return []
         # It has recovered if its forward time is nearer to a normal one than to its slow ones, as a ratio.
@@ -196,7 +238,11 @@ class Throughput(Policy):
     def _for_late_data(
         self, rank: int, arrival: Arrival, arrivals: Mapping[int, Arrival], chosen: set[int]
     ) -> list[int]:
-        """Return the further positions that a rank skips to make up for its late data."""
+        """Return the indexes of further backward passes that a rank skips to make up for late data.
+
+        `chosen` has those that it already skips in this iteration. `arrival` is its message that it has
+        reached a backward pass, and `arrivals` has those of all ranks that have reached that pass.
+        """
         ready = arrival.ready
         timeline = self.history.timelines[0]
         skipping_workers = {self._worker(rank), *map(self._worker, self._skips_per_iteration)}
@@ -226,11 +272,15 @@ class Throughput(Policy):
         return self._positions_that_pay(candidates, delay, avoidable)
 
     def _end_of_backward(self, rank: int, arrival: Arrival) -> float:
-        """Return when a rank will have computed the backward pass that it has reached."""
+        """Predict when a rank will finish the backward pass that it has reached, on `arrival.at`'s clock."""
         return arrival.at + self.history.ranks[rank].ratio * arrival.ready.forward
 
     def _positions_that_pay(self, candidates: list[int], delay: float, avoidable: float) -> list[int]:
-        """Choose skips that make up for `delay` seconds. Each avoids `avoidable` seconds, and must pay."""
+        """Choose which backward passes a rank skips to make up for being `delay` seconds late.
+
+        `candidates` and the result are micro-batch indexes. Each skip saves the rank `avoidable` seconds, and
+        is chosen only if it lowers the time per trained example.
+        """
         if delay <= 0 or avoidable <= 0:
             return []
         passes = self.history.timelines[0].passes
@@ -249,7 +299,7 @@ class Throughput(Policy):
         return picked
 
     def _is_costly(self, rank: int, ready: Ready) -> bool:
-        """Whether this batch is larger than usual, or its forward pass took longer."""
+        """Whether the rank's current batch has a clearly larger input or slower forward pass than usual."""
         sizes: list[int] = []
         for timeline in islice(self.history.timelines, WINDOW):
             for work in timeline.work:
@@ -260,7 +310,10 @@ class Throughput(Policy):
         return is_larger or is_slower
 
     def _forward_times(self, rank: int, index: int) -> list[float]:
-        """Return a rank's recent times at this position; for a slow machine, those since it has been slow."""
+        """Return a rank's forward times for micro-batch `index` in recent iterations.
+
+        For a slow machine, only the iterations since it became slow are included.
+        """
         history = self.history.ranks[rank]
         iterations = len(history.factors) if history.is_slow else WINDOW
         times = []
@@ -272,22 +325,23 @@ class Throughput(Policy):
 
 
 class IterationTime(Policy):
-    """Skips whenever that shortens the iteration.
+    """The policy that lets a late rank skip a backward pass whenever that shortens the iteration.
 
-    A rank that was slow in the last iteration asks, and skips if it would finish well after N other workers.
-    This covers a slow rank that is on time only because it skipped the earlier micro-batches.
+    A rank that was slow in the last iteration asks the aggregator before each pass, and skips it if it would
+    finish well after N other workers, where N is the number of workers minus the backup workers. This covers
+    a slow rank that is on time only because it skipped the earlier micro-batches.
     """
 
     pushes = True
 
     def plan(self) -> None:
-        """Find the ranks that were slow in the last iteration."""
+        """Make the last iteration's slow ranks ask before each backward pass whether to skip it."""
         full_seconds = [work.full_seconds for work in self.history.timelines[0].work]
         limit = self._latest_tolerated(self._by_worker(full_seconds))
         self.asking = {rank for rank, seconds in enumerate(full_seconds) if seconds > limit}
 
     def skips(self, rank: int, arrival: Arrival, arrivals: Mapping[int, Arrival]) -> bool:  # noqa: ARG002
-        """Whether this is one of the passes that the rank must skip to finish with the others."""
+        """Whether `rank` must skip its current backward pass to finish in time with the other workers."""
         ready = arrival.ready
         if not ready.waits:
             return False
@@ -316,7 +370,10 @@ class IterationTime(Policy):
         return ready.index in self.positions(skip_count, remaining)
 
     def predict(self, timeline: Timeline) -> Skips:
-        """Return the passes that the slowest worker needs to skip to finish with the second slowest."""
+        """Return, by rank, the backward passes that one backup worker would have let the slowest worker skip.
+
+        They are as many as it needs to finish at about the same time as the second slowest.
+        """
         worker_seconds = self._by_worker([work.full_seconds for work in timeline.work])
         second_slowest = sorted(worker_seconds)[-2]
         limit = second_slowest * (1 + TOLERANCE)
@@ -330,7 +387,11 @@ class IterationTime(Policy):
         return skips
 
     def _latest_tolerated(self, worker_times: list[float]) -> float:
-        """Return the time of the Nth fastest of these workers, plus the tolerance."""
+        """Return the latest time at which a rank may finish without having to skip a backward pass.
+
+        It is the N-th lowest of the workers' finishing times `worker_times`, in seconds, plus `TOLERANCE` of
+        an iteration. N is the number of workers minus the backup workers.
+        """
         required = self.workers - self.backups
         return sorted(worker_times)[required - 1] + self.part_of_iteration(TOLERANCE)
 
@@ -341,7 +402,11 @@ class IterationTime(Policy):
 
 
 def _expected_finish(latest: Arrival, before: Work, iteration: int, now: float) -> float:
-    """Return when a rank will have computed all passes of the iteration, if they take as long as `before`."""
+    """Predict when a rank will finish `iteration` if it skips no backward pass, on the clock of `now`.
+
+    `latest` is the last backward pass that it has reached. Its passes are assumed to take as long as in its
+    previous iteration, `before`.
+    """
     if latest.ready.iteration == iteration:
         index = latest.ready.index
         ready_at = latest.at

@@ -28,16 +28,25 @@ from backupsync.wire.frames import Buffer, Rejected, decode, encode
 from backupsync.wire.messages import Outcome, Reason, RefusalCode, Refused
 
 _MAX_CHALLENGES: Final = 4096
-"""The handshakes that may be in progress at a time."""
+"""The most authentication handshakes with ranks that may be in progress at a time."""
 _MAX_DETAIL: Final = 4096
-"""The characters that the protocol allows in the text of a refusal."""
+"""The most characters that the protocol allows in the message with which a connection is refused."""
 _SAME_PASSES: Final = "all ranks must run the same number of backward passes, unless they use DDP's join()"
 _PING_SECONDS: Final = 1.0
-"""Only a send reveals a closed connection."""
+"""The interval between pings to a rank. Only a send reveals a closed connection."""
 
 
 class RankServer:
-    """Serves the ranks of one job. `send` returns whether the connection is open; `log` gets hangs."""
+    """The aggregator's side of a DDP job, which authenticates its processes and answers their messages.
+
+    These are the ranks, their torchrun agents, and the supervisors that restart the ranks inside a pod. The
+    aggregator's `DdpService` creates the server, or `standalone.py` under another launcher. That owner has
+    the socket, passes each message to `receive`, and calls `tick` regularly, all on one thread. Training must
+    never depend on this server: a rank that gets no answer computes its backward pass. What it knows about
+    the ranks holds for one start of the workers, and is reset when the job's workers change.
+
+    `send` returns whether the connection is still open, and `log` receives the descriptions of hangs.
+    """
 
     def __init__(
         self,
@@ -57,18 +66,22 @@ class RankServer:
         self.iteration = iteration
         self.examples = 0
         self.live: dict[int, str] = {}
-        """The device of each worker whose ranks are all connected."""
+        """Maps each worker whose ranks are all connected to the name of its device, which is empty until its
+        first iteration."""
         self.finished: set[int] = set()
         """The ranks whose script has returned."""
         self.uses_ddp = True
         self.ignores_training = False
-        """Set while some ranks take no part. No iteration could complete, and any hang would be theirs."""
+        """Whether the ranks' training reports are ignored, because some ranks have not connected. No
+        iteration could complete without them, and they would be blamed for any hang."""
         self._has_trained = False
         self.standstill: Hang | None = None
         self.hang: Hang | None = None
-        """The standstill, once it is long enough to report."""
+        """Which ranks wait for which, once the job has made no progress for long enough to report a hang;
+        else None."""
         self.note = ""
-        """Where the ranks are, while none of them moves and none waits for another."""
+        """A message that says where each rank is, while none makes progress and none waits for another; else
+        empty."""
         self.supervisors = Supervisors(timeout_seconds)
         self._noted_places: set[frozenset[str]] = set()
         self._log = log
@@ -77,11 +90,12 @@ class RankServer:
         self._hangs = HangDetector(0, processes, timeout_seconds)
         self._waiting = WaitAnalyzer()
         self._agents: dict[bytes, int] = {}
-        """The worker of each agent, by its route."""
+        """Maps the ZeroMQ identity of each torchrun agent's connection to the index of its worker."""
         self._asked_for_stack: set[int] = set()
-        """The ranks whose agent was asked for their stack in this standstill."""
+        """The unresponsive ranks whose stack has been requested from their torchrun agent since the job last
+        made progress."""
         self.silent: dict[int, float] = {}
-        """For how long each silent worker has not been heard."""
+        """The workers that have sent no heartbeat within the timeout, each with its seconds of silence."""
         self._auth = Authenticator(wire.RankHello, uid, key, epoch, _MAX_CHALLENGES)
         self._processes = processes
         self._send = send
@@ -103,12 +117,16 @@ class RankServer:
         self._paces: dict[int, wire.Pace] = {}
         self._first_warnings: dict[str, Remark] = {}
         self._updated_warnings: dict[str, Remark] = {}
-        """The warnings whose totals have grown since they were recorded."""
+        """By reason, the latest version of each warning whose numbers have changed since it was written to
+        the trace. They are written again when the script ends."""
         self._pinged_at = -math.inf
 
     @property
     def due(self) -> float | None:
-        """When `tick` must be called next, if a decision is pending."""
+        """When to call `tick` next to let late ranks skip a backward pass; None if no decision is pending.
+
+        The time is in seconds, on the clock of the `now` that is passed to `tick`.
+        """
         return self._decider.due
 
     @property
@@ -117,7 +135,7 @@ class RankServer:
         return len(self._routes)
 
     def admits(self, route: bytes) -> bool:
-        """Whether this is the connection of an authenticated rank, agent or supervisor."""
+        """Whether the ZeroMQ identity `route` is an authenticated rank, torchrun agent or supervisor."""
         groups = (self._ranks, self._agents, self.supervisors, self._exiting, self._previous_attempt)
         return any(route in group for group in groups)
 
@@ -126,13 +144,13 @@ class RankServer:
         return self.finished.issuperset(self._ranks_of(worker))
 
     def absent_ranks(self) -> list[int]:
-        """Return the ranks that have never connected, once another has trained."""
+        """Return the ranks that have never connected; empty until some other rank has begun to train."""
         if not self._has_trained or len(self._protocols) == len(self._attempts) * self._processes:
             return []
         return [rank for rank in range(len(self._attempts) * self._processes) if rank not in self._protocols]
 
     def placement(self) -> Placement:
-        """Return the nodes of the workers, and of the ranks that a hang lacks, as far as they are known."""
+        """Return the known node names of the workers, and of the ranks that a hung job is waiting for."""
         nodes = {rank: node for rank, node in self._waiting.nodes.items() if node}
         missing = self.hang.ranks if self.hang else ()
         return Placement(
@@ -141,7 +159,10 @@ class RankServer:
         )
 
     def flush(self, now: float) -> None:
-        """Record the last iterations' waiting, and report why the ranks have not all finished."""
+        """Before the ranks end or restart, add the latest iterations' waiting times and causes to the trace.
+
+        It also reports a hang, or ranks that finished early, if not all ranks have finished.
+        """
         self._record_waiting(now)
         if self.standstill and len(self.finished) < len(self._attempts) * self._processes:
             self._log_hang(self.standstill)
@@ -149,7 +170,11 @@ class RankServer:
             self._warn(Remark(reasons.RANK_FINISHED_EARLY, fact, _SAME_PASSES), now)
 
     def set_members(self, attempts: Mapping[int, int], backups: int, now: float) -> None:
-        """Admit these attempts of the workers. Any change means that all workers start again."""
+        """Set the workers that belong to a DDP job, and the number of backups.
+
+        `attempts` maps each worker to its attempt number, which rises with each restart. Any change of it
+        means that all workers restart, so what is known about the ranks is reset.
+        """
         if attempts != self._attempts:
             self.flush(now)
             self._previous_attempt = {*self._ranks, *self._agents, *self._exiting}
@@ -171,12 +196,16 @@ class RankServer:
         self._decider.backups = max(0, min(backups, len(attempts) - 1))
 
     def command_supervisors(self) -> None:
-        """Tell all supervisors what to do, without waiting for their next reports."""
+        """Tell each pod's supervisor process, unasked, whether to start, stop or keep the pod's ranks."""
         for route in self.supervisors.routes:
             self._command(route)
 
     def receive(self, route: bytes, frames: Sequence[Buffer], now: float) -> None:
-        """Handle one message. Raises Rejected, after telling the peer, if the message is refused."""
+        """Handle one message from a DDP rank, its torchrun agent or the supervisor in its pod.
+
+        `route` is the sender's ZeroMQ identity. Raises Rejected, after telling the sender, if the message is
+        refused.
+        """
         if route in self._previous_attempt:
             return
         try:
@@ -201,7 +230,7 @@ class RankServer:
             raise
 
     def tick(self, now: float) -> None:
-        """Send the permissions that are due, and notice lost ranks."""
+        """Do the periodic work: let late ranks skip their backward pass, and detect lost ranks and hangs."""
         for rank, decision in self._decider.expire(now):
             self._tell(rank, decision)
         if now - self._pinged_at >= _PING_SECONDS:
@@ -218,7 +247,7 @@ class RankServer:
 
     @property
     def _iteration_seconds(self) -> float:
-        """The usual time of an iteration in the current attempt; 0 before the first."""
+        """The median time of the recent iterations since the ranks last started; 0 before the first."""
         return median(self._decider.history.seconds or [0.0])
 
     def _command(self, route: bytes) -> None:
@@ -256,7 +285,10 @@ class RankServer:
             self._ask_for_stacks(standstill.ranks)
 
     def _ask_for_stacks(self, ranks: Sequence[int]) -> bool:
-        """Ask the agents of these ranks, once in each standstill. Returns whether any has just been asked."""
+        """Request the stacks of these unresponsive ranks from their workers' torchrun agents.
+
+        Each is requested only once until the job makes progress again. Return whether any request was sent.
+        """
         routes = {worker: route for route, worker in self._agents.items()}
         unasked = [
             rank for rank in ranks if rank not in self._asked_for_stack and rank // self._processes in routes
@@ -316,7 +348,10 @@ class RankServer:
             self._record_membership(worker, "joined", now)
 
     def _on_message(self, rank: int, message: wire.FromRank, now: float) -> None:
-        """Handle a rank's message. The class of an old protocol version also matches the newer ones."""
+        """Handle a message from an authenticated rank.
+
+        The cases name the message classes of the oldest protocol versions, which also match the newer ones.
+        """
         match message:
             case wire.ReadyV1() | wire.DoneV1() if self.ignores_training:
                 pass
@@ -357,7 +392,11 @@ class RankServer:
                 self._record_warning(warning, now)
 
     def _warn(self, warning: Remark, now: float) -> None:
-        """Record a warning at once, and its final totals when the script has ended."""
+        """Write a warning to the trace, if it is the first with its reason.
+
+        If it is repeated with other figures but the same suggested fix, the latest version is kept, and
+        written when the script has ended.
+        """
         if (first := self._first_warnings.get(warning.reason)) is None:
             self._first_warnings[warning.reason] = warning
             self._record_warning(warning, now)
@@ -427,7 +466,11 @@ class RankServer:
             self._analyze_waiting(update, now)
 
     def _record_gradients(self, by_rank: list[Work], now: float) -> int:
-        """Record a line for each worker, the fastest first. Returns how many have computed a pass."""
+        """Write an iteration's `Gradient` trace line for each worker, the fastest first.
+
+        `by_rank` has the passes that each rank has reported for the iteration. Return how many workers have
+        computed at least one backward pass.
+        """
         by_worker = {worker: [by_rank[rank] for rank in self._ranks_of(worker)] for worker in self._attempts}
         mean_examples = sum(done.examples for done in _reports(by_rank)) / len(by_worker)
         accepted = 0
@@ -454,7 +497,10 @@ class RankServer:
             self._record(structs.replace(line, losses=self._losses_by_worker(line.losses)))
 
     def _losses_by_worker(self, losses: Sequence[Loss]) -> tuple[Loss, ...]:
-        """Add up the losses of each worker's ranks. The slowest rank gives the cause."""
+        """Convert the time lost to each slow rank into the time lost to each worker, by summing.
+
+        The worker's slowest rank gives the cause.
+        """
         by_worker: dict[int, list[Loss]] = {}
         for loss in losses:
             by_worker.setdefault(loss.rank // self._processes, []).append(loss)
@@ -472,7 +518,11 @@ class RankServer:
     def _gradient(
         self, worker: int, work: list[Work], place: int, now: float, mean_examples: float
     ) -> Gradient:
-        """Return a worker's trace line. `mean_examples` is the mean number of examples per worker."""
+        """Build the `Gradient` trace line for one worker's iteration, from the `work` of its ranks.
+
+        `place` is its position in the order of arrival, and `mean_examples` is the mean number of examples
+        per worker.
+        """
         passes = _reports(work)
         computed = [done for done in passes if not done.skipped]
         slowest = _slowest(work)
@@ -511,7 +561,7 @@ class RankServer:
 
 
 def _reports(work: list[Work]) -> list[wire.Done]:
-    """Return the reports of all passes of these ranks."""
+    """Flatten `work`, which has one entry per rank, into a list of its forward/backward pass reports."""
     return [pass_.done for rank_work in work for pass_ in rank_work.passes]
 
 
@@ -520,7 +570,10 @@ def _slowest(work: list[Work]) -> Work:
 
 
 def _loss(work: list[Work]) -> float | None:
-    """Return the mean over ranks of the sum over micro-batches, which scripts divide by their number."""
+    """Return an iteration's training loss; None if a rank has reported none, or it is not finite.
+
+    It is the mean over ranks of the sum over micro-batches, as scripts divide each loss by their number.
+    """
     losses = [math.nan if done.loss is None else done.loss for done in _reports(work)]
     mean = sum(losses) / len(work)
     return mean if math.isfinite(mean) else None

@@ -30,27 +30,30 @@ from backupsync.wire.frames import Buffer, Rejected
 
 JOB: Final = "standalone"
 LAST_REPORTS_SECONDS: Final = 2.0
-"""How long the other ranks may take to report their last pass, once rank 0 has ended."""
+"""How long the aggregator waits for the other ranks to report their last backward pass, once rank 0 has
+ended."""
 _MAX_MESSAGE_BYTES: Final = 64 * 1024
-"""Bounds what an unauthenticated peer can make this process allocate. A rank sends no tensors."""
+"""The largest message that the aggregator accepts from a DDP rank, which sends no tensors. It bounds what an
+unauthenticated peer can make this process allocate."""
 _BACKLOG: Final = 1024
 """The connections that may wait to be accepted. All ranks connect at the same moment."""
 _POLL_SECONDS: Final = 0.2
 """The longest wait for a message, so that the end of rank 0 is noticed while all ranks are silent."""
 _FIRST_REPORT_ITERATIONS: Final = 60
-"""Iterations before which findings wait for the summary, as a single pause would dominate them."""
+"""The number of iterations before the analysis of slow ranks is first printed during training. Earlier, a
+single pause would dominate it. A shorter run gets it only in the final summary."""
 _ABSENCE_SECONDS: Final = 30.0
-"""How long others may train before a rank that has not connected is reported. It is twice as long as a rank
-waits for its connection."""
+"""How long the other ranks may train before a warning names a rank that has not connected to the aggregator.
+It is twice as long as a rank waits for its connection."""
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """What rank 0 passes to the aggregator."""
+    """What rank 0 of a DDP script passes to the aggregator that it starts, under a launcher like torchrun."""
 
     listen: str
     key: bytes
     workers: int
-    """N + b."""
+    """The number of all workers, N + b."""
     backups: int
     processes: int
     trace: str | None
@@ -71,7 +74,8 @@ class _Aggregator:
         self._trace = trace
         self._started = time.monotonic()
         self._deadline = math.inf
-        """When to stop waiting for the last reports; infinite until rank 0 has ended."""
+        """When to stop waiting for the other ranks to report their last backward pass and exit, in seconds
+        since the aggregator started; infinite until rank 0 has ended."""
         self._parent = os.getppid()
         self._absent_since: float | None = None
         self._endpoint: MetricsEndpoint | None = None
@@ -156,7 +160,10 @@ class _Aggregator:
                 self._trace = None
 
     def _show_new_findings(self) -> None:
-        """A run may take days, so a finding does not wait for the summary."""
+        """Print the analysis of why ranks wait, if it has a cause that was not printed before.
+
+        The final summary has it too, but may be days away.
+        """
         if self.totals.updates < _FIRST_REPORT_ITERATIONS:
             return
         breakdown = self.totals.breakdown()
@@ -175,7 +182,11 @@ class _Aggregator:
 
 
 def _identity(finding: Finding) -> tuple[str, tuple[int, ...] | bool]:
-    """Return what makes a finding new. Causes such as data loading may reach one rank after the other."""
+    """Return a key for a diagnosed cause of the ranks' waiting, so that each is printed only once.
+
+    For causes such as data loading the key leaves out the ranks, as these may be affected one after the
+    other.
+    """
     if finding.cause in (*SLOW_MACHINE, "unknown"):
         return finding.cause, finding.ranks
     return finding.cause, bool(finding.ranks)
@@ -190,7 +201,7 @@ def _warn(text: str) -> None:
 
 
 def main() -> None:
-    """Serve, and print the summary."""
+    """Run the aggregator for a DDP script under its own launcher until rank 0 ends, and print a summary."""
     settings = msgspec.json.decode(sys.stdin.buffer.readline(), type=Settings)
     with ExitStack() as stack:
         context = stack.enter_context(zmq.Context())

@@ -18,12 +18,16 @@ from backupsync.trace import Gradient, Iteration, Line, Membership, Waiting
 PORT_VARIABLE: Final = "BACKUPSYNC_METRICS_PORT"
 _MAX_PORT: Final = 65535
 _UPDATE_SECONDS: Final = 1.0
-"""Hangs are checked no more often than this."""
+"""The shortest interval between two updates of the Prometheus metrics for worker states, hangs and skipped
+backward passes."""
 _STATES: Final = {"joined": "Live", "lost": "Lost", "released": "Fenced"}
 
 
 def parse_port(text: str, warn: Callable[[str], None]) -> int | None:
-    """Return the port that the value of `PORT_VARIABLE` names, if it names one."""
+    """Return the port in `text`, the value of `BACKUPSYNC_METRICS_PORT`; None if it is empty or invalid.
+
+    An invalid value is reported through `warn`.
+    """
     if text.isdecimal() and 0 < int(text) <= _MAX_PORT:
         return int(text)
     if text:
@@ -35,7 +39,7 @@ def parse_port(text: str, warn: Callable[[str], None]) -> int | None:
 
 
 class MetricsEndpoint:
-    """Keeps the metrics of one start of a job's ranks, and serves them from a daemon thread."""
+    """Serves a DDP script's Prometheus metrics from a daemon thread, until its ranks end."""
 
     def __init__(
         self, port: int, workers: int, backups: int, totals: RunCounters, warn: Callable[[str], None]
@@ -57,7 +61,10 @@ class MetricsEndpoint:
         self._has_warned = False
 
     def take(self, line: Line) -> None:
-        """Count a trace line, which the totals already include."""
+        """Update the Prometheus metrics with a line of the job's trace.
+
+        The caller must first add the line to the counters that it passed to the constructor as `totals`.
+        """
         if isinstance(line, Gradient):
             self.metrics.count_gradient(line)
         elif isinstance(line, Iteration):
@@ -70,7 +77,11 @@ class MetricsEndpoint:
             self.metrics.windows.publish(window)
 
     def update(self, server: RankServer, now: float) -> None:
-        """Show the current state. A port that is in use is tried again, as its owner may be about to end."""
+        """Refresh the Prometheus metrics from the state of `server`, and start the HTTP server if needed.
+
+        This happens at most once a second. A port that is in use is tried again at each update, as its owner
+        may be about to end.
+        """
         if now - self._updated_at < _UPDATE_SECONDS:
             return
         self._updated_at = now

@@ -13,10 +13,12 @@ from backupsync.control_api import DesiredGroup, SupervisorStatus
 from backupsync.wire import ddp_messages as wire
 
 STEP_WAIT_ITERATIONS: Final = 10
-"""A step that takes longer than this many usual iterations is an evaluation or a hang. A stop that can wait
-is then called off, because the script could not save in time."""
+"""How long a request to stop a DDP job's ranks after their current step waits for that step to end, as a
+multiple of the usual iteration time. A longer step is an evaluation or a hang, so the request is called off,
+because the script could not save in time."""
 SHORTEST_STEP_WAIT_SECONDS: Final = 5.0
-"""With short iterations, the agents need longer than that to agree on a step."""
+"""The least time for which a request to stop a DDP job's ranks waits for the current step to end. The
+workers' torchrun agents need a few seconds to agree on the last step, however short the iterations are."""
 
 
 @dataclass
@@ -28,11 +30,12 @@ class _Supervisor:
 
 
 class Supervisors:
-    """The supervisors that are connected to one aggregator, by their routes."""
+    """Tracks and commands the supervisors, the processes that start and stop the ranks in each DDP pod."""
 
     def __init__(self, timeout_seconds: float) -> None:
         self.attempt = 0
-        """The attempt that the ranks of all workers should have."""
+        """The attempt number with which the ranks of all workers should be running. It rises with each
+        restart of the ranks, and ranks with a lower one are stopped."""
         self.desired: DesiredGroup | None = None
         self.job_has_ended = False
         self._timeout_seconds = timeout_seconds
@@ -40,14 +43,18 @@ class Supervisors:
 
     @property
     def routes(self) -> list[bytes]:
-        """The connections of all supervisors."""
+        """The ZeroMQ identities of the connected supervisors, which start and stop the ranks in each pod."""
         return list(self._by_route)
 
     def __contains__(self, route: bytes) -> bool:
         return route in self._by_route
 
     def admit(self, route: bytes, rank: int, pod_attempt: int, now: float) -> None:
-        """Add a connection in place of any earlier one from the same pod."""
+        """Register a pod's supervisor under the ZeroMQ identity `route`, replacing its earlier connection.
+
+        The supervisor is the process that starts and stops the pod's ranks. The pod is identified by its
+        worker's `rank`, and by `pod_attempt`, the job's attempt number when the pod was created.
+        """
         supervisor = _Supervisor(rank, pod_attempt, now)
         for old_route, old in list(self._by_route.items()):
             if (old.rank, old.pod_attempt) == (rank, pod_attempt):
@@ -56,19 +63,22 @@ class Supervisors:
         self._by_route[route] = supervisor
 
     def take(self, route: bytes, state: wire.SupervisorState, now: float) -> None:
-        """Note a supervisor's report."""
+        """Store the state of a pod's ranks, as reported at time `now` by the pod's supervisor process.
+
+        `route` is that supervisor's ZeroMQ identity.
+        """
         self._by_route[route].state = state
         self._by_route[route].heard_at = now
 
     def drop_silent(self, now: float) -> None:
-        """Forget the supervisors that have not been heard for the timeout."""
+        """Forget the pods' supervisor processes that have sent no report within the timeout."""
         since = now - self._timeout_seconds
         self._by_route = {
             route: supervisor for route, supervisor in self._by_route.items() if supervisor.heard_at > since
         }
 
     def statuses(self) -> tuple[SupervisorStatus, ...]:
-        """Return the latest reports, ordered by rank and pod."""
+        """Return the latest report of each pod's supervisor, sorted by worker rank, then oldest pod first."""
         ordered = sorted(
             self._by_route.values(), key=lambda supervisor: (supervisor.rank, supervisor.pod_attempt)
         )
@@ -81,9 +91,11 @@ class Supervisors:
         )
 
     def command(self, route: bytes, iteration_seconds: float) -> wire.Command | None:
-        """Return what a supervisor should do. The usual `iteration_seconds` are 0 while they are unknown.
+        """Return the command for the pod's supervisor at `route`: start, stop or keep its ranks, or exit.
 
-        Without a desired state there is no answer, so that no pod waits for a backend that cannot reach it.
+        `iteration_seconds` is the usual iteration time, or 0 while unknown. The result is None before the
+        supervisor's first report. It is also None until the operator or the local runner has told the
+        aggregator which ranks should run, so that no pod waits for commands that may never come.
         """
         supervisor = self._by_route[route]
         state = supervisor.state
@@ -104,7 +116,11 @@ class Supervisors:
         return wire.Continue()
 
     def _has_old_ranks(self) -> bool:
-        """Whether a member has started an earlier attempt after the report that the planner has seen."""
+        """Whether one of the job's pods still runs ranks from before the latest restart.
+
+        The operator's permission to start new ranks does not rule that out, as it may be based on an older
+        report.
+        """
         pods = set(enumerate(self.desired.pods if self.desired else ()))
         states = (
             supervisor.state

@@ -12,47 +12,50 @@ from backupsync.waiting.steps import Step
 from backupsync.wire.ddp_messages import Done, Wait
 
 Skips = Mapping[int, Collection[int]]
-"""The indexes of the skipped passes, by rank."""
+"""By rank, the indexes within an iteration of the backward passes that are skipped."""
 
 
 class Pass(NamedTuple):
-    """A reported pass, with estimates for what the rank did not do."""
+    """A rank's report of one forward and backward pass, with estimates of what skipping backward saves."""
 
     done: Done
     backward: float = 0.0
-    """The time of the backward pass if it is computed."""
+    """The seconds of the backward pass: measured if it was computed, and estimated if it was skipped."""
     avoidable: float = 0.0
-    """The part of `backward` that a skip saves."""
+    """The seconds of `backward` that skipping this backward pass saves; 0 if it cannot be skipped."""
 
 
 @dataclass
 class Work:
-    """What one rank did in one iteration."""
+    """The forward and backward passes that one rank has reported for one iteration."""
 
     passes: list[Pass] = field(default_factory=list)
 
     @property
     def other_seconds(self) -> float:
-        """Its time outside forward and backward."""
+        """The rank's time in this iteration outside its forward and backward passes, as for loading data."""
         return sum(pass_.done.other for pass_ in self.passes)
 
     @property
     def compute_seconds(self) -> float:
-        """Its time in forward and backward, if it had skipped nothing."""
+        """The rank's time in forward and backward, if it had skipped no backward pass."""
         return sum(pass_.done.forward + pass_.backward for pass_ in self.passes)
 
     @property
     def full_seconds(self) -> float:
-        """Its time without the waits for other ranks, if it had skipped nothing."""
+        """The rank's time in the iteration without waits for other ranks, had it skipped no backward pass."""
         return self.other_seconds + self.compute_seconds
 
     @property
     def is_whole(self) -> bool:
-        """False if reports are missing, as when the rank connected in the middle of the iteration."""
+        """Whether the rank reported all its passes of the iteration; False if it connected midway."""
         return self.passes[-1].done.index in (None, len(self.passes) - 1)
 
     def step(self) -> Step:
-        """Divide its time by cause. A host's delay counts only as far as its GPU can have been idle."""
+        """Return the rank's time in this iteration, divided into compute, data loading, GC and the rest.
+
+        Data loading and GC are timed on the CPU, and count only as far as the rank's GPU can have been idle.
+        """
         reports = [pass_.done for pass_ in self.passes]
         compute = self.compute_seconds
         other = self.other_seconds
@@ -92,21 +95,26 @@ class Stage(NamedTuple):
     """The part of an iteration up to a collective, in which all ranks wait for the last one."""
 
     seconds: list[float]
-    """By rank."""
+    """By rank, the time that it worked between the previous collective and the one that ends this stage."""
     avoidable: list[float]
     ends_with: Wait | None
-    """None for DDP's all-reduce."""
+    """The collective that ends this part of the iteration; None for DDP's final all-reduce of the
+    gradients."""
 
 
 class Timeline:
-    """One iteration of all ranks, without the time of DDP's all-reduce."""
+    """A model of one DDP iteration of all ranks, which predicts the time saved by skipping backward passes.
+
+    It leaves out the time of DDP's all-reduce.
+    """
 
     def __init__(self, work: list[Work]) -> None:
         self.work = work
-        """By rank."""
+        """By rank, the forward and backward passes that it has reported for the iteration."""
         self.stages = list[Stage]()
         self.forward_stage: list[int] = []
-        """For each pass, the index of the stage that has its forward pass."""
+        """For each micro-batch, the index in `stages` (the periods between collectives) of the one that has
+        its forward pass."""
         self.backward_stage: list[int] = []
         self._open_stage = self._empty_stage()
         missing = Pass(Done(iteration=0))  # for a rank with fewer passes than the others
@@ -116,17 +124,17 @@ class Timeline:
         self._slowest_first = [
             sorted(enumerate(stage.seconds), key=lambda entry: -entry[1]) for stage in self.stages
         ]
-        """For each stage, the pairs of a rank and its time."""
+        """For each period between two collectives, (rank, seconds) pairs with the slowest rank first."""
         self._examples = sum(_examples_in(pass_) for rank_work in work for pass_ in rank_work.passes)
         self.passes = len(self.forward_stage)
         self.seconds = sum(max(stage.seconds) for stage in self.stages)
-        """The time of the iteration if nothing is skipped."""
+        """The time of the iteration if no backward pass is skipped, without DDP's all-reduce."""
 
     def saved(self, skips: Skips, lost_overlap: float = 0.0) -> float:
-        """Return the time that these skips save.
+        """Return the seconds by which the iteration is shorter if the backward passes in `skips` are skipped.
 
-        The all-reduce overlaps the last backward pass. A rank that skips it cannot begin the all-reduce any
-        earlier than it finishes, which adds `lost_overlap` to its time.
+        DDP's all-reduce normally overlaps the last backward pass. `lost_overlap` is the extra seconds that it
+        takes without that overlap, and is added to the time of each rank that skips its last pass.
         """
         stage_seconds = {
             rank: self._stage_seconds(rank, indexes, lost_overlap) for rank, indexes in skips.items()
@@ -139,10 +147,11 @@ class Timeline:
         return self.seconds - sum(longest_by_stage)
 
     def steps(self) -> dict[int, Step]:
-        """Return the ranks' times, made comparable.
+        """Return each rank's step time divided by cause, corrected so that the ranks can be compared.
 
-        While a GPU waits for a late rank, its host launches kernels, and the passes then run faster than the
-        host could launch them. The late rank's GPU has no such queue, and must not seem slow for that.
+        While a GPU waits for a late rank, its host queues kernels, so its passes then run faster than the
+        host could launch them. The late rank's GPU has no such queue, and must not seem slow for that. So the
+        launch time that the wait has hidden is added to the other ranks' compute time.
         """
         steps = {rank: work.step() for rank, work in enumerate(self.work)}
         late = max(self.work, key=lambda work: work.other_seconds)
@@ -156,7 +165,7 @@ class Timeline:
         return steps
 
     def skipped_share(self, skips: Skips) -> float:
-        """Return the share of the iteration's examples that these skips leave out."""
+        """Return the fraction of the iteration's examples that the backward passes in `skips` contain."""
         skipped_examples = 0
         for rank, indexes in skips.items():
             for index, pass_ in enumerate(self.work[rank].passes):
@@ -165,7 +174,11 @@ class Timeline:
         return skipped_examples / self._examples
 
     def _stage_seconds(self, rank: int, skipped: Collection[int], lost_overlap: float) -> list[float]:
-        """Return a rank's time in each stage if it skips these passes."""
+        """Return a rank's time in each period between collectives, without some backward passes.
+
+        `skipped` has the indexes of those passes within the iteration. Skipping the last pass adds
+        `lost_overlap` seconds, because DDP's all-reduce can no longer overlap with it.
+        """
         seconds = [stage.seconds[rank] for stage in self.stages]
         for index, pass_ in enumerate(self.work[rank].passes):
             if index in skipped and pass_.avoidable:
@@ -174,7 +187,10 @@ class Timeline:
         return seconds
 
     def _add_pass(self, row: tuple[Pass, ...]) -> None:
-        """Add every rank's pass at one position. Each collective in which all have waited ends a stage."""
+        """Add one micro-batch of every rank to the model of the iteration.
+
+        Each collective in which all ranks waited ends a `Stage`, a period in which they work independently.
+        """
         counted = [0.0] * len(row)  # the part of each rank's pass that is in earlier stages
         self.forward_stage.append(len(self.stages))
         for waits in zip(*(pass_.done.waits for pass_ in row), strict=False):
@@ -198,5 +214,5 @@ class Timeline:
 
 
 def _examples_in(pass_: Pass) -> int:
-    """A pass whose examples could not be counted has the weight of one."""
+    """Return the number of examples in a pass's micro-batch, or 1 if they could not be counted."""
     return pass_.done.examples or 1

@@ -7,14 +7,20 @@ from backupsync.reasons import Remark
 from backupsync.run_warnings import RunContext, RunCounters, warnings_for
 
 _MIN_SAVING: Final = 0.01
-"""A smaller fraction of the training time is within the error of the estimate."""
+"""The smallest fraction of the training time that is reported as saved by skipping backward passes. Less is
+within the error of the estimate."""
 
 
 class SkipTotals(RunCounters):
-    """Counts the trace lines of a DDP job, for the summary under the user's own launcher."""
+    """Adds up the trace lines of a DDP job, for its final summary under a launcher such as torchrun."""
 
     def summary(self, backups: int, *, uses_ddp: bool = True) -> list[str]:
-        """Return the lines of the summary of a job with this many backup workers."""
+        """Return the lines to print at the end of a DDP job that has `backups` backup workers.
+
+        They say where the time went, how many backward passes each worker skipped, and what that saved. The
+        saving is left out if the workers have their own batch sizes, which are listed instead, or if the
+        script did not use DistributedDataParallel (`uses_ddp`).
+        """
         if not self.updates:
             return ["no iteration was recorded"]
         lines = [f"{format_count(self.updates, 'iteration')} in {format_duration(self.ddp_seconds)}"]
@@ -35,14 +41,15 @@ class SkipTotals(RunCounters):
         return lines
 
     def warnings(self) -> list[Remark]:
-        """Return the warnings about the finished job, including those of its `Noticed` lines."""
+        """Return the warnings about the finished job, including those that its trace lines have recorded."""
         return list(warnings_for(self, RunContext(ddp=True, over=True)))
 
 
 def describe_saving(saved: float, seconds: float, backups: int, left_out: float) -> str:
-    """Describe the time saved in `seconds` of training, and the share of the work that this left out.
+    """Return a sentence on the time that skipping backward passes saved in `seconds` of training.
 
-    With b = 0, both are what one backup worker would have done.
+    `saved` is that time in seconds, and `left_out` is the fraction of the work that was skipped. If `backups`
+    is 0, both are estimates for one backup worker.
     """
     plain = seconds + saved if backups else seconds
     subject = "skipping saved" if backups else "one backup worker would have saved"

@@ -21,7 +21,7 @@ def digest(seed: int, *key: int | str) -> int:
 
 
 def uniform(seed: int, *key: int | str) -> float:
-    """Return a number strictly between 0 and 1."""
+    """Return a pseudo-random number strictly between 0 and 1, determined by `seed` and `key` alone."""
     return ((digest(seed, *key) >> 12) + 0.5) * 2.0**-52
 
 
@@ -31,7 +31,7 @@ def normal(u: float, mean: float, deviation: float) -> float:
 
 
 def lognormal(u: float, sigma: float) -> float:
-    """Quantile at u of the lognormal distribution with median 1."""
+    """Quantile at u of the lognormal distribution with median 1, whose log has standard deviation `sigma`."""
     return math.exp(normal(u, 0.0, sigma))
 
 
@@ -56,25 +56,39 @@ def beta(alpha: float, beta_: float, seed: int, *key: int | str) -> float:
 
 
 class Sampler:
-    """Draws the random values of one step. The simulator's subclass draws arrays for many steps at once."""
+    """Draws the random numbers that decide whether, and how much, a step is slowed down artificially.
+
+    One sampler serves one slowdown rule in one training step. The simulator's subclass draws arrays for many
+    steps at once.
+    """
 
     def __init__(self, seed: int, key: Callable[[str], tuple[int | str, ...]]) -> None:
-        """`key` maps the label of a draw, which separates the draws of one rule, to its hash key."""
+        """Create a sampler whose random numbers are hashes of `seed` and a key, and so are reproducible.
+
+        `key` returns that key for a label, which tells apart several draws of one slowdown rule in one step.
+        """
         self._seed = seed
         self._key = key
 
     def uniform(self, label: str = "") -> Any:
-        """Draw from Uniform(0, 1)."""
+        """Draw from Uniform(0, 1). `label` names the draw: the same label gives the same value."""
         return uniform(self._seed, *self._key(label))
 
     def draw(self, quantile: Callable[..., float], *parameters: float, label: str = "") -> Any:
-        """Draw from the distribution with this quantile function."""
+        """Draw from a distribution, by calling `quantile(u, *parameters)` with a uniform random `u`.
+
+        `label` names the draw: the same label gives the same `u`.
+        """
         return quantile(self.uniform(label), *parameters)
 
     def beta(self, alpha: float, beta_: float, label: str) -> Any:
-        """Draw from Beta(alpha, beta), once for all ranks of an iteration."""
+        """Draw a Beta(alpha, beta) value for a simulated slowdown.
+
+        `label` names the draw. The slowdown rule decides by that label whether all ranks of an iteration get
+        the same value.
+        """
         return beta(alpha, beta_, self._seed, *self._key(label))
 
     def where(self, condition: Any, then: Any, otherwise: Any) -> Any:
-        """Select like `numpy.where`."""
+        """Return `then` if `condition` holds, and else `otherwise`; a subclass does so for whole arrays."""
         return then if condition else otherwise

@@ -8,31 +8,38 @@ from backupsync.inject.rules import Step
 
 
 class InjectedStep(NamedTuple):
-    """The injected slowness of one step."""
+    """The artificial slowdown, or kill, to apply to one training step of a worker."""
 
     seconds: float | None
-    """The total step time; None if the real computation is stretched instead."""
+    """The step time to simulate. None if the injection profile prescribes no step times, so that `factor`
+    stretches the real computation instead."""
     factor: float
-    """Product of the factors that apply."""
+    """The product of the slowdown factors of all rules that apply to the step; 1 means no slowdown."""
     extra_seconds: float
-    """Sum of the added seconds, which `seconds` includes."""
+    """The total of the pauses that injection rules add to the step. `seconds` already includes it."""
     resource: Resource
     kill: bool
-    """Whether the process must be killed now."""
+    """Whether the worker must kill itself in this step, to simulate a crash."""
 
     @property
     def hog(self) -> bool:
-        """Whether the time is spent busy-waiting rather than sleeping."""
+        """Whether the step's artificial delay is spent busy-waiting rather than sleeping."""
         return self.resource is Resource.CPU
 
     def scaled(self, share: float) -> "InjectedStep":
-        """Return the step for this share of a full mini-batch. Added seconds stay the same."""
+        """Return this artificial slowdown for a batch of `share` times the full size.
+
+        Pauses are not scaled.
+        """
         if self.seconds is None or share == 1:
             return self
         return self._replace(seconds=(self.seconds - self.extra_seconds) * share + self.extra_seconds)
 
     def due(self, computed: float) -> float:
-        """Return how long the step must take if its real computation took `computed` seconds."""
+        """Return the seconds that a step must take with this artificial slowdown.
+
+        `computed` is the time that its real computation took.
+        """
         injected = self.seconds if self.seconds is not None else computed * self.factor + self.extra_seconds
         return max(computed, injected)
 
@@ -41,7 +48,10 @@ _HEALTHY = InjectedStep(None, 1.0, 0.0, Resource.SLEEP, kill=False)
 
 
 class Injector:
-    """Applies a profile, if there is one, to one worker process. Raises ProfileError if it is invalid."""
+    """Computes the artificial slowdown of each step of one worker process, from an injection profile.
+
+    Without a profile, nothing is slowed. Raises ProfileError if the profile is invalid.
+    """
 
     def __init__(
         self, profile: Profile | dict[str, Any] | None, rank: int, attempt: int, node: str, start: int = 0
@@ -50,7 +60,10 @@ class Injector:
         self._worker = (rank, attempt, start, node)
 
     def step(self, iteration: int, ticket: int) -> InjectedStep:
-        """Return the slowness of one step, which depends only on profile, worker, iteration and ticket."""
+        """Return the slowdown to inject into one step.
+
+        It depends only on the profile, the worker, the iteration and `ticket`, the index of the mini-batch.
+        """
         if self._profile is None:
             return _HEALTHY
         step = Step(*self._worker, iteration, ticket)
@@ -61,7 +74,11 @@ class Injector:
         return InjectedStep(seconds, factor, effect.seconds, self._profile.resource, effect.kill)
 
     def steps(self, iteration: int, ticket: int, count: int) -> InjectedStep:
-        """Return the total slowness of a ticket's local steps, each of which counts as an iteration."""
+        """Return the total slowdown to inject into `count` local steps between two synchronizations.
+
+        `iteration` counts the synchronizations, and `ticket` is the index of the group of `count`
+        mini-batches. For the profile's rules, each local step counts as an iteration.
+        """
         steps = [self.step(iteration * count + offset, ticket * count + offset) for offset in range(count)]
         return InjectedStep(
             None if steps[0].seconds is None else sum(step.seconds or 0.0 for step in steps),
@@ -73,7 +90,10 @@ class Injector:
 
 
 class Place(NamedTuple):
-    """A worker's rank, attempt and node."""
+    """Identifies the worker that slowdown rules are matched against: by its rank, attempt and node.
+
+    Attempt 1 is a rank's first worker, 2 its replacement, and so on.
+    """
 
     rank: int
     attempt: int = 1
@@ -81,16 +101,17 @@ class Place(NamedTuple):
 
 
 def local_node(rank: int, attempt: int) -> str:
-    """Return the virtual node of a worker in a local run; each attempt has its own."""
+    """Return the made-up node name of a worker in a local run. Each replacement gets a new one."""
     return f"node-{rank}" if attempt == 1 else f"node-{rank}-{attempt}"
 
 
 def ideal_step_seconds(
     profile: Profile | dict[str, Any], iteration: int, places: Sequence[Place]
 ) -> list[float] | None:
-    """Return the sorted injected step times of one iteration, or None if any is relative.
+    """Return the step times that `profile` injects into the workers `places` in one iteration, sorted.
 
-    Rules that draw by ticket get the tickets of an undisturbed run: len(places) in every iteration.
+    Return None if the profile only stretches real compute times. For rules whose random delay depends on the
+    mini-batch's index, it assumes that every iteration uses exactly len(places) mini-batches.
     """
     injected = [
         Injector(profile, *place).step(iteration, iteration * len(places) + index).seconds
@@ -105,9 +126,11 @@ def ideal_seconds(
     ranks: Sequence[int] | Callable[[int], Sequence[Place]],
     required: int | Callable[[int], int],
 ) -> list[float] | None:
-    """Return the N-th fastest injected step time of each iteration, or None if times are relative.
+    """Return each iteration's time without any overhead, under the artificial slowdowns of `profile`.
 
-    `ranks` are the N + b ranks and `required` is N. Either may be a function of the iteration.
+    That is the N-th shortest of the step times that the profile prescribes. Return None if there is no
+    profile, or it only stretches real compute times. `ranks` are the N + b ranks and `required` is N. Either
+    may be a function of the iteration.
     """
     profile = as_profile(profile)
     if profile is None:

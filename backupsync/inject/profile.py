@@ -15,11 +15,11 @@ from backupsync.spec.validation import DocumentError, Problem, SpecModel, parse,
 
 
 class ProfileError(DocumentError):
-    """An invalid profile; `problems` lists every error."""
+    """An invalid profile of artificial slowdowns; `problems` lists every error."""
 
 
 class Resource(StrEnum):
-    """How injected time is spent."""
+    """Whether a worker sleeps or busy-waits during an artificial delay."""
 
     SLEEP = "Sleep"
     """Sleep, which uses no CPU, as if each worker had its own machine."""
@@ -28,17 +28,21 @@ class Resource(StrEnum):
 
 
 class Recorded(SpecModel):
-    """Replays step times that were measured elsewhere."""
+    """Step times from a file, measured in another job, which the workers imitate."""
 
     path: str = Field(min_length=1)
     """Path of a CSV or JSONL file with the columns iteration, rank and seconds, relative to the profile."""
     scale: float = Field(default=1.0, gt=0)
-    """Factor by which every recorded time is multiplied."""
+    """Factor by which every step time from the file is multiplied before the workers imitate it."""
     times: dict[int, list[float | None]] | None = None
-    """The file's step times by rank and iteration. They are filled in when the profile is loaded."""
+    """The step times in seconds for the workers to imitate, from the file at `path`, by rank and iteration,
+    with None for a gap. They are filled in when the profile is loaded."""
 
     def seconds(self, rank: int, iteration: int) -> float | None:
-        """Return the recorded step time, repeating the recording after its end; None for unknown ranks."""
+        """Return the step time that worker `rank` must imitate; None if the file has none for that rank.
+
+        The recording repeats after its end, and a gap is filled with the rank's median.
+        """
         if self.times is None or rank not in self.times:
             return None
         row = self.times[rank]
@@ -50,17 +54,19 @@ class Recorded(SpecModel):
 
 
 class Profile(SpecModel):
-    """A straggler injection profile."""
+    """A straggler injection profile, which says which workers to slow down artificially, and by how much."""
 
     seed: int = Field(default=0, ge=0, lt=2**63)
-    """Random seed. With a rule's position and the step, it determines every random draw."""
+    """Random seed. Together with a rule's position in `rules` and the training step, it determines every
+    random draw."""
     step_seconds: float | None = Field(default=None, gt=0)
-    """Step time of a healthy worker, in seconds. A step takes this long times the rules' factors, or as long
-    as the real computation if that is longer. If unset, the factors stretch the real computation."""
+    """Step time of a healthy worker, in seconds. A step takes this long times the slowdown factors in
+    `rules`, or as long as the real computation if that is longer. If unset, the factors stretch the real
+    computation."""
     recorded: Recorded | None = None
     """Step times from a file, used instead of stepSeconds."""
     resource: Resource = Resource.SLEEP
-    """Whether injected time is spent sleeping (Sleep) or busy-waiting (Cpu)."""
+    """Whether a worker spends an artificial delay sleeping (Sleep) or busy-waiting (Cpu)."""
     rules: list[Rule] = []
     """The slowdown rules. If several apply to a step, their factors multiply and their seconds add up."""
 
@@ -71,11 +77,17 @@ class Profile(SpecModel):
         return self
 
     def base_seconds(self, rank: int, iteration: int) -> float | None:
-        """Return the step time before any rule; None if it is that of the real computation."""
+        """Return the step time that worker `rank` must imitate in `iteration`, before slowdown rules apply.
+
+        It is None if the profile sets none, so that the rules apply to the time of the real computation.
+        """
         return self.recorded.seconds(rank, iteration) if self.recorded else self.step_seconds
 
     def effect(self, step: Step) -> Effect:
-        """Return the combined effect of all rules on a step."""
+        """Return the combined effect of the slowdown rules that apply to a worker's training step.
+
+        That is a factor for the step's time, seconds to add to it, and whether to kill the worker.
+        """
         effects = (
             rule.effect(distributions.digest(self.seed, "rule", index), step)
             for index, rule in enumerate(self.rules)
@@ -84,12 +96,12 @@ class Profile(SpecModel):
         return reduce(_combine, effects, Effect())
 
     def dump(self) -> dict[str, Any]:
-        """Return the profile as plain data with defaults filled in, for a launch or a trace."""
+        """Return the profile as plain data with defaults, for a launch configuration or a trace."""
         return self.model_dump(mode="json", by_alias=True)
 
 
 def load_profile(path: Path) -> Profile:
-    """Load the profile at `path`, including its recorded times. Raises ProfileError."""
+    """Load a profile of artificial slowdowns, with any recorded step times. Raises ProfileError."""
     profile = parse_profile(read_text(path, ProfileError), str(path))
     if profile.recorded is None or profile.recorded.times is not None:
         return profile
@@ -101,12 +113,15 @@ def load_profile(path: Path) -> Profile:
 
 
 def parse_profile(text: str, source: str = "profile") -> Profile:
-    """Parse and validate the YAML `text`. Raises ProfileError, naming `source`."""
+    """Parse a YAML profile of artificial slowdowns. Raises ProfileError, naming `source`."""
     return parse(text, source, Profile, ProfileError)
 
 
 def as_profile(profile: Profile | dict[str, Any] | None) -> Profile | None:
-    """Validate the profile from a launch or a trace's header. Raises ProfileError."""
+    """Validate a profile of artificial slowdowns that is given as plain data. Raises ProfileError.
+
+    A `Profile` or None is returned unchanged.
+    """
     if profile is None or isinstance(profile, Profile):
         return profile
     try:

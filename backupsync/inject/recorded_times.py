@@ -13,12 +13,12 @@ from backupsync.spec.text_encoding import decode
 
 _DELIMITERS: Final[tuple[str, ...]] = (",", ";", "\t", "|")
 _HEADER_SEARCH_LINES: Final = 20
-"""How many lines are searched for the header, since titles may precede it."""
+"""How many of a CSV file's first lines are searched for its header, since titles may precede it."""
 _UNIT: Final = re.compile(r"(seconds)\s*[\[(]\s*(?:s|secs?|seconds)\s*[\])]")
 _DECLARED: Final = re.compile(r'"?sep=(.)"?', re.IGNORECASE)
 Times = dict[int, list[float | None]]
 RowProblem = tuple[str, str, str]
-"""The location, the value, and what is wrong with it."""
+"""An error in a file of recorded step times: its location, the offending value, and what is wrong with it."""
 COLUMNS: Final = ("iteration", "rank", "seconds")
 _JSON: Final = (".jsonl", ".ndjson", ".json")
 MAX_BYTES: Final = 64 * 1024 * 1024
@@ -28,12 +28,12 @@ MAX_PROBLEMS: Final = 20
 
 
 class TableRow(NamedTuple):
-    """A non-empty row."""
+    """A non-empty row of a CSV file: its line number, and its cells by column name."""
 
     line: int
     cells: dict[str, str]
     surplus: int
-    """Number of values beyond the last column."""
+    """The number of non-empty cells that the row has beyond the header's last column."""
 
 
 class Table(NamedTuple):
@@ -42,13 +42,13 @@ class Table(NamedTuple):
     header: int
     """Line number of the header; 0 if the file has no text."""
     missing: tuple[str, ...]
-    """The required columns that the header lacks."""
+    """The required columns that the header lacks, or names more than once."""
     delimiter: str
     rows: Iterator[TableRow]
 
 
 def read_table(text: str, columns: Sequence[str]) -> Table:
-    """Find the header that names `columns`, in any case and order, and detect the delimiter."""
+    """Parse CSV text: detect its delimiter and the header that names `columns`, in any case and order."""
     lines = text.split("\n")
     filled = [
         (number, line) for number, line in enumerate(lines[:_HEADER_SEARCH_LINES], 1) if line.strip(" \t,;|")
@@ -88,7 +88,10 @@ def _rows(lines: Iterable[str], names: Sequence[str], lines_above: int, delimite
 
 
 def decimal_mark(numbers: Iterable[tuple[int, str]], delimiter: str) -> str:
-    """Detect the decimal mark of a column of (line, number). Raises ValueError if it is ambiguous."""
+    """Detect whether a CSV column uses a decimal point or a decimal comma, and return that character.
+
+    `numbers` has the line number and the text of each cell. Raises ValueError if the mark is ambiguous.
+    """
     clear_marks: dict[str, tuple[int, str]] = {}
     ambiguous: tuple[int, str] | None = None
     for line, number in numbers:
@@ -119,7 +122,10 @@ def decimal_mark(numbers: Iterable[tuple[int, str]], delimiter: str) -> str:
 
 
 def plain_number(number: str, mark: str) -> str:
-    """Convert a number with this decimal mark to Python's format; return anything else unchanged."""
+    """Rewrite `number`, whose decimal mark is `mark`, with a decimal point and no thousands separators.
+
+    It is returned unchanged if its thousands separators are misplaced.
+    """
     other = "," if mark == "." else "."
     if other in number and not re.fullmatch(rf"[-+]?\d{{1,3}}(\{other}\d{{3}})+(\{mark}\d*)?", number):
         return number
@@ -127,7 +133,7 @@ def plain_number(number: str, mark: str) -> str:
 
 
 class _Unusable(Exception):  # noqa: N818 -- becomes a problem of the file
-    """A file that cannot be read row by row."""
+    """Raised if a file of recorded step times cannot be read row by row."""
 
     def __init__(self, *parts: str) -> None:
         super().__init__(*parts)
@@ -135,7 +141,10 @@ class _Unusable(Exception):  # noqa: N818 -- becomes a problem of the file
 
 
 def read_recorded(path: Path) -> tuple[Times, list[RowProblem]]:
-    """Return the step times by rank and iteration, and the file's problems by line."""
+    """Read a CSV or JSONL file of step times; return the seconds by rank and iteration, and its errors.
+
+    Reading stops after `MAX_ROWS` rows or `MAX_PROBLEMS` errors.
+    """
     times: Times = {}
     problems: list[RowProblem] = []
     try:
@@ -201,7 +210,10 @@ def _jsonl(text: str) -> Iterator[tuple[int, Any]]:
 
 
 def _add_row(row: Any, times: Times) -> Iterator[tuple[str, str]]:
-    """Add one row to `times`, or yield its problems."""
+    """Add a file's row, a dict of iteration, rank and seconds, to the step `times` of its rank.
+
+    Yields (offending value, what is wrong) for each problem.
+    """
     if not isinstance(row, dict):
         yield repr(row)[:60], f"must be an object with {', '.join(COLUMNS)}"
         return
@@ -228,7 +240,7 @@ def _add_row(row: Any, times: Times) -> Iterator[tuple[str, str]]:
 
 
 def _parse_index(value: object) -> int | None:
-    """Parse an iteration or rank, accepting the 1.0 that some tools write for 1."""
+    """Parse an iteration or rank, accepting the "1.0" that some tools write for 1; None if invalid."""
     try:
         number = int(re.sub(r"[.,]0$", "", value)) if isinstance(value, str) else value
     except ValueError:

@@ -31,7 +31,10 @@ class Step(NamedTuple):
 
 
 class Effect(NamedTuple):
-    """The effect of a rule on a step. In the simulator, the values are arrays over many steps."""
+    """What a slowdown rule does to a training step: multiply its time, add seconds, or kill the worker.
+
+    In the simulator, the values are arrays over many steps.
+    """
 
     factor: float = 1.0
     seconds: float = 0.0
@@ -39,21 +42,22 @@ class Effect(NamedTuple):
 
 
 class DrawnBy(StrEnum):
-    """The granularity at which a random rule draws."""
+    """Whether a random slowdown is drawn once per rank and iteration, per iteration, or per mini-batch."""
 
     STEP = "Step"
-    """One independent draw per rank and iteration."""
+    """The random slowdown is drawn independently for each rank and iteration."""
     ITERATION = "Iteration"
-    """One draw per iteration, shared by all ranks."""
+    """The random slowdown is drawn once per iteration, and is the same for all ranks."""
     TICKET = "Ticket"
-    """One draw per mini-batch, on any rank: the step time depends on the data."""
+    """The random slowdown is drawn once per mini-batch, on any rank: the step time depends on the data."""
 
 
 class _Rule(SpecModel, ABC):
     ranks: list[Index] | None = Field(default=None, min_length=1)
     """Ranks that the rule applies to. Default: all."""
     attempts: list[Index] | None = Field(default=None, min_length=1)
-    """Attempts that the rule applies to, counted from 1. Default: all."""
+    """Attempts that the rule applies to: 1 is a rank's first worker, 2 its replacement, and so on. Default:
+    all."""
     nodes: list[str] | None = Field(default=None, min_length=1)
     """Nodes that the rule applies to, as shell patterns. Default: all."""
     first_iteration: int = Field(default=0, ge=0)
@@ -62,7 +66,10 @@ class _Rule(SpecModel, ABC):
     """Number of iterations that the rule applies to. Default: until the job ends."""
 
     def selects(self, rank: int, attempt: int, node: str) -> bool:
-        """Whether the rule applies to this worker."""
+        """Whether the slowdown rule applies to the worker with this rank, attempt and node name.
+
+        `attempt` is 1 for a rank's first worker, 2 for its replacement, and so on.
+        """
         return (
             (self.ranks is None or rank in self.ranks)
             and (self.attempts is None or attempt in self.attempts)
@@ -70,12 +77,12 @@ class _Rule(SpecModel, ABC):
         )
 
     def effect(self, seed: int, step: Step) -> Effect:
-        """Return the effect on a step that the rule applies to; `seed` is the rule's seed."""
+        """Return how this slowdown rule affects a step that it applies to; `seed` is the rule's seed."""
         return self.sample(distributions.Sampler(seed, partial(self._key, step)))
 
     @abstractmethod
     def sample(self, random: distributions.Sampler) -> Effect:
-        """Draw from the rule's distribution."""
+        """Draw this rule's slowdown for one training step, with the random numbers of `random`."""
 
     def _key(self, step: Step, label: str) -> tuple[int | str, ...]:
         return label, step.rank, step.iteration
@@ -83,7 +90,8 @@ class _Rule(SpecModel, ABC):
 
 class _RandomRule(_Rule):
     drawn_by: DrawnBy = DrawnBy.STEP
-    """Step draws once per rank and iteration, Iteration once for all ranks, Ticket once per mini-batch."""
+    """How often the slowdown is drawn: Step once per rank and iteration, Iteration once for all ranks, Ticket
+    once per mini-batch."""
 
     @override
     def _key(self, step: Step, label: str) -> tuple[int | str, ...]:
@@ -97,11 +105,11 @@ class _RandomRule(_Rule):
 
 
 class Normal(_RandomRule):
-    """Jitter of a healthy worker."""
+    """Multiplies the step time by a normally distributed factor around 1, like a healthy worker's jitter."""
 
     kind: Literal["Normal"]
     deviation: float = Field(gt=0)
-    """Standard deviation of the factor around 1."""
+    """Standard deviation of the factor on the step time, whose mean is 1."""
 
     @override
     def sample(self, random: distributions.Sampler) -> Effect:
@@ -109,11 +117,11 @@ class Normal(_RandomRule):
 
 
 class LogNormal(_RandomRule):
-    """Skewed jitter around a median of 1."""
+    """Multiplies the step time by a lognormal factor with median 1, which gives skewed jitter."""
 
     kind: Literal["LogNormal"]
     sigma: float = Field(gt=0)
-    """Standard deviation of the factor's logarithm."""
+    """Standard deviation of the logarithm of the factor on the step time."""
 
     @override
     def sample(self, random: distributions.Sampler) -> Effect:
@@ -121,13 +129,13 @@ class LogNormal(_RandomRule):
 
 
 class Gumbel(_RandomRule):
-    """Long-tailed, data-dependent step times, as caused by the sequence lengths of a language model."""
+    """Multiplies the step time by a long-tailed factor, as a language model's sequence lengths do."""
 
     kind: Literal["Gumbel"]
     loc: float
-    """Mode of the factor."""
+    """Mode of the Gumbel-distributed factor on the step time."""
     scale: float = Field(gt=0)
-    """Scale of the factor."""
+    """Scale of the Gumbel-distributed factor on the step time."""
 
     @override
     def sample(self, random: distributions.Sampler) -> Effect:
@@ -135,11 +143,11 @@ class Gumbel(_RandomRule):
 
 
 class Exponential(_RandomRule):
-    """A shifted exponential distribution, as used in the gradient coding literature."""
+    """Multiplies the step time by 1 plus an exponential variable, as in the gradient coding literature."""
 
     kind: Literal["Exponential"]
     mean: float = Field(gt=0)
-    """Mean excess over 1."""
+    """Mean amount by which the factor on the step time exceeds 1."""
 
     @override
     def sample(self, random: distributions.Sampler) -> Effect:
@@ -147,11 +155,11 @@ class Exponential(_RandomRule):
 
 
 class Pareto(_RandomRule):
-    """Heavy-tailed step times."""
+    """Multiplies the step time by a heavy-tailed, Pareto-distributed factor of at least 1."""
 
     kind: Literal["Pareto"]
     alpha: float = Field(gt=0)
-    """Tail index; the mean is infinite at 1 and below."""
+    """Tail index of the factor on the step time; its mean is infinite at 1 and below."""
 
     @override
     def sample(self, random: distributions.Sampler) -> Effect:
@@ -167,15 +175,17 @@ class BetaBinomialTail(_Rule):
 
     kind: Literal["BetaBinomialTail"]
     alpha: float = Field(gt=0)
-    """First parameter of the Beta distribution."""
+    """First parameter of the Beta distribution from which each iteration draws the probability of a slow
+    step."""
     beta: float = Field(gt=0)
-    """Second parameter of the Beta distribution; the mean probability is alpha / (alpha + beta)."""
+    """Second parameter of the Beta distribution of the probability of a slow step, whose mean is alpha /
+    (alpha + beta)."""
     threshold: float = Field(gt=1)
-    """Smallest factor of a slow step."""
+    """Smallest factor on the time of a slow step, and the largest on that of a healthy one."""
     mean_excess: float = Field(gt=0)
-    """Mean of the exponential excess over the threshold."""
+    """Mean of the exponentially distributed amount by which a slow step's time factor exceeds `threshold`."""
     sigma: float = Field(default=0.05, gt=0)
-    """Standard deviation of the logarithm of a healthy step's factor."""
+    """Standard deviation of the logarithm of the factor on a healthy step's time."""
 
     @override
     def sample(self, random: distributions.Sampler) -> Effect:
@@ -194,7 +204,7 @@ class Persistent(_Rule):
 
     kind: Literal["Persistent"]
     factor: float = Field(gt=0)
-    """Factor of every step."""
+    """Factor by which the time of every step is multiplied."""
 
     @override
     def sample(self, random: distributions.Sampler) -> Effect:
@@ -208,7 +218,7 @@ class Sometimes(_RandomRule):
     probability: float = Field(gt=0, le=1)
     """Probability that a step (or iteration, or mini-batch) is slow."""
     factor: float = Field(gt=0)
-    """Factor of a slow step."""
+    """Factor by which the time of a slow step is multiplied."""
 
     @override
     def sample(self, random: distributions.Sampler) -> Effect:
@@ -216,7 +226,7 @@ class Sometimes(_RandomRule):
 
 
 class Pause(_RandomRule):
-    """Pauses in some steps, such as garbage collections, that are independent between workers."""
+    """Adds a pause, such as a garbage collection, to some steps; by default independently in each worker."""
 
     kind: Literal["Pause"]
     every: float = Field(ge=1)
@@ -245,14 +255,15 @@ class Pause(_RandomRule):
 class Kill(_Rule):
     """Kills the process, like the out-of-memory killer, at its first step at or after firstIteration.
 
-    By default it applies only to the first start of attempt 1, so the replacement survives.
+    By default it applies only to the first start of a rank's first worker, so the replacement survives.
     """
 
     kind: Literal["Kill"]
     attempts: list[Index] | None = Field(default=[1], min_length=1)
-    """Attempts to kill, counted from 1; null means all."""
+    """Attempts to kill: 1 is a rank's first worker, 2 its replacement, and so on; null means all."""
     starts: list[Index] | None = Field(default=[0], min_length=1)
-    """Starts of the attempt to kill, counted from 0; null includes every in-place restart."""
+    """Which starts of a worker's process to kill: 0 is the first, 1 the one after a restart in place, and so
+    on; null means all."""
 
     @override
     def sample(self, random: distributions.Sampler) -> Effect:

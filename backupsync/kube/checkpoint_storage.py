@@ -20,27 +20,37 @@ _NETWORK_FILE_SYSTEMS = ("azureFile", "cephfs", "glusterfs", "nfs")
 
 
 class CheckpointLocation(NamedTuple):
-    """Where checkpoints are written, as seen from the container of `role`."""
+    """Where a job's checkpoints are written: the kind of storage, the directory, and whether it lasts.
+
+    The directory is as seen from the container of `role`.
+    """
 
     kind: Literal["Claim", "Template", "Store", "Scratch"]
     directory: str
     durable: bool
     message: str
-    """A description for the Accepted condition."""
+    """A sentence that tells the user where checkpoints are stored, for the job's condition Accepted."""
     role: Role = "aggregator"
 
     @property
     def traces(self) -> str:
-        """The directory of the job's traces."""
+        """The directory for the job's traces, the aggregator's logs of its decisions.
+
+        It is that of the checkpoints if they are on a durable volume, and otherwise an emptyDir.
+        """
         return self.directory if self.durable and self.kind != "Store" else SCRATCH_DIRECTORY
 
 
 class SharedStorage(NamedTuple):
-    """Whether storage is known to be reachable from more than one node."""
+    """What a manifest says about whether storage is reachable from more than one node.
+
+    `known` is true if it shows that the storage is reachable.
+    """
 
     known: bool
     claim: str | None = None
-    """The user's own PVC, whose access modes decide instead."""
+    """The name of the user's own PVC, if the storage is one. Its access modes then decide whether other nodes
+    can reach it, instead of `known`."""
 
 
 def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
@@ -74,25 +84,31 @@ def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
 
 
 def run_directory(job: BackupSyncJob, uid: str) -> str:
-    """Return the name of the job's directory on its claim. A script can take over an earlier job's."""
+    """Return the name of the job's directory on its checkpoint PVC.
+
+    That is its UID, unless `checkpoint.resumeFrom` names an earlier job. If the script writes the
+    checkpoints, `checkpoint.runDirectory` overrides both.
+    """
     if job.spec.script_owns_state and job.spec.checkpoint.run_directory:
         return job.spec.checkpoint.run_directory
     return job.spec.checkpoint.resume_from or uid
 
 
 def training_uid(job: BackupSyncJob, uid: str) -> str:
-    """Return the UID that the pods of the job with this `uid` are given.
+    """Return the UID under which the pods of the job with this `uid` write their files.
 
-    It marks the checkpoints of an aggregator or a chief, so a job keeps that of the job that it resumes. A
-    DDP job keeps its own, under which its trace and its logs are stored apart from the earlier job's.
+    Except in a DDP job, the checkpoints are marked with it, so a job that resumes an earlier one uses the
+    earlier job's UID. A DDP job always uses its own, so that its trace and its logs are stored apart from the
+    earlier job's.
     """
     return uid if job.spec.is_ddp else job.spec.checkpoint.resume_from or uid
 
 
 def aggregator_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
-    """Return where the aggregator writes.
+    """Return where the aggregator writes its files, such as the trace and any checkpoints.
 
-    It shares a script's volume only if any node can mount that, so that either pod can be replaced alone.
+    If the user's script writes the checkpoints instead, the aggregator shares their volume only if any node
+    can mount it, so that either pod can be replaced alone. If not, it uses an emptyDir.
     """
     place = checkpoint_location(job, uid)
     if place.role == "aggregator":
@@ -106,7 +122,7 @@ def aggregator_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
 
 
 def can_share(job: BackupSyncJob, place: CheckpointLocation, role: Role) -> bool:
-    """Whether the pods of another role can write to `place` from any node."""
+    """Whether the pods of `role` can write to the checkpoint location `place`, whichever node they are on."""
     if place.kind == "Claim":
         claim = (job.spec.claim_template or {}).get("spec") or {}
         modes = claim.get("accessModes")
@@ -129,12 +145,18 @@ def aggregator_storage(job: BackupSyncJob) -> SharedStorage:
 
 
 def shards_can_write(job: BackupSyncJob, place: CheckpointLocation) -> bool:
-    """Whether each shard writes its own file of a checkpoint."""
+    """Whether each shard can write its own file of a checkpoint to the location `place`.
+
+    That needs storage that the shards reach from any node, in a job whose aggregator writes the checkpoints.
+    """
     return _writer(job) == "aggregator" and can_share(job, place, "shard")
 
 
 def writes_checkpoints(job: BackupSyncJob, role: Role) -> bool:
-    """Whether the pods of a role get access to the job's checkpoints."""
+    """Whether the pods of `role` write to the job's checkpoint storage, and so need access to it.
+
+    That includes an aggregator that stores its own files beside the checkpoints of the user's script.
+    """
     place = checkpoint_location(job, "")
     if role == "shard":
         return shards_can_write(job, place)
@@ -149,13 +171,13 @@ def _writer(job: BackupSyncJob) -> Role:
 
 
 def requested_size(claim: Mapping[str, Any]) -> str:
-    """Return the storage that a claim or its template requests."""
+    """Return the storage that a PVC or a PVC template requests, as a quantity such as `10Gi`."""
     resources = (claim.get("spec") or {}).get("resources") or {}
     return str((resources.get("requests") or {}).get("storage", "0"))
 
 
 def size_of(claim: Mapping[str, Any]) -> str:
-    """Return the size that a claim has, or will have once it is bound or expanded."""
+    """Return the size that a PVC has, or will have once it is bound or expanded."""
     capacity = ((claim.get("status") or {}).get("capacity") or {}).get("storage", "0")
     return max(requested_size(claim), str(capacity), key=parse_quantity)
 
@@ -168,13 +190,16 @@ def run_uid(resource: Mapping[str, Any]) -> str:
 
 
 def resume_uid(resource: Mapping[str, Any]) -> str:
-    """Return the value of `checkpoint.resumeFrom` that continues this job."""
+    """Return the UID that a new job must give in `checkpoint.resumeFrom` to continue the job `resource`."""
     checkpoint = (resource.get("spec") or {}).get("checkpoint") or {}
     return str(checkpoint.get("resumeFrom") or run_uid(resource))
 
 
 def resume_problem(job: BackupSyncJob) -> str | None:
-    """Return an error message if a job with `checkpoint.resumeFrom` could not find or load checkpoints."""
+    """Return an error message if a job with `checkpoint.resumeFrom` could not find or load checkpoints.
+
+    The result is None if it could, or if that field is not set.
+    """
     earlier_uid = job.spec.checkpoint.resume_from
     if earlier_uid is None:
         return None
@@ -193,17 +218,24 @@ def resume_problem(job: BackupSyncJob) -> str | None:
 
 
 class WarmStart(NamedTuple):
-    """The location of `checkpoint.from`, as seen from the aggregator's container."""
+    """The location of the checkpoints that a new job starts from (`checkpoint.from`).
+
+    The directory is as seen from the aggregator's container.
+    """
 
     directory: str
     claim: str | None
-    """The PVC that holds it; None for a volume from the template."""
+    """The PVC that holds the checkpoints to start from; None if they are on a volume of the pod template."""
     mounted: bool = False
-    """Whether that is the job's own PVC, which is already mounted."""
+    """Whether the PVC with the checkpoints to start from is the job's own checkpoint PVC, and so needs no
+    further mount."""
 
 
 def warm_start_of(job: BackupSyncJob) -> WarmStart | None:
-    """Return the directory of the job's warm start, if any. The latest checkpoint below it is used."""
+    """Return where the checkpoints are that the job starts from (`checkpoint.from`), or None.
+
+    The latest checkpoint below that directory is used.
+    """
     source = job.spec.checkpoint.from_
     if source is None or job.spec.checkpoint.resume_from:  # the earlier job has made the warm start
         return None
@@ -216,7 +248,10 @@ def warm_start_of(job: BackupSyncJob) -> WarmStart | None:
 
 
 def warm_start_problem(job: BackupSyncJob) -> str | None:
-    """Return an error message if the warm start or initial weights are unusable on a cluster, else None."""
+    """Return an error message if `checkpoint.from` or `training.initFrom` is unusable on a cluster.
+
+    The result is None if both are usable or not set.
+    """
     source = job.spec.checkpoint.from_
     weights = job.spec.training.init_from
     if weights is not None and not is_store_url(weights) and _mount_of(job, weights) is None:
@@ -240,7 +275,10 @@ def warm_start_problem(job: BackupSyncJob) -> str | None:
 
 
 def path_problem(job: BackupSyncJob) -> str | None:
-    """Return an error message if `spec.checkpoint.path` is unusable on a cluster, else None."""
+    """Return an error message if `spec.checkpoint.path` is unusable on a cluster, or else None.
+
+    This also checks the other object store URLs in the spec.
+    """
     for field, address in job.spec.addresses.items():
         if problem := store_url_problem(address):
             return f"spec.{field} {problem}"
@@ -286,7 +324,10 @@ def _is_read_only(job: BackupSyncJob, path: str, role: Role) -> bool:
 
 
 def sharing_problem(job: BackupSyncJob) -> str | None:
-    """Return an error message if restarted workers could not all read the script's checkpoints."""
+    """Return an error message if a DDP job's restarted workers could not all read its checkpoints.
+
+    The result is None if the storage is shared between nodes, or if `program.resumes` is not set.
+    """
     if not job.spec.program.resumes or can_share(job, checkpoint_location(job, ""), "worker"):
         return None
     return (
@@ -308,12 +349,12 @@ def _join(*parts: str) -> str:
 
 
 def _mount_of(job: BackupSyncJob, path: str, role: Role = "aggregator") -> str | None:
-    """Return the name of the template's volume that contains `path`."""
+    """Return the name of the volume that holds `path` in a role's main container; None if there is none."""
     return _deepest(container_of(job, role).get("volumeMounts") or (), posixpath.normpath(path))
 
 
 def _deepest(mounts: Iterable[dict[str, Any]], path: str) -> str | None:
-    """Return the name of the mount with the longest path that contains `path`."""
+    """Return the name of the volume mount with the longest path that contains `path`; None if none does."""
     containing = []
     for mount in mounts:
         mount_path = posixpath.normpath(str(mount.get("mountPath")))

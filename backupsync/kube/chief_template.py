@@ -18,13 +18,20 @@ _POD_FIELDS_OF_WORKERS: Final = (
     "affinity", "topologySpreadConstraints", "nodeName", "hostname", "terminationGracePeriodSeconds",
 )  # fmt: skip
 _CONTAINER_FIELDS_OF_WORKERS: Final = ("ports", "livenessProbe", "readinessProbe", "startupProbe")
-"""The chief serves no metrics, so a probe of that port would kill it."""
+"""The fields of the workers' container that are not copied to the pod of the chief, which runs the script's
+optimizer. The chief serves no metrics, so a probe of the workers' metrics port would kill it."""
 _MERGE_KEYS: Final = {"containers": "name", "volumes": "name", "env": "name", "volumeMounts": "mountPath"}
-"""The lists that are merged, with the field that identifies an item."""
+"""The lists of a pod template that are merged item by item, each with the field that identifies an item. They
+apply when the template of the chief, the pod that runs the script's optimizer, is merged over the
+workers'."""
 
 
 def chief_template(job: JobSpec) -> Object:
-    """Return the template of the chief's pod. The job's templates must be well-formed."""
+    """Return the pod template of the chief, the process that runs the script's optimizer.
+
+    It is the workers' template, adapted to one process, with `spec.chief.template` merged over it. The job's
+    templates must be well-formed.
+    """
     inherited = _for_chief(copy.deepcopy(job.worker.template or {}), job.worker.process_count)
     own = {} if job.chief is None else copy.deepcopy(job.chief.template or {})
     metadata = inherited["metadata"]
@@ -39,7 +46,11 @@ def chief_template(job: JobSpec) -> Object:
 
 
 def _for_chief(template: Object, processes: int) -> Object:
-    """Rename the workers' container, and remove what applies only to workers."""
+    """Convert the workers' pod template to one for the chief, the process that runs the optimizer.
+
+    The main container is renamed, and what applies only to workers is removed. Its resources are scaled down
+    from the number of `processes` in a worker's pod to one.
+    """
     metadata = template.get("metadata") or {}
     given = template.get("spec") or {}
     spec = {key: value for key, value in given.items() if key not in _POD_FIELDS_OF_WORKERS}
@@ -62,7 +73,11 @@ def _for_chief(template: Object, processes: int) -> Object:
 
 
 def _rename_references(value: Any) -> None:
-    """Point the downward API at the chief's container."""
+    """Change each `containerName: worker` in a pod spec to `chief`, in place.
+
+    The pod of the chief, which runs the script's optimizer, is a copy of a worker's with the main container
+    renamed. Downward API references must follow that name.
+    """
     if isinstance(value, dict):
         if value.get("containerName") == "worker":
             value["containerName"] = "chief"
@@ -74,7 +89,11 @@ def _rename_references(value: Any) -> None:
 
 
 def _share_of_one_process(resources: Object, processes: int) -> Object:
-    """Divide GPUs, CPUs and the memory request. The memory limit stays, for the optimizer's state."""
+    """Return a worker's `resources` scaled down to one of its `processes`, for the chief's container.
+
+    GPUs, CPUs and the memory request are divided. The memory limit is not, because the chief, a single
+    process that runs the script's optimizer, also holds the optimizer's state.
+    """
     limits = dict(resources.get("limits") or {})
     requests = dict(resources.get("requests") or {})
     if memory := parse_quantity(requests.get("memory", limits.get("memory"))):
@@ -89,7 +108,12 @@ def _share_of_one_process(resources: Object, processes: int) -> Object:
 
 
 def _merged(inherited: Object, own: Object) -> Object:
-    """Merge a PodSpec or a container. A field replaces the inherited one, except for lists and resources."""
+    """Return the PodSpec or container `inherited` from the workers, with `own` merged over it.
+
+    `own` is the user's settings for the chief, the pod that runs the script's optimizer. A field replaces the
+    inherited one, except that resources, containers, volumes, mounts and environment variables are merged
+    item by item.
+    """
     result = inherited | own
     for field in _MERGE_KEYS.keys() & inherited.keys() & own.keys():
         key = _MERGE_KEYS[field]
@@ -104,7 +128,7 @@ def _merged(inherited: Object, own: Object) -> Object:
 
 
 def merged_resources(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> Object:
-    """Merge resources with their defaults.
+    """Return a container's `given` resources, with `defaults` for those that it does not name.
 
     A resource with only a limit or only a request gets no default, which might contradict the given value.
     """

@@ -9,14 +9,16 @@ from backupsync.spec import JobSpec
 from backupsync.spec.pods import list_at, value_at
 
 _GPU_PREFIXES: Final = ("nvidia.com/gpu", "nvidia.com/mig-", "amd.com/gpu")
-"""Prefixes of the resources for GPUs and their shares."""
+"""The prefixes of the Kubernetes resource names for whole GPUs and for slices of them."""
 _LOCKING_CAPABILITIES: Final = ("IPC_LOCK", "CAP_IPC_LOCK", "ALL")
 
 
 def claimed_gpu_warnings(spec: JobSpec, container: Mapping[str, Any]) -> Iterator[Remark]:
-    """Warn if the workers' `container` may get GPUs from a ResourceClaim, and `processes` is not a number.
+    """Warn if the workers' `container` may get GPUs from a ResourceClaim that it would not all use.
 
-    The number of ranks and the micro-batches are fixed before a claim is allocated, so Auto cannot follow it.
+    That is so if `worker.processes` is Auto or unset instead of a number, unless the container has a GPU
+    limit or the job trains on CPUs. The number of ranks and the micro-batches are fixed before a claim is
+    allocated, so Auto cannot count a claim's GPUs.
     """
     resources = container.get("resources") or {}
     claims = ", ".join(f"`{value_at(claim, 'name')}`" for claim in list_at(resources, "claims"))
@@ -33,7 +35,10 @@ def claimed_gpu_warnings(spec: JobSpec, container: Mapping[str, Any]) -> Iterato
 
 
 def capability_warnings(role: str, container: Mapping[str, Any], user: object) -> Iterator[Remark]:
-    """Warn if a role's `container` asks to lock memory, but `user`, its runAsUser, is not root."""
+    """Warn if a role's `container` adds IPC_LOCK or is privileged, but does not run as root.
+
+    `user` is its runAsUser. Only root gets the capability, so the limit on locked memory would still apply.
+    """
     security = container.get("securityContext")
     added = (str(name).upper() for name in list_at(security, "capabilities", "add"))
     if any(name in _LOCKING_CAPABILITIES for name in added):

@@ -35,12 +35,14 @@ from backupsync.stragglers import WorkerHealth
 from backupsync.waiting.parameter_server import with_nodes
 
 STALLED: Final = "Stalled"
-"""True while the job cannot progress without intervention; omitted otherwise, as kstatus requires."""
+"""The condition that is True while the job cannot progress without intervention; omitted otherwise, as
+kstatus requires."""
 _MAX_MESSAGE_LENGTH: Final = 32768
-"""The API server's limit on the length of a condition's message."""
+"""The API server's limit on the length of a condition's message, in characters."""
 ConditionJson = dict[str, Any]
 MAX_REASON_LENGTH = 500
-"""Maximum length of `ranks[].reason`, of which a job may have a thousand."""
+"""The most characters of a worker's `reason` and `decision` in `status.ranks`. They are short because a job
+may have a thousand workers."""
 _SILENCE_REASONS: Final = (
     reasons.AGGREGATOR_NOT_READY,
     reasons.AGGREGATOR_UNREACHABLE,
@@ -49,23 +51,26 @@ _SILENCE_REASONS: Final = (
 
 
 class AnyCondition(Protocol):
-    """A job's condition, as the planner stores it or as the client reads it."""
+    """A job's status condition, in either its internally stored form or the one that the client reads."""
 
     @property
     def type(self) -> str:
-        """Its name, such as Ready."""
+        """The condition's name, such as Ready."""
 
     @property
     def status(self) -> str:
-        """True, False or Unknown."""
+        """The condition's status: True, False or Unknown."""
 
     @property
     def reason(self) -> str:
-        """The reason for its status."""
+        """The CamelCase reason for the condition's status."""
 
 
 class JobObservation(NamedTuple):
-    """What a status needs besides the planner's state."""
+    """A job's spec, its observed replicas and its workers' health, for deriving the `status` that users see.
+
+    The other input is the `JobStatus` that is stored between reconciles.
+    """
 
     job: BackupSyncJob
     generation: int = 1
@@ -75,7 +80,11 @@ class JobObservation(NamedTuple):
 
 
 def observed_status(memory: JobStatus, view: JobObservation, state_before: str, now: float) -> dict[str, Any]:
-    """Return the fields that describe the job's training and its replicas. Unset ones are None."""
+    """Return the fields of a job's `status` that describe its training and its replicas.
+
+    `memory` is the job's internal state, which is stored between reconciles, and `state_before` the previous
+    `status.state`. Unset fields are None.
+    """
     rule = applied_rule(memory, view.job.spec.stragglers.mode)
     return {
         "observedGeneration": view.generation,
@@ -96,7 +105,11 @@ def observed_status(memory: JobStatus, view: JobObservation, state_before: str, 
 
 
 def job_time(status: JobStatus, now: float | None = None) -> JobTime | None:
-    """Return the job's time until `now`, or until the last plan. It is None before the job has trained."""
+    """Return how the job's time divides into training, waiting for slow workers, and restarts.
+
+    It is counted until `now`, or by default until the last reconcile. The result is None before the job has
+    trained, and if its workers' step times are simulated (`--virtual`).
+    """
     account = status.time.with_reported(status.progress)
     if now is not None:
         account = account.advanced(now)
@@ -114,31 +127,37 @@ def job_time(status: JobStatus, now: float | None = None) -> JobTime | None:
 
 
 def time_of(seconds: float | None) -> str | None:
-    """Format Unix seconds as RFC 3339 with whole seconds, as the API server does."""
+    """Format Unix seconds as RFC 3339 with whole seconds, as the API server does. None stays None."""
     if seconds is None:
         return None
     return datetime.fromtimestamp(int(seconds), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def conditions_of(memory: JobStatus, generation: int) -> list[ConditionJson]:
-    """Return a job's conditions.
+    """Return a job's conditions in the form of the Kubernetes API, with `generation` as observedGeneration.
 
-    A suspended job has no `Ready` condition, so it is rolled out for kstatus but not ready for `kubectl
-    wait`.
+    A job that the user has suspended has no `Ready` condition. That way, tools that use kstatus consider it
+    rolled out, while `kubectl wait` does not consider it ready.
     """
     kept = [c for c in memory.conditions if c.type != "Ready" or _suspended_by(memory) != "Suspended"]
     return with_stalled([condition_json(condition, generation) for condition in kept])
 
 
 def state_of(memory: JobStatus, before: str) -> str:
-    """Return `status.state`; it stays `before` until a suspended job has released all its resources."""
+    """Return the job's `status.state`, such as Running or Queued.
+
+    A suspended job keeps its previous state, `before`, until it has released all its resources.
+    """
     if memory.phase != "Suspended":
         return memory.phase
     return _suspended_by(memory) or before
 
 
 def _suspended_by(memory: JobStatus) -> str:
-    """Return "Queued" if the queue holds the job, "Suspended" if the user does, and "" while a pod runs."""
+    """Return "Queued" if a queue has suspended the job, or "Suspended" if the user has.
+
+    The result is empty if the job is not suspended, or while one of its pods still runs.
+    """
     suspension_reasons = [c.reason for c in memory.conditions if c.type == "Suspended" and c.status == "True"]
     if not suspension_reasons:
         return ""
@@ -146,7 +165,7 @@ def _suspended_by(memory: JobStatus) -> str:
 
 
 def with_stalled(conditions: Iterable[ConditionJson]) -> list[ConditionJson]:
-    """Return the conditions with Stalled, if the job has failed or was not accepted."""
+    """Return the conditions, with the condition Stalled added if the job has failed or was not accepted."""
     result = [c for c in conditions if c["type"] != STALLED]
     by_type_and_status = {(c["type"], c["status"]): c for c in result}
     cause = by_type_and_status.get(("Failed", "True")) or by_type_and_status.get(("Accepted", "False"))
@@ -154,7 +173,7 @@ def with_stalled(conditions: Iterable[ConditionJson]) -> list[ConditionJson]:
 
 
 def condition_json(condition: JobCondition, generation: int) -> ConditionJson:
-    """Return a condition in the form of the Kubernetes API."""
+    """Return a condition in the form of the Kubernetes API, with `generation` as observedGeneration."""
     return {
         "type": condition.type,
         "status": condition.status,
@@ -171,7 +190,10 @@ def is_aggregator_silent(conditions: Sequence[AnyCondition]) -> bool:
 
 
 def live_workers_if_known(last_reported: int, conditions: Sequence[AnyCondition]) -> int | None:
-    """Return the number of live workers, or None if the job may be training without reporting it."""
+    """Return the number of live workers, or None if it is unknown.
+
+    It is unknown if the aggregator does not respond, but the job may still be training.
+    """
     if not is_aggregator_silent(conditions):
         return last_reported
     has_stopped = any((condition.type, condition.status) == ("Ready", "False") for condition in conditions)
@@ -179,12 +201,12 @@ def live_workers_if_known(last_reported: int, conditions: Sequence[AnyCondition]
 
 
 def workers_column(live: int | None, desired: int) -> str:
-    """Format the column WORKERS, with a question mark if the number of live workers is unknown."""
+    """Format a job's column WORKERS as `live/desired`, such as `3/4`, or `?/4` if `live` is unknown."""
     return f"{'?' if live is None else live}/{desired}"
 
 
 def _is_current(memory: JobStatus) -> bool:
-    """Whether the stored progress comes from the aggregator that is running now."""
+    """Whether the job is active, and its stored training progress comes from its current aggregator."""
     progress = memory.progress
     return memory.active and progress is not None and progress.epoch == memory.aggregator.attempt
 
@@ -249,7 +271,12 @@ def _ranks(memory: JobStatus, view: JobObservation) -> list[dict[str, Any]]:
 
 
 def _lost_seconds(memory: JobStatus, verdict: WorkerHealth) -> float | None:
-    """Return the loss that the rule has judged, or under the rule Threshold the aggregator's."""
+    """Return the seconds that a slow worker has cost the job, or None if that is unknown.
+
+    This is the figure in `verdict`, the assessment of the worker's health, on which the straggler rule
+    BreakEven has decided. The rule Threshold has no such figure, so it is then taken from the aggregator's
+    last progress report.
+    """
     if verdict.lost_seconds is not None:
         return round(verdict.lost_seconds, 1)
     breakdown = memory.progress.time_breakdown if memory.progress is not None else None
@@ -319,13 +346,20 @@ def _shard(memory: JobStatus, view: JobObservation, history: RankHistory) -> Sha
 
 
 def live_shards(memory: JobStatus) -> list[ShardStatus]:
-    """Return the shards that hold their part of the parameters for the current aggregator."""
+    """Return the shards that hold a part of the model's parameters for the current aggregator.
+
+    `memory` is the job's internal state, which has the aggregator's last report.
+    """
     reported = memory.progress.shards if memory.progress is not None and _is_current(memory) else ()
     return [shard for shard in reported if shard.state in ("Live", "Leaving")]
 
 
 def _replica_fields(view: JobObservation, id_: ReplicaId, history: RankHistory) -> dict[str, Any]:
-    """Return the fields that a worker, a shard and the chief have in common."""
+    """Return the fields that describe one worker, shard or chief in a job's `status`.
+
+    They are the pod, its node and phase, the failure counts, and the attempt number, which rises with each
+    replacement. The chief is the pod that runs the script's optimizer.
+    """
     phase, pod, node = _pod(view, id_)
     return {
         "attempt": id_.attempt,
@@ -339,7 +373,7 @@ def _replica_fields(view: JobObservation, id_: ReplicaId, history: RankHistory) 
 
 
 def _pod(view: JobObservation, id_: ReplicaId) -> tuple[str, str, str]:
-    """Return the phase, name and node of a replica's pod."""
+    """Return the phase, name and node of a replica's pod, or ("Absent", "", "") if it has none."""
     replica = next((r for r in view.replicas if r.id == id_), None)
     if replica is None:
         return "Absent", "", ""
@@ -370,7 +404,10 @@ def _progress(memory: JobStatus, view: JobObservation, now: float) -> dict[str, 
 
 
 def _stored(fields: Struct, **overrides: object) -> dict[str, Any]:
-    """Serialize part of the status, without values that are unset, empty or not finite."""
+    """Convert a section of a job's `status` to JSON data, with `overrides` applied.
+
+    Values that are unset, empty or not finite are left out.
+    """
     data = to_builtins(fields) | overrides
     stored: dict[str, Any] = finite(
         {key: value for key, value in data.items() if value not in (None, "", {})}
@@ -379,7 +416,10 @@ def _stored(fields: Struct, **overrides: object) -> dict[str, Any]:
 
 
 def finite(value: Any) -> Any:
-    """Remove NaN and infinity: they become None in a list and are dropped from a mapping."""
+    """Return JSON-like data without NaN and infinity.
+
+    In a list they become None, and in a mapping their keys are dropped.
+    """
     if isinstance(value, dict):
         return {key: finite(item) for key, item in value.items() if not _is_non_finite(item)}
     if isinstance(value, list | tuple):  # a tuple would never equal the list that the API server returns

@@ -11,63 +11,75 @@ VERSION: Final = "v1alpha1"
 PLURAL: Final = "backupsyncjobs"
 
 JOB_LABEL: Final = f"{GROUP}/job"
-"""The operator indexes objects by this label to find their job."""
+"""The label with the name of the job that an object belongs to. The operator indexes objects by it."""
 UID_LABEL: Final = f"{GROUP}/job-uid"
 ROLE_LABEL: Final = f"{GROUP}/role"
 RANK_LABEL: Final = f"{GROUP}/rank"
-"""A worker's rank, or a shard's index."""
+"""The label with a worker's rank, or a shard's index."""
 ATTEMPT_LABEL: Final = f"{GROUP}/attempt"
-"""The attempt of a worker, shard or chief, or the aggregator's epoch."""
+"""The pod label with a replica's attempt number, which rises with each replacement."""
 PLACEHOLDER_LABEL: Final = f"{GROUP}/placeholder-for"
-"""The role for which a placeholder pod holds room."""
+"""The label of a placeholder pod, which reserves room on a node for a replica that is about to move. Its
+value is that replica's role."""
 CLASS_ANNOTATION: Final = f"{GROUP}/storage-class"
-"""The storage class that a PVC's template specifies, if any."""
+"""The annotation on a job's checkpoint PVC that records which storage class the job's PVC template specified,
+if any."""
 RESUME_ANNOTATION: Final = f"{GROUP}/resume-from"
-"""On a checkpoint claim, the `checkpoint.resumeFrom` that continues the last job that has trained there."""
+"""An annotation of a checkpoint PVC. It holds the value that a new job must give `checkpoint.resumeFrom` to
+continue the last job that has trained on that PVC."""
 RUN_DIRECTORY_ANNOTATION: Final = f"{GROUP}/run-directory"
-"""That job's `checkpoint.runDirectory`, if it had one."""
+"""The annotation on a checkpoint PVC that records the `checkpoint.runDirectory` of the last job that has
+trained there, if it had one."""
 INSTANCE_LABEL: Final = "app.kubernetes.io/instance"
-"""Only for objects with an owner reference: Argo CD assigns any other to the Application of this name."""
+"""The standard Kubernetes instance label, whose value is the job's name. Set it only on objects with an owner
+reference, because Argo CD would assign any other object to the Application of that name."""
 TRACKING_LABELS: Final = (INSTANCE_LABEL, "argocd.argoproj.io/instance")
-"""Argo CD's default tracking label, and the alternative that its documentation recommends."""
+"""The labels by which Argo CD assigns objects to an Application: its default, and the alternative that its
+documentation recommends."""
 MANAGED_BY_LABEL: Final = "app.kubernetes.io/managed-by"
 MANAGED_BY: Final = "backupsync-operator"
 OPERATOR_SELECTOR: Final = "app.kubernetes.io/name=backupsync,app.kubernetes.io/component=operator"
-"""Selects the operator's pods. The name label alone would also match the pods of every job."""
+"""The label selector for the operator's own pods. It includes the component, because the name label alone
+would also match the pods of every job."""
 
 WIRE_PORT: Final = 5555
 """The aggregator's ZeroMQ port if `spec.aggregation.wire.port` is 0."""
 SHARD_CONTROL_PORT: Final = 5556
 """The aggregator's ZeroMQ port for its shards."""
 SHARD_WIRE_PORT: Final = 5557
-"""A shard's ZeroMQ port for the workers. It is none of the aggregator's, so that both can use hostNetwork."""
+"""A shard's ZeroMQ port for the workers. It differs from the aggregator's ports, so that both can run on one
+node with hostNetwork."""
 HTTP_PORT: Final = 8080
-"""Serves the aggregator's /status, /control, /metrics and /healthz."""
+"""The port on which the aggregator serves /status, /control, /metrics and /healthz."""
 METRICS_PORT: Final = 8081
-"""Serves a worker's /metrics."""
+"""The port on which a worker serves /metrics."""
 RENDEZVOUS_PORT: Final = 29500
 """MASTER_PORT in a DDP job, as by default under torchrun."""
 
 KEY_DIRECTORY: Final = "/var/run/backupsync/key"
 """Mount path of the job's Secret. The file `key` holds the key as 64 hex digits."""
 SCRATCH_DIRECTORY: Final = "/var/run/backupsync/scratch"
-"""An emptyDir for files that must survive a container restart, such as the trace and the start counter."""
+"""The mount path of an emptyDir for files that must survive a container restart, such as the trace and the
+count of the container's starts."""
 WORKING_DIRECTORY: Final = f"{SCRATCH_DIRECTORY}/work"
-"""Where the workers of a job with a chief run their script."""
+"""The workers' working directory, in an emptyDir, if the job's script runs its own optimizer in a separate
+pod (`program.chief`), or if the code was uploaded. DDP workers do not use it."""
 INSTALLER_DIRECTORY: Final = f"{SCRATCH_DIRECTORY}/installer"
 """Where the init container puts BackupSync's wheels for an image that does not contain them."""
 CHECKPOINT_VOLUME: Final = "backupsync-checkpoint"
 CHECKPOINT_DIRECTORY: Final = "/var/run/backupsync/checkpoint"
 WARM_START_DIRECTORY: Final = "/var/run/backupsync/earlier"
-"""Mount path of the warm start's PVC in the aggregator's pod."""
+"""Where the aggregator's pod mounts the PVC with the checkpoints that the job starts from
+(`checkpoint.from`)."""
 PROGRAM_DIRECTORY: Final = pods.PROGRAM_DIRECTORY
 PROGRAM_VOLUME: Final = pods.PROGRAM_VOLUME
 ARCHIVE_DIRECTORY: Final = "/var/run/backupsync/archive"
 """Mount path of a ConfigMap or PVC that holds only the archive of an uploaded project."""
 ARCHIVE_KEY: Final = "project.tar.gz"
-"""The archive's key in a ConfigMap."""
+"""The key under which a ConfigMap holds the archive of an uploaded project."""
 UPLOAD_CONTAINER: Final = "upload"
-"""The container that receives an archive. Its command ends with the archive's path."""
+"""The name of the container to which `backupsync submit` sends a project's archive. Its command ends with the
+archive's path."""
 UPLOAD_COMMAND: Final = ("python3", "-P", "-m", "backupsync.upload")
 PLACEHOLDER_CONTAINER: Final = "placeholder"
 PLACEHOLDER_MOUNTS: Final = "/var/run/backupsync/volumes"
@@ -80,7 +92,10 @@ _PLACEHOLDER: Final = re.compile(r".+-placeholder-([0-9]+)")
 
 
 def pod_name(job: str, replica: ReplicaId) -> str:
-    """Return `JOB-worker-RANK-ATTEMPT`, `JOB-shard-INDEX-ATTEMPT`, or else `JOB-ROLE-ATTEMPT`."""
+    """Return `JOB-worker-RANK-ATTEMPT`, `JOB-shard-INDEX-ATTEMPT`, or else `JOB-ROLE-ATTEMPT`.
+
+    ATTEMPT is a number that rises with each replacement, so a new pod never has its predecessor's name.
+    """
     if replica.role in ("aggregator", "chief"):
         return f"{job}-{replica.role}-{replica.attempt}"
     return f"{job}-{replica.role}-{replica.rank}-{replica.attempt}"
@@ -101,7 +116,10 @@ def placeholder_name(job: str, number: int) -> str:
 
 
 def placeholder_number(pod: str) -> int | None:
-    """Return the number of the placeholder that a pod name identifies, or None."""
+    """Return the number in the name of a placeholder pod, or None for any other pod's name.
+
+    A placeholder pod reserves room on a node for a replica that is about to move.
+    """
     match = _PLACEHOLDER.fullmatch(pod)
     return int(match[1]) if match else None
 
@@ -121,23 +139,28 @@ def service_name(job: str, role: Role = "aggregator") -> str:
 
 
 def rendezvous_host(namespace: str, job: str) -> str:
-    """Return the host name of a DDP job's worker 0, with `{attempt}` for that in the name of its pod.
+    """Return a format string for the host name of a DDP job's worker 0, with the field `{attempt}`.
 
-    Each pod has its own name, so no DNS cache is stale.
+    Fill in the number that ends that worker's pod name. It rises whenever the pod is replaced, so each new
+    pod has a new host name, and no DNS cache is stale.
     """
     pod_prefix = pod_name(job, ReplicaId("worker", 0, 0)).removesuffix("0")
     return f"{pod_prefix}{{attempt}}.{service_name(job, 'worker')}.{namespace}.svc"
 
 
 def rendezvous(namespace: str, job: str, attempt: int) -> str:
-    """Return HOST:PORT of a DDP job's worker 0, in an attempt for which all pods were created."""
+    """Return HOST:PORT at which a DDP job's ranks meet, which is an address of worker 0's pod.
+
+    `attempt` is the number that ends that pod's name, and rises whenever the pod is replaced.
+    """
     return f"{rendezvous_host(namespace, job).format(attempt=attempt)}:{RENDEZVOUS_PORT}"
 
 
 def secret_name(job: str, uid: str, renewed_id: str = "") -> str:
-    """Return the name of the key's Secret, given the key's ID if it has replaced the job's first one.
+    """Return the name of the Secret with a job's authentication key.
 
-    The UID avoids adopting a deleted job's Secret, which cannot be read.
+    `renewed_id` is the key's ID if it has replaced the job's first key. The name contains part of the UID, so
+    that a new job does not adopt the Secret of a deleted one, which the operator cannot read.
     """
     first = f"{job}-key-{uid[:8]}"
     return f"{first}-{renewed_id}" if renewed_id else first
@@ -159,12 +182,19 @@ def program_name(job: str) -> str:
 
 
 def upload_name(job: str) -> str:
-    """Return the name of the pod that receives a large project, and of the PVC that holds only that."""
+    """Return the name of the pod that receives a large uploaded project.
+
+    A PVC that holds only the project has the same name.
+    """
     return f"{job}-upload"
 
 
 def job_labels(job: str, uid: str) -> dict[str, str]:
-    """Return the labels that every object of a job has."""
+    """Return the labels of a job's objects.
+
+    The caller must remove the instance label from an object without an owner reference, because Argo CD would
+    assign that object to an Application.
+    """
     return {
         "app.kubernetes.io/name": "backupsync",
         INSTANCE_LABEL: job,

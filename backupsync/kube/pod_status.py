@@ -14,7 +14,7 @@ Status = Mapping[str, Any]
 STARTING: Final = ("", "ContainerCreating", "PodInitializing")
 """Waiting reasons that are part of every normal start."""
 INITIALIZING: Final = reasons.INITIALIZING
-"""Our reason for a pod whose init container is still running."""
+"""The reason that BackupSync reports for a pod whose init container is still running."""
 _INVALID_MANIFEST: Final = re.compile(r"validation errors? for BackupSyncJob$", re.MULTILINE)
 _UNKNOWN_FIELD: Final = re.compile(r"^(spec\.\S+)\n +Extra inputs are not permitted", re.MULTILINE)
 _NO_SHARD_MODULE: Final = "No module named backupsync_aggregator.shard"
@@ -30,9 +30,11 @@ _NO_WORKER: Final = {
         "set PATH or securityContext.runAsUser in the container"
     ),
 }
-"""What Python and the container runtimes print if the worker cannot even start, and what that means."""
+"""The errors that Python and the container runtimes print when an image cannot run a worker at all. Each
+regular expression maps to a text with the cause and the remedy."""
 _IMAGE_FROM: Final = {"shard": ("aggregator",), "chief": ("worker",)}
-"""The templates from which a role inherits its image."""
+"""For each kind of pod that inherits its container image, the kinds from whose pod templates it does so. An
+error message about an image lists these templates."""
 
 
 class WaitingReason(NamedTuple):
@@ -58,7 +60,7 @@ def container_status(status: Status, name: str) -> Status:
 
 
 def state(container: Status, name: str) -> Status:
-    """Return the details of the state `name` (waiting, terminated); empty if the container is not in it."""
+    """Return the details of a container's state `name`, such as waiting; empty if it is in another state."""
     details: Status = (container.get("state") or {}).get(name) or {}
     return details
 
@@ -98,7 +100,10 @@ def node_restarted(pod: Mapping[str, Any], name: str) -> bool:
 
 
 def unsuitable_image(role: Role, container: Status) -> str:
-    """Return the cause and the remedy if a container exited because its image cannot run the job."""
+    """Return the cause and the remedy if a container exited because its image cannot run the job.
+
+    The result is empty in any other case.
+    """
     text = termination_message(state(container, "terminated"))
     image = container.get("image") or "of this container"
     if role in ("worker", "chief"):
@@ -111,7 +116,8 @@ def unsuitable_image(role: Role, container: Status) -> str:
 def outdated_image(role: Role, container: Status) -> str:
     """Return the cause and the remedy if a container exited because its image is too old for the job.
 
-    An old image cannot know that it is old, so this recognizes the errors that it prints.
+    The result is empty in any other case. An old image cannot know that it is old, so this recognizes the
+    errors that it prints.
     """
     text = termination_message(state(container, "terminated"))
     fields = _UNKNOWN_FIELD.findall(text) if _INVALID_MANIFEST.search(text) else []
@@ -139,7 +145,10 @@ def newest_init_container(status: Status) -> Status:
 
 
 def waiting_reason(status: Status, name: str) -> WaitingReason | None:
-    """Return what keeps the container `name` of a scheduled pod from starting, if the status shows it."""
+    """Return what keeps the container `name` of a scheduled pod from starting.
+
+    The result is None if the pod's `status` shows nothing but a normal start.
+    """
     if (main_waiting := _waiting(container_status(status, name))) is not None:
         return main_waiting
     for container in status.get("initContainerStatuses") or ():

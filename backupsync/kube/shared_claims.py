@@ -19,12 +19,16 @@ from backupsync.spec.pods import list_at, value_at
 
 PERMISSIONS_ANNOTATION: Final = f"{names.GROUP}/volume-permissions"
 KEEP: Final = "Keep"
-"""With this value of the annotation, a pod that writes to a user's claim gets no default `fsGroup`."""
+"""The value of the annotation `volume-permissions` that keeps the file permissions on a user's PVC. A pod
+that writes to such a PVC then gets no default `fsGroup`."""
 _KEEP_SETTING: Final = f"`{PERMISSIONS_ANNOTATION}: {KEEP}`"
 
 
 def attach_read_only(pod_spec: dict[str, Any]) -> None:
-    """Mark the claims of a pod as read-only if all their mounts are."""
+    """Set `readOnly` on each PVC volume of `pod_spec` whose mounts are all read-only, in place.
+
+    The kubelet then does not apply the pod's `fsGroup` to the files.
+    """
     read_only = _mounted_claims(pod_spec) - _writable_claims(pod_spec)
     for volume in pod_spec["volumes"]:
         if _claim_of(volume) in read_only:
@@ -32,9 +36,11 @@ def attach_read_only(pod_spec: dict[str, Any]) -> None:
 
 
 def omits_fs_group(job: BackupSyncJob, role: Role, default_annotations: Mapping[str, str]) -> bool:
-    """Whether a role's pods go without the default `fsGroup`, given the installation's annotations for them.
+    """Whether a role's pods get no default `fsGroup`, so that a user's PVC keeps its file permissions.
 
-    Pods that write to no claim of the user's keep it, because a new volume is usually writable only with it.
+    That needs the annotation `volume-permissions: Keep` on the template, on the job, or in
+    `default_annotations`, the operator's defaults for the role. Pods that write to no PVC of the user's keep
+    the `fsGroup`, because a new volume is usually writable only with it.
     """
     of_template = value_at(effective_template(job, role), "metadata", "annotations") or {}
     annotations = {**default_annotations, **job.metadata.annotations, **of_template}
@@ -42,7 +48,10 @@ def omits_fs_group(job: BackupSyncJob, role: Role, default_annotations: Mapping[
 
 
 def claims_at_risk(job: BackupSyncJob) -> list[str]:
-    """Return the claims whose access modes `permission_warnings` needs."""
+    """Return the names of the user's PVCs whose file permissions the pods' default `fsGroup` could change.
+
+    A caller reads these PVCs for `permission_warnings`, which needs their access modes.
+    """
     return sorted({claim for role in _roles(job) for claim in _claims_at_risk(job, role)})
 
 
@@ -51,10 +60,14 @@ def permission_warnings(
     claims: Mapping[str, Mapping[str, Any]] | None = None,
     default_annotations: Mapping[Role, Mapping[str, str]] | None = None,
 ) -> Iterator[Remark]:
-    """Yield a warning for each shared claim that would get the default `fsGroup`.
+    """Yield a warning for each shared PVC whose file permissions the default `fsGroup` would change.
 
-    Also warn if the job's own claim goes without it. `claims` are the PersistentVolumeClaims that could be
-    read, by name. The job's templates must be well-formed.
+    A PVC is shared if it is ReadWriteMany or ReadOnlyMany or, if that is unknown, if several workers mount
+    it. Also warn if a pod gets no `fsGroup`, and may therefore be unable to write to the job's own checkpoint
+    PVC.
+
+    `claims` are the PersistentVolumeClaims that could be read, by name, and `default_annotations` are those
+    that the operator gives each role's pods. The job's templates must be well-formed.
     """
     defaults = default_annotations or {}
     roles_without = [role for role in _roles(job) if omits_fs_group(job, role, defaults.get(role, {}))]
@@ -111,7 +124,7 @@ def _roles(job: BackupSyncJob) -> list[Role]:
 
 
 def _claims_at_risk(job: BackupSyncJob, role: Role) -> set[str]:
-    """Return the user's claims to which a role's pods would apply the default `fsGroup`."""
+    """Return the names of the user's PVCs whose file permissions a role's default `fsGroup` could change."""
     if _sets_fs_group(job, role):
         return set()
     claims = _writable_claims(pod_spec_of(job, role))
@@ -127,7 +140,10 @@ def _sets_fs_group(job: BackupSyncJob, role: Role) -> bool:
 
 
 def _inherits_fs_group(job: BackupSyncJob, role: Role) -> bool:
-    """Whether a role gets the `fsGroup` from the template of the role whose checkpoints it shares."""
+    """Whether a role's pods take their `fsGroup` from the template of the role that writes the checkpoints.
+
+    They do if they share that role's checkpoint storage, and its template sets an `fsGroup`.
+    """
     writer = checkpoint_location(job, "").role
     has_own_context = role == "shard" and "securityContext" in pod_spec_of(job, role)
     inherits = role != writer and writes_checkpoints(job, role) and not has_own_context
@@ -147,7 +163,7 @@ def _writable_claims(pod_spec: Mapping[str, Any]) -> set[str]:
 
 
 def _claim_mounts(pod_spec: Mapping[str, Any]) -> Iterator[tuple[str, bool]]:
-    """Yield the claim of each mount in a pod's containers, and whether that mount is read-only."""
+    """Yield the PVC's name for each PVC mount in a pod's containers, and whether that mount is read-only."""
     containers = (*(pod_spec.get("containers") or ()), *(pod_spec.get("initContainers") or ()))
     mounts = [mount for container in containers for mount in container.get("volumeMounts") or ()]
     for volume in pod_spec.get("volumes") or ():

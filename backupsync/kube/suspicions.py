@@ -14,45 +14,54 @@ from backupsync.errors import BackupSyncError
 from backupsync.kube import names
 
 SUSPICIONS_ANNOTATION: Final = f"{names.GROUP}/suspected-nodes"
-"""A JSON list of `StoredSuspicion`."""
+"""The annotation on the operator's Lease that lists the nodes that jobs suspect of being slow or faulty, as a
+JSON list of `StoredSuspicion`."""
 CLEARED_ANNOTATION: Final = f"{names.GROUP}/cleared-nodes"
-"""A JSON object that gives, for each cleared node, the time of the latest evidence that was dismissed."""
+"""The annotation on the operator's Lease that lists the nodes that a user has cleared of suspicion. It is a
+JSON object that gives, for each node, the time of the latest evidence that was dismissed."""
 MAX_SUSPICIONS: Final = 64
-"""Keeps the annotation at about 20 kB, because every renewal of the Lease writes it again."""
+"""The most records of suspected nodes that the operator's Lease stores. That keeps their annotation at about
+20 kB, which matters because every renewal of the Lease writes it again."""
 MAX_CLEARED_NODES: Final = 2 * MAX_SUSPICIONS
-"""Enough to clear every remembered node, and then those that jobs report in their place."""
+"""The most nodes that the operator's Lease remembers as cleared of suspicion by a user. That is enough to
+clear all stored suspected nodes, and then as many again that jobs report in their place."""
 MAX_EVIDENCE_CHARACTERS: Final = 300
-"""Enough for a sentence with a long node name."""
+"""The maximum length of the stored text that says why a node is suspected. It is enough for a sentence with a
+long node name."""
 
 _LABEL: Final = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 _NodeName = Annotated[str, Meta(pattern=rf"\A{_LABEL}(\.{_LABEL})*\Z", max_length=253)]
-"""The API server would reject a pod whose affinity has any other name."""
+"""A valid Kubernetes node name. It is validated because the API server would reject a pod whose affinity has
+an invalid one."""
 _UnixTime = Annotated[float, Meta(ge=0, le=1e11)]
-"""A time that can be printed as a date."""
+"""A Unix time in seconds, limited to a range that can be printed as a date."""
 
 
 class StoredSuspicion(Struct, frozen=True, kw_only=True, omit_defaults=True, rename="camel"):
-    """One job's suspicion of one node."""
+    """The record that one job suspects one node of being slow or faulty, as kept in the operator's Lease."""
 
     node: _NodeName
     job: str
-    """The job, as NAMESPACE/NAME."""
+    """The job that suspects the node, as NAMESPACE/NAME."""
     uid: str
-    """The uid that the job trains under, which a job that is restored from a backup keeps."""
+    """The job's Kubernetes UID or, if the job was restored from a backup, that of the original job."""
     found_at: _UnixTime
-    """The time of the latest evidence."""
+    """The Unix time of the latest evidence that the node is slow or faulty."""
     expires_at: _UnixTime
     evidence: str = ""
     annotates_node: bool = False
-    """The job sets stragglers.annotateNodes."""
+    """Whether the job sets `stragglers.annotateNodes`, which asks for the suspected Node to be annotated."""
 
 
 class MalformedAnnotation(BackupSyncError):  # noqa: N818 -- a state
-    """An annotation of the Lease was edited into something that cannot be read."""
+    """An annotation about suspected nodes on the operator's Lease was edited, and cannot be parsed."""
 
 
 def read_suspicions(annotations: Mapping[str, str]) -> tuple[StoredSuspicion, ...]:
-    """Return the suspicions in a Lease's annotations, also void ones. Raises MalformedAnnotation."""
+    """Return the records of suspected nodes in a Lease's annotations, including expired and cleared ones.
+
+    Raises MalformedAnnotation.
+    """
     text = annotations.get(SUSPICIONS_ANNOTATION) or "[]"
     try:
         return msgspec.json.decode(text, type=tuple[StoredSuspicion, ...])
@@ -61,7 +70,10 @@ def read_suspicions(annotations: Mapping[str, str]) -> tuple[StoredSuspicion, ..
 
 
 def read_cleared(annotations: Mapping[str, str]) -> dict[str, float]:
-    """Return the cleared nodes in a Lease's annotations. Raises MalformedAnnotation."""
+    """Return the nodes that a user has cleared of suspicion, from a Lease's annotations.
+
+    Each maps to the Unix time of the latest evidence that was dismissed. Raises MalformedAnnotation.
+    """
     text = annotations.get(CLEARED_ANNOTATION) or "{}"
     try:
         return msgspec.json.decode(text, type=dict[str, float])
@@ -70,7 +82,10 @@ def read_cleared(annotations: Mapping[str, str]) -> dict[str, float]:
 
 
 def is_readable(suspicion: StoredSuspicion) -> bool:
-    """Whether `read_suspicions` would accept this suspicion. Creating one checks nothing."""
+    """Whether this record of a suspected node is valid, so that it could be read back from the Lease.
+
+    Its constructor does not validate the fields.
+    """
     try:
         msgspec.json.decode(msgspec.json.encode(suspicion), type=StoredSuspicion)
     except msgspec.DecodeError:
@@ -79,15 +94,19 @@ def is_readable(suspicion: StoredSuspicion) -> bool:
 
 
 def is_in_force(suspicion: StoredSuspicion, cleared: Mapping[str, float], now: float) -> bool:
-    """Whether a suspicion has neither expired at `now` nor been cleared."""
+    """Whether a node is still suspected: the record has not expired at `now`, and no user has cleared it.
+
+    `cleared` maps nodes to the Unix time of the latest evidence that a user has dismissed.
+    """
     dismissed = suspicion.node in cleared and suspicion.found_at <= cleared[suspicion.node]
     return now < suspicion.expires_at and not dismissed
 
 
 def with_cleared(cleared: Mapping[str, float], suspicions: Iterable[StoredSuspicion]) -> dict[str, float]:
-    """Return `cleared` with these suspicions, and all earlier ones of their nodes, dismissed.
+    """Return the mapping `cleared`, with the nodes of `suspicions` marked as cleared of suspicion.
 
-    It records the time of the evidence and not the present, so the client's clock does not matter.
+    That also dismisses all earlier evidence against these nodes. Each node maps to the time of its evidence
+    and not to the present, so the client's clock does not matter. Only the last `MAX_CLEARED_NODES` are kept.
     """
     result = dict(cleared)
     for suspicion in suspicions:
@@ -97,5 +116,5 @@ def with_cleared(cleared: Mapping[str, float], suspicions: Iterable[StoredSuspic
 
 
 def encode(value: tuple[StoredSuspicion, ...] | Mapping[str, float]) -> str:
-    """Return the text of either annotation."""
+    """Encode the suspected or the cleared nodes as JSON, for an annotation of the operator's Lease."""
     return msgspec.json.encode(value).decode()

@@ -17,17 +17,21 @@ from backupsync.spec.pods import RoleSpec, gpus_in
 from backupsync.spec.quantities import is_quantity
 
 _TYPO_SIMILARITY: Final = 0.85
-"""Similarity at which a name counts as a typo of a known field."""
+"""The `difflib` similarity, from 0 to 1, from which an unknown name in a template counts as a typo of a known
+Kubernetes field."""
 _REJECTED_SIMILARITY: Final = 0.6
-"""A lower similarity is enough for a suggestion once the API server has rejected the field."""
+"""The `difflib` similarity, from 0 to 1, from which a known field is suggested for one that the API server
+has rejected. It can be low, as the name is then certain to be wrong."""
 _ROLES: Final[tuple[Role, ...]] = ("worker", "aggregator", "shard", "chief")
 _MAPPINGS: Final = ("securityContext", "resources")
 _LISTS: Final = ("env", "ports", "volumeMounts")
 _USER_FIELDS: Final = ("runAsUser", "runAsGroup", "runAsNonRoot", "fsGroup", "supplementalGroups")
 ADDED_ANNOTATION: Final = "backupsync.dev/added-container"
-"""Marks a worker template to which `backupsync submit` added the container `worker`."""
+"""The annotation that marks a worker pod template in which `backupsync submit`, and not the user, has added
+the container `worker`."""
 _TRAINING_NAMES: Final = ("pytorch", "trainer", "train", "training", "node", "master", "main")
-"""Common names of the training container in other operators' manifests."""
+"""Common names of the training container in other operators' manifests. A container with such a name is
+probably meant as the pod's main container, which must be named after its role."""
 TEMPLATE_REASONS: Final = (
     reasons.CONTAINER_MISNAMED,
     reasons.NO_CLUSTER_DNS,
@@ -40,9 +44,10 @@ class UnknownField(NamedTuple):
     """A template field that is not in the Kubernetes schema."""
 
     path: str
-    """For example `spec.worker.template.spec.nodeSelecter`."""
+    """The field's path, such as `spec.worker.template.spec.nodeSelecter`."""
     meant: str
-    """The intended field if this is clearly a typo, otherwise empty."""
+    """The name of the Kubernetes field that the user meant, if the unknown one is clearly a typo; otherwise
+    empty."""
 
     def __str__(self) -> str:
         return f"{self.path}: unknown" + (f", did you mean `{self.meant}`?" if self.meant else "")
@@ -63,7 +68,10 @@ def _unknown_in_template(at: str, template: Mapping[str, Any] | None, kind: str)
 
 
 def unknown_fields_at(at: str, given: Any, kind: str) -> Iterator[UnknownField]:
-    """Yield the fields at or below the path `at` that the type `kind` does not have."""
+    """Yield the fields in `given`, at any depth, that the Kubernetes type `kind` does not have.
+
+    `at` is the path of `given` in the manifest.
+    """
     if isinstance(given, list):
         for index, item in enumerate(given):
             yield from unknown_fields_at(f"{at}[{index}]", item, kind)
@@ -94,7 +102,10 @@ def suggest_field(name: str, known_fields: Mapping[str, str]) -> str:
 
 
 def suggest_field_at(path: list[str], kind: str) -> str:
-    """Return the known field closest to the last element of `path`, which the API server rejected, if any."""
+    """Return the known field that is most like one that the API server has rejected; empty if none is.
+
+    `path` leads to the rejected field from the Kubernetes type `kind`.
+    """
     *parents, name = path
     for parent in parents:
         kind = fields_of(kind).get(parent, "")
@@ -104,7 +115,10 @@ def suggest_field_at(path: list[str], kind: str) -> str:
 
 
 def fields_of(kind: str) -> Mapping[str, str]:
-    """Return a type's fields and their types. `fields.json` is generated from the client's models."""
+    """Return the field names of a Kubernetes type, such as PodSpec, each with the name of its own type.
+
+    They come from `fields.json`, which is generated from the models of the Kubernetes client.
+    """
     return _table().get(kind, {})
 
 
@@ -116,7 +130,10 @@ def _table() -> dict[str, dict[str, str]]:
 
 
 def check_fields(job: BackupSyncJob) -> tuple[list[Problem], list[str]]:
-    """Return errors for clear typos and invalid quantities, and warnings for other unknown fields."""
+    """Check the job's pod and PVC templates against the Kubernetes schema, and return (errors, warnings).
+
+    Clear typos and invalid quantities are errors. Any other unknown field is a warning.
+    """
     unknown = list(unknown_fields(job))
     errors = [
         Problem(field.path, "", f"Kubernetes has no such field: did you mean `{field.meant}`?")
@@ -152,7 +169,10 @@ def _unknown_field_warning(field: UnknownField) -> str:
 
 
 def gpu_warnings(job: BackupSyncJob) -> Iterator[str]:
-    """Yield a warning if a worker's number of processes does not match its GPUs."""
+    """Yield a warning if a worker has fewer GPUs than processes, or several GPUs and no `processes` set.
+
+    A worker without GPUs gets no warning.
+    """
     worker = job.spec.worker
     gpus = gpus_in(worker.template)
     if worker.processes is None and gpus > 1:
@@ -194,7 +214,10 @@ def template_warnings(job: BackupSyncJob) -> Iterator[Remark]:
 
 
 def _misnamed(job: BackupSyncJob, role: Role) -> list[str]:
-    """Return the containers that may have been intended as the role's main container."""
+    """Return the names of the containers in a role's template that may be its misnamed main container.
+
+    The main container must be named after the role. Any other runs as a sidecar.
+    """
     template = template_of(job, role)
     main_container = _container(_spec(template), role)
     others = [c["name"] for c in _spec(template).get("containers") or () if c["name"] != role]
@@ -225,22 +248,34 @@ def template_of(job: BackupSyncJob, role: Role) -> Mapping[str, Any]:
 
 
 def effective_template(job: BackupSyncJob, role: Role) -> Mapping[str, Any]:
-    """Return the template of a role's pods. The chief's includes what it inherits from the workers."""
+    """Return the template of a role's pods.
+
+    For the chief, the pod that runs the script's optimizer, it includes what is inherited from the workers.
+    """
     return chief_template(job.spec) if role == "chief" else template_of(job, role)
 
 
 def pod_spec_of(job: BackupSyncJob, role: Role) -> Mapping[str, Any]:
-    """Return the PodSpec of a role's effective template; empty if there is none."""
+    """Return the PodSpec of a role's pod template; empty if there is none.
+
+    For the chief, the pod that runs the script's optimizer, it includes what is inherited from the workers.
+    """
     return _spec(effective_template(job, role))
 
 
 def container_of(job: BackupSyncJob, role: Role) -> Mapping[str, Any]:
-    """Return a role's main container from its effective template; empty if there is none."""
+    """Return the main container of a role's pod template, which is named after the role; empty if none.
+
+    For the chief, the pod that runs the script's optimizer, it includes what is inherited from the workers.
+    """
     return _container(pod_spec_of(job, role), role)
 
 
 def user_of(job: BackupSyncJob, role: Role) -> dict[str, Any]:
-    """Return the fields of a role's security contexts that decide where it may write, and as whom."""
+    """Return the user and group settings, such as `runAsUser` and `fsGroup`, in a role's pod template.
+
+    Those of the main container's security context override those of the pod's.
+    """
     user: dict[str, Any] = {}
     for section in (pod_spec_of(job, role), container_of(job, role)):  # the container's fields win
         context = section.get("securityContext") or {}

@@ -38,7 +38,8 @@ from backupsync.status_fields import TrainingMetrics, WorkerMetrics, values_of
 from backupsync.timestamps import shift_back
 
 MANAGER = "backupsync.dev/operator"
-"""The value of `runPolicy.managedBy` that selects BackupSync's own backends."""
+"""The value of `runPolicy.managedBy` which says that BackupSync itself runs the job, and not another
+controller."""
 
 
 def plan(job: BackupSyncJob, observed: Observed, status: JobStatus, now: float) -> Plan:
@@ -81,7 +82,10 @@ def is_idle(status: JobStatus, observed: Observed) -> bool:
 
 
 def must_persist(old: JobStatus, new: JobStatus) -> bool:
-    """Whether the status must be persisted before the actions run: more than timers and metrics changed."""
+    """Whether the status `new` must be persisted before the plan's actions run.
+
+    That is so if it differs from `old` in more than timers and metrics.
+    """
 
     def without_volatile(status: JobStatus) -> JobStatus:
         return structs.replace(
@@ -107,7 +111,10 @@ def must_persist(old: JobStatus, new: JobStatus) -> bool:
 
 
 def correct_clock_skew(status: JobStatus, now: float) -> JobStatus:
-    """Shift the timers back if the clock was set back, as by a new backend on another node."""
+    """Return `status` with its timestamps shifted back, if `now` is earlier than its last plan.
+
+    That happens if the clock was set back, or if a new operator runs on a node whose clock is behind.
+    """
     if status.observed_at is None or status.observed_at <= now:
         return status
     return structs.replace(shift_back(status, status.observed_at - now), observed_at=now)
@@ -122,7 +129,11 @@ def _ignore(draft: PlanBuilder) -> Plan:
 
 
 def _record_active_time(draft: PlanBuilder) -> None:
-    """Count time only while replicas run: the job did not train while the backend itself was down."""
+    """Add the time since the last plan to the job's active time, which `activeDeadlineSeconds` limits.
+
+    It counts only if a replica other than a shard is running, because a job whose replicas went down together
+    with the operator or the local runner has not trained meanwhile.
+    """
     status = draft.status
     any_running = any(r.phase != "Exited" and r.id.role != "shard" for r in draft.observed.replicas)
     if status.observed_at is not None and any_running and status.active:
@@ -145,7 +156,10 @@ def _record_aggregator_status(draft: PlanBuilder) -> None:
 
 
 def _record_last_progress(draft: PlanBuilder) -> None:
-    """Record how far an aggregator had come that no longer answers. Progress alone causes no plan."""
+    """Store the training metrics from the last answer of an aggregator that no longer responds.
+
+    They may be newer than the stored ones, because progress alone triggers no reconcile.
+    """
     answer = draft.observed.last_answer
     stored = draft.status.progress
     if answer is None or stored is None or answer.epoch != stored.epoch:
@@ -155,7 +169,10 @@ def _record_last_progress(draft: PlanBuilder) -> None:
 
 
 def _record_seen_replicas(draft: PlanBuilder) -> None:
-    """Record which replicas have existed or joined, so that a later plan notices when one is missing."""
+    """Record which replicas have existed, and which workers and shards have connected to the aggregator.
+
+    A later reconcile can then tell a replica that has disappeared from one that is yet to start.
+    """
     joined = _joined_workers(draft)
     seen = {*draft.replicas, *joined}  # running now, or listed in the aggregator's last status
     members = tuple(
@@ -193,7 +210,11 @@ def _joined_workers(draft: PlanBuilder) -> dict[ReplicaId, int]:
 
 
 def _status_to_store(draft: PlanBuilder, agg: AggregatorStatus) -> AggregatorStatus:
-    """Return the part of the aggregator's status to store. On a cluster it must fit in one API object."""
+    """Return the part of the aggregator's status `agg` to keep in the job's status.
+
+    On a cluster it must fit in one API object, so `strip_metrics` removes the warnings and some worker
+    metrics. Stored values fill in for training metrics or a list of workers that `agg` temporarily lacks.
+    """
     old = draft.status.progress
     if draft.status.chief is not None and old is not None and old.iteration and not agg.iteration:
         # A new aggregator learns the iteration from the chief. Until then the job must not seem untrained.
@@ -206,7 +227,11 @@ def _status_to_store(draft: PlanBuilder, agg: AggregatorStatus) -> AggregatorSta
 
 
 def strip_metrics(answer: AggregatorStatus) -> AggregatorStatus:
-    """Return the aggregator's status without refusals, warnings, and worker metrics that `status` omits."""
+    """Return a copy of the aggregator's status that is small enough to store in the job's resource.
+
+    It lacks the fields `refusals`, `remarks` (the warnings) and `supervisors`, and the worker metrics that
+    the job's `status` does not show.
+    """
     members = (
         MemberStatus(**values_of(WorkerMetrics, m), attempt=m.attempt, start=m.start, state=m.state, phase="")
         for m in answer.members

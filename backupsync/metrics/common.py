@@ -106,7 +106,7 @@ class CommonMetrics:
         self.registry.register(self.batches)
 
     def count_gradient(self, line: Gradient) -> None:
-        """Count a gradient and its examples, and show its loss."""
+        """Update the metrics for one gradient: the counts of gradients and examples, and the loss gauge."""
         self.gradients.labels(str(line.rank), line.outcome, line.reason or "").inc()
         if line.outcome == Outcome.ACCEPTED:
             self.examples_applied.inc(line.examples)
@@ -122,18 +122,26 @@ class CommonMetrics:
         self.iteration_seconds.observe(max(0.0, line.seconds))
 
     def set_ddp(self, counters: RunCounters, backups: int, placement: Placement) -> None:
-        """Show a DDP job's backward passes, what skipping saves, and its nodes."""
+        """Update a DDP job's metrics: computed and skipped backward passes, time saved, and node names.
+
+        The time is the seconds that skipping has saved. If `backups`, the number of backup workers, is 0, it
+        is what one would have saved.
+        """
         passes = {rank: (outcomes.passes, outcomes.skipped) for rank, outcomes in counters.ranks.items()}
         self.ddp.publish(passes, counters.saving(backups))
         self._placement.publish(placement)
 
     def set_phase(self, current: str) -> None:
-        """Set the phase gauge: 1 for the current one, 0 for the others."""
+        """Set the gauge of the aggregator's phase: 1 for the phase `current`, 0 for the others."""
         for phase in _PHASES:
             self.phase.labels(phase).set(phase == current)
 
     def set_workers(self, counts: dict[str, int]) -> None:
-        """Set the number of workers in each state."""
+        """Set the gauge of the number of workers in each state.
+
+        The keys of `counts` are Live, Candidate (a replacement that has yet to take over), Lost and Fenced
+        (locked out after being replaced). A missing one counts as 0.
+        """
         for state in _STATES:
             self.workers.labels(state).set(counts.get(state, 0))
 

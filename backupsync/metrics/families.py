@@ -25,38 +25,52 @@ _SLOW_WORKER_GAUGES: Final = {
     "slow_seconds": ("seconds", "How long the worker has been slow. Fast time in between drains it."),
     "lost_seconds": ("lost_seconds", "The time that the job has lost to the worker. Fast time drains it."),
 }
-"""By the end of its name, the field of `SlowWorker` that each gauge shows, and its help text."""
+"""Maps NAME in each gauge `backupsync_worker_NAME` to the field of `SlowWorker` that it exports, and to its
+help text."""
 _P = ParamSpec("_P")
 
 
 class Placement(NamedTuple):
-    """The names of a DDP job's nodes."""
+    """The names of the nodes of a DDP job's workers, and of the ranks that hold up a hung job."""
 
     workers: Mapping[int, str]
     missing_ranks: Mapping[int, str]
-    """Those of a hang, by their rank in the script's process group."""
+    """The node names of the ranks that a hung job is waiting for, by their rank in the script's process
+    group."""
 
 
 class OptionalMetrics(Collector, Generic[_P]):
-    """Exports `families` of the latest published values; the event loop writes, scrapes read."""
+    """A Prometheus collector that builds its metrics at each scrape, by calling the function `families`.
+
+    The arguments are those last passed to `publish`. The event loop publishes, and the scrapes' threads read.
+    """
 
     def __init__(self, families: Callable[_P, Iterable[Metric]], *args: _P.args, **kwargs: _P.kwargs) -> None:
         self._families = families
         self.describe = partial(families, *args, **kwargs)
-        """Yields every family, so that the registry knows their names from the start."""
+        """A function that yields every metric family, so that the Prometheus registry knows their names from
+        the start."""
         self._latest: Callable[[], Iterable[Metric]] = tuple
 
     def publish(self, *args: _P.args, **kwargs: _P.kwargs) -> None:
-        """Set the arguments of `families`, which runs in the thread of each scrape."""
+        """Set the values that Prometheus scrapes export from now on.
+
+        Each scrape builds the metrics in its own thread, by calling the collector's function `families` with
+        these arguments.
+        """
         self._latest = partial(self._families, *args, **kwargs)
 
     def collect(self) -> Iterable[Metric]:
-        """Yield every family with its current samples; nothing before the first `publish`."""
+        """Return the metric families for a Prometheus scrape; none before the first call of `publish`."""
         return self._latest()
 
 
 def ddp_families(ranks: Mapping[int, tuple[int, int]], saved_seconds: float) -> Iterator[Metric]:
-    """Yield the metrics of a DDP job; `ranks` holds each worker's total and skipped backward passes."""
+    """Yield the metrics of a DDP job; `ranks` holds each worker's total and skipped backward passes.
+
+    `saved_seconds` is the estimated time saved over plain DDP or, in a job without backup workers, the time
+    that one would have saved.
+    """
     passes = CounterMetricFamily(
         "backupsync_ddp_backward_passes",
         "Backward passes of a DDP job's workers, by outcome (computed or skipped).",
@@ -75,7 +89,7 @@ def ddp_families(ranks: Mapping[int, tuple[int, int]], saved_seconds: float) -> 
 
 
 def waiting_families(totals: WaitingTotals) -> Iterator[Metric]:
-    """Yield where the training time has gone."""
+    """Yield the Prometheus metrics on how long ranks have waited, why, and for which slow workers."""
     values = totals.seconds, totals.communication_seconds, totals.loading_seconds
     for (name, text), value in zip(_TIMES.items(), values, strict=True):
         yield CounterMetricFamily(f"backupsync_{name}_seconds", text, value=value)
@@ -137,7 +151,10 @@ def _slow_worker_families(slow: SlowWorkers) -> Iterator[Metric]:
 
 
 def hang_families(hang: Hang | None, members: Sequence[MemberStatus]) -> Iterator[Metric]:
-    """Yield the metrics that have samples only while a DDP job hangs."""
+    """Yield the gauges of how long a DDP job has been hanging, and how long each worker has been silent.
+
+    They have no samples while the job is not hanging, or no worker is silent.
+    """
     missing = GaugeMetricFamily(
         "backupsync_ddp_hang_seconds",
         "How long a DDP job has been hanging, for up to 16 missing ranks of the script's process group.",
@@ -158,7 +175,7 @@ def hang_families(hang: Hang | None, members: Sequence[MemberStatus]) -> Iterato
 
 
 def placement_families(placement: Placement) -> Iterator[Metric]:
-    """Yield the metrics that give a slow worker or a missing rank its node."""
+    """Yield the info metrics with the node of each DDP worker, and of each rank that holds up a hung job."""
     for name, nodes, text in (
         ("backupsync_ddp_worker_info", placement.workers, "each worker of a DDP job"),
         (
@@ -178,7 +195,7 @@ def placement_families(placement: Placement) -> Iterator[Metric]:
 
 
 def batch_families(members: Sequence[MemberStatus]) -> Iterator[Metric]:
-    """Yield the metric that has samples only if the job balances its batches."""
+    """Yield the gauge of each worker's batch size, which has samples only if the job balances batches."""
     sizes = GaugeMetricFamily(
         "backupsync_batch_size", "Each live worker's batch size, if the job balances them.", labels=("rank",)
     )

@@ -23,15 +23,20 @@ from backupsync.trace import Evaluation, Gradient, Iteration, Line, Membership
 from backupsync.wire.messages import Outcome, Reason
 
 LOOK_BACK: Final = 64
-"""Iterations for which a late gradient still counts as an arrival of its own iteration."""
+"""The number of iterations by which a gradient may be late and still count in the statistics of arrival
+times."""
 _AWAY: Final = frozenset({"lost", "fenced", "released", "restart", "exhausted"})
-"""Membership events after which a worker computes nothing until it rejoins."""
+"""The `event` values of a trace's `membership` lines after which a worker computes nothing until it
+rejoins."""
 _CLOSE_ENOUGH: Final = 1e-6
 """Tolerance for rounding errors in timestamps, in seconds."""
 
 
 class WindowBuilder:
-    """Builds windows with a minimum number of iterations and a minimum duration."""
+    """Groups a job's trace lines into windows of consecutive iterations, and computes their statistics.
+
+    A window closes once it has both `iterations` iterations and `seconds` seconds.
+    """
 
     def __init__(self, iterations: int, seconds: float, *, is_async: bool) -> None:
         self._iterations = iterations
@@ -39,23 +44,27 @@ class WindowBuilder:
         self._is_async = is_async
         self._number = 0
         self._done = 0
-        """Iterations completed under this process."""
+        """The number of iterations that have completed since this aggregator process started."""
         self._opened = 0
-        """Iterations completed before the open window."""
+        """The number of iterations that had completed in this process when the current metrics window
+        began."""
         self._began: float | None = None
-        """When the open window started; None until the first iteration completes."""
+        """When the current metrics window began; None until the first iteration completes."""
         self._tallies: dict[MemberId, WorkerTally] = {}
         self._waiting: dict[MemberId, float] = {}
-        """Each worker's join time, until the first iteration completes."""
+        """The time at which each worker joined. It is kept only until the first iteration completes, to tell
+        who was present for all of that iteration."""
         self._accepted: dict[MemberId, float] = {}
-        """The accepted workers of the current iteration by place, each with its share of a full batch."""
+        """The workers whose gradient was accepted in the current iteration, in order of arrival, each with
+        its batch size as a fraction of a full one."""
         self._arrived: dict[int, int] = {}
-        """The arrivals so far in each recent iteration whose arrival order is still known."""
+        """By recent iteration, how many of its gradients have arrived so far. An iteration is removed once a
+        worker abandons its gradient, as the order of later arrivals is then unknown."""
         self._times: BoundedSample[float] = BoundedSample()
         self._arrivals: dict[int, BoundedSample[float]] = {}
 
     def on(self, line: Line) -> Window | None:
-        """Process one line; return the window that it closes, if any."""
+        """Process one trace line. Return the statistics of the metrics window that it completes, if any."""
         if isinstance(line, Gradient):
             self._gradient(line)
         elif isinstance(line, Iteration):
@@ -67,12 +76,12 @@ class WindowBuilder:
         return None
 
     def resize(self, iterations: int, seconds: float) -> None:
-        """Change the minimum length of the open window and of all later ones."""
+        """Change the minimum iterations and seconds of the current metrics window and of all later ones."""
         self._iterations = iterations
         self._seconds = seconds
 
     def evaluates(self, member: MemberId) -> None:
-        """Treat a worker as absent until its evaluation ends."""
+        """Leave a worker that starts to evaluate out of the lateness statistics until it has finished."""
         tally = self._tallies.get(member)
         if tally is not None and tally.first is not None:
             tally.leave(self._done, self._opened)
@@ -81,7 +90,10 @@ class WindowBuilder:
 
     @property
     def members(self) -> set[MemberId]:
-        """The workers that have statistics."""
+        """The IDs of the workers for which statistics are being collected.
+
+        Each is a rank and an attempt number, which rises with each replacement.
+        """
         return set(self._tallies)
 
     def forget(self, member: MemberId) -> None:
@@ -106,7 +118,11 @@ class WindowBuilder:
             tally.add(sample, line)
 
     def _arrival(self, line: Gradient) -> None:
-        """Count an iteration's k-th arrival; k is unknown once an earlier gradient was abandoned."""
+        """Record a gradient's arrival time under its position in its iteration's order of arrival.
+
+        The position is unknown, and nothing is recorded, once another gradient of that iteration was
+        abandoned.
+        """
         if line.outcome == Outcome.ACCEPTED and line.place is not None:
             self._add_arrival(line.place + 1, line.arrival_seconds)
         elif line.reason == Reason.LATE and line.iteration in self._arrived:
@@ -137,7 +153,10 @@ class WindowBuilder:
         return self._close(line.at)
 
     def _begin(self, at: float) -> None:
-        """Start the first window; workers that had already joined count for its whole first iteration."""
+        """Start the first metrics window at time `at`, when the first iteration began.
+
+        Workers that had joined by then count as present for all of that iteration.
+        """
         self._began = at
         for member, since in self._waiting.items():
             if since <= at + _CLOSE_ENOUGH:
@@ -160,7 +179,7 @@ class WindowBuilder:
             self._waiting.pop(member, None)
 
     def _mark_present(self, tally: WorkerTally) -> None:
-        """Mark the worker as present from the next iteration on."""
+        """Include a worker in the statistics of late gradients from the next iteration on."""
         tally.first = self._done + 1
         tally.evaluating = False
 
@@ -170,7 +189,7 @@ class WindowBuilder:
                 self._mark_present(tally)
 
     def _close(self, at: float) -> Window | None:
-        """Close the window if it has enough iterations and seconds."""
+        """End the current metrics window and return its statistics; None if it is still too short."""
         began = at if self._began is None else self._began
         iterations = self._done - self._opened
         seconds = at - began

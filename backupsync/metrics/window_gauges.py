@@ -19,7 +19,8 @@ from backupsync.metrics.window_stats import (
 _WORKER_LABELS: Final = ("rank", "attempt")
 _IN_WINDOW: Final = "in the worker's latest metrics window"
 _FIELDS: Final = {"id": "number", "window_id": "window", "window_samples": "samples"}
-"""The field behind each metric whose name differs from it."""
+"""Maps the end of a gauge's name to the field of `Window` or `MemberWindow` that it exports, where the two
+differ."""
 _JOB_GAUGES: Final = {
     "id": "Sequence number of the latest completed metrics window (a group of consecutive iterations), "
     "starting at 1 in each aggregator process.",
@@ -53,28 +54,31 @@ _TIMES: Final[dict[Part, str]] = {
 
 
 class WindowMetrics(Collector):
-    """Holds the latest statistics of the job and each worker; the event loop writes, scrapes read."""
+    """A Prometheus collector of the job's and each worker's timings over the latest group of iterations.
+
+    The event loop writes them, and scrapes read them.
+    """
 
     def __init__(self) -> None:
         self._latest: tuple[Window | None, dict[MemberId, MemberWindow]] = (None, {})
 
     def publish(self, window: Window) -> None:
-        """Publish a closed window; workers that took no part in it keep their previous values."""
+        """Export the statistics of a completed metrics window. Workers absent from it keep their values."""
         self._latest = (window, self._latest[1] | window.members)
 
     def keep_only(self, members: Container[MemberId]) -> None:
-        """Drop the series of all other workers."""
+        """Stop exporting the time series of all workers that are not in `members`."""
         window, shown = self._latest
         if any(member not in members for member in shown):
             self._latest = (window, {member: stats for member, stats in shown.items() if member in members})
 
     def describe(self) -> Iterator[GaugeMetricFamily]:
-        """Yield every family without its samples."""
+        """Yield this collector's Prometheus gauges without samples, to register their names."""
         yield from _job_families(None)
         yield from _member_families({})
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        """Yield every family with its current samples."""
+        """Yield the Prometheus gauges of the job's and the workers' recent timings, with their samples."""
         window, members = self._latest
         yield from _job_families(window)
         yield from _member_families(members)

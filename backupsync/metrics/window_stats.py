@@ -20,53 +20,67 @@ from backupsync.wire.messages import Outcome, Reason
 T = TypeVar("T")
 Part = Literal["busy", "compute", "data", "push", "arrival_lag"]
 PARTS: Final[tuple[Part, ...]] = ("busy", "compute", "data", "push", "arrival_lag")
-"""The times in each sample, in seconds."""
+"""The names of the times that are measured for each mini-batch, in the order of the fields of `Sample`."""
 MEMBER_QUANTILES: Final = (0.5, 0.9)
 ITERATION_QUANTILES: Final = (0.5, 0.9, 0.99)
 KEPT_LIMIT: Final = 512
-"""The maximum number of values kept for one window's quantiles."""
+"""The most values of one measurement that are kept to compute its quantiles over a metrics window."""
 _COMPLETE: Final = frozenset({Reason.LATE.value, Reason.STALE.value, Reason.DUPLICATE_RANK.value})
 """Drop reasons of gradients that were still computed and sent in full."""
 
 
 class MemberWindow(Struct, frozen=True, kw_only=True):
-    """One worker's statistics in one window. A ratio is None if it is unknown."""
+    """One worker's timing statistics over one metrics window, a group of consecutive iterations.
+
+    A ratio is None if it is unknown.
+    """
 
     window: int
-    """The window's number."""
+    """The sequence number of the metrics window (a group of consecutive iterations) that these statistics
+    cover."""
     start: int
-    """The attempt's number of in-place restarts; the statistics cover only its latest process."""
+    """How often the worker's process has restarted within its pod. The statistics cover only its latest
+    process."""
     samples: int
-    """Mini-batches that ran to the end, which the times are based on; 0 for a hung worker."""
+    """The number of the worker's mini-batches that were timed to their end, on which `times` is based; 0 for
+    a hung worker."""
     times: dict[Part, tuple[float, ...]] = {}
-    """Seconds at MEMBER_QUANTILES, for the parts that were measured."""
+    """For each measured kind of time (busy, compute, data, ...), its median and 90th percentile in
+    seconds."""
     late_ratio: float | None = None
-    """Share of its complete iterations in which its gradient came N-th, later, or not at all."""
+    """The fraction of the worker's iterations in which its gradient was late. That means that it was the last
+    one that the update needed (the N-th), came after that or not at all, or had a reduced batch size. None in
+    mode Async, or if the worker was present for less than half of the metrics window."""
     accepted_ratio: float | None = None
-    """Share of the same iterations in which its gradient was accepted."""
+    """The fraction of the iterations for which the worker was present in which its gradient was accepted.
+    None if it was present for less than half of the metrics window."""
     cpu_ratio: float | None = None
-    """CPU time as a share of busy time; may exceed 1 with several threads."""
+    """The worker's CPU time divided by its step time. It may exceed 1 with several threads."""
     run_queue_ratio: float | None = None
-    """Time its threads were runnable but waited for a CPU, as a share of busy time."""
+    """The time for which the worker's threads were runnable but waited for a CPU, divided by its step
+    time."""
     throttled_ratio: float | None = None
-    """Time throttled by its CFS quota, as a share of busy time."""
+    """The time for which the worker was throttled by its CPU limit (CFS quota), divided by its step time."""
     extra_busy_threads: int | None = None
-    """The busy threads that its program has and a typical worker's lacks; None if there are none."""
+    """How many more busy threads the user's program runs in this worker than in a typical one; None if there
+    are none."""
 
 
 class Window(Struct, frozen=True, kw_only=True):
-    """One closed window of a job."""
+    """A job's timing statistics over one completed metrics window, a group of consecutive iterations."""
 
     number: int
-    """Starts at 1 in each aggregator process."""
+    """The sequence number of this metrics window, a group of consecutive iterations. It starts at 1 in each
+    aggregator process."""
     iterations: int
     seconds: float
     iteration_seconds: tuple[float, ...]
-    """At ITERATION_QUANTILES."""
+    """The median, 90th and 99th percentile of the iteration times in this metrics window."""
     arrivals: tuple[tuple[int, float], ...]
     """(k, median seconds from an iteration's start to its k-th gradient), from k = 1; empty in Async."""
     members: dict[MemberId, MemberWindow]
-    """The workers that were present for a complete iteration or have a sample."""
+    """The statistics of each worker that was present for a whole iteration of the window, or completed a
+    mini-batch in it."""
 
 
 class BoundedSample(Generic[T]):
@@ -76,13 +90,16 @@ class BoundedSample(Generic[T]):
 
     def __init__(self, limit: int = KEPT_LIMIT) -> None:
         self.count = 0
-        """The number of values seen."""
+        """The number of values that were added, including those that the sample has not kept."""
         self.kept: list[T] = []
         self._stride = 1
         self._limit = limit
 
     def add(self, value: T) -> None:
-        """Add one value."""
+        """Count a value, and keep it if it falls on the sampling interval, which is 1 at first.
+
+        A full sample drops every second value, and doubles that interval.
+        """
         if self.count % self._stride == 0:
             self.kept.append(value)
             if len(self.kept) >= self._limit:
@@ -92,18 +109,21 @@ class BoundedSample(Generic[T]):
 
 
 def quantiles(values: Iterable[float | None], shares: tuple[float, ...]) -> tuple[float, ...]:
-    """Return the quantiles of the valid durations among `values`, or () if there is none."""
+    """Return the quantiles `shares` (each from 0 to 1) of the durations in `values`; () if there are none.
+
+    Values that are None, negative or not finite are left out.
+    """
     ascending = sorted(value for value in values if value is not None and is_duration(value))
     return tuple(quantile(ascending, share) for share in shares) if ascending else ()
 
 
 def is_duration(value: float) -> bool:
-    """Whether a value is a valid duration; workers can report anything."""
+    """Whether a value is finite and not negative, as a duration must be; workers can report anything."""
     return math.isfinite(value) and value >= 0.0
 
 
 class Sample(NamedTuple):
-    """The times of one mini-batch, in the order of PARTS."""
+    """The seconds that each part of a worker's step took for one mini-batch; None where unknown."""
 
     busy: float | None
     compute: float | None
@@ -113,10 +133,11 @@ class Sample(NamedTuple):
 
 
 def sample_of(line: Gradient) -> Sample | None:
-    """Return the times of a mini-batch that was chosen to run to the end, and did.
+    """Return the times of a gradient's mini-batch, or None if they would bias the worker's statistics.
 
-    Other mini-batches may be abandoned when late, which would make a slow worker look fast. So would a
-    smaller batch, so loading and computing are scaled to the size without balancing.
+    A mini-batch counts only if the worker was told in advance to finish it even if late, and did so. Others
+    may be abandoned when late, which would make a slow worker look fast. So would a reduced batch size, so
+    loading and computing are scaled to the full batch size.
     """
     if not line.to_the_end or line.busy_seconds is None:
         return None
@@ -137,9 +158,10 @@ def sample_of(line: Gradient) -> Sample | None:
 
 
 def _transfer_seconds(line: Gradient) -> float | None:
-    """Return the transfer time that did not overlap with computing or loading, or None if unknown.
+    """Return the network time of a worker's step that did not overlap with computing or loading data.
 
-    The worker cannot measure it, because a send returns as soon as ZeroMQ has queued the data.
+    It is the step time minus those two, or None if any is unknown. The worker cannot measure it, because a
+    send returns as soon as ZeroMQ has queued the data.
     """
     busy = line.busy_seconds
     compute = line.compute_seconds
@@ -151,17 +173,24 @@ def _transfer_seconds(line: Gradient) -> float | None:
 
 @dataclass(slots=True)
 class WorkerTally:
-    """One worker's statistics for the open window; `start`, `first` and `evaluating` carry over."""
+    """One worker's running totals for the current metrics window, a group of consecutive iterations.
+
+    Three fields carry over to the next window: its number of restarts (`start`), the iteration since which it
+    has been present (`first`), and whether it is running an evaluation (`evaluating`).
+    """
 
     start: int = 0
     first: int | None = None
-    """Its first complete iteration, counted by this process; None while it is absent."""
+    """The first iteration for which the worker was present throughout, since it last joined; None while it is
+    absent. Iterations are counted from this aggregator's start."""
     evaluating: bool = False
     present: int = 0
-    """Complete iterations of its earlier stays in this window."""
+    """The whole iterations of the current metrics window for which the worker was present before it last
+    left."""
     accepted: int = 0
     early: int = 0
-    """Accepted gradients that were not the last one needed, and whose batch was not made smaller."""
+    """How many of the worker's accepted gradients came before the last one that the update needed, and had a
+    full-size batch. In all other iterations, it counts as late."""
     samples: BoundedSample[Sample] = field(default_factory=BoundedSample)
     threads: BoundedSample[Threads] = field(default_factory=BoundedSample)
     busy: float = 0.0
@@ -170,14 +199,14 @@ class WorkerTally:
     throttled: float = 0.0
 
     def clear(self) -> None:
-        """Reset for the next window."""
+        """Reset the worker's totals for the next metrics window."""
         self.present = self.accepted = self.early = 0
         self.samples = BoundedSample()
         self.threads = BoundedSample()
         self.busy = self.cpu = self.run_queue = self.throttled = 0.0
 
     def add(self, sample: Sample, line: Gradient) -> None:
-        """Add a mini-batch that ran to the end."""
+        """Add a finished mini-batch's step times, `sample`, and the CPU times from its trace `line`."""
         self.samples.add(sample)
         self.threads.add(line.threads or ())
         if sample.busy is not None and is_duration(sample.busy):
@@ -187,17 +216,27 @@ class WorkerTally:
             self.throttled += _or_zero(line.throttled_seconds)
 
     def leave(self, done: int, opened: int) -> None:
-        """Mark the worker as absent after `done` iterations; the current one does not count."""
+        """Mark the worker as absent. The iteration in progress no longer counts as one it took part in.
+
+        `done` iterations have completed by now, and the current metrics window began after `opened`.
+        """
         self.present = self.iterations_present(done, opened)
         self.first = None
         self.evaluating = False
 
     def iterations_present(self, done: int, opened: int) -> int:
-        """Return the complete iterations that it was present for since iteration `opened`."""
+        """Return for how many whole iterations the worker was present in the current metrics window.
+
+        The window began after `opened` iterations, and `done` have completed by now.
+        """
         return self.present if self.first is None else self.present + max(0, done - max(self.first, opened))
 
     def statistics(self, number: int, present: int, iterations: int, *, with_order: bool) -> MemberWindow:
-        """Return the worker's statistics; ratios need it to be present for half of the `iterations`."""
+        """Return the worker's statistics for metrics window `number`, which had `iterations` iterations.
+
+        The late and accepted ratios are None unless it was `present` for at least half of them. The late
+        ratio also needs `with_order`, which says that the order of arrival matters.
+        """
         has_ratios = 2 * present >= iterations
         busy = self.busy
         return MemberWindow(

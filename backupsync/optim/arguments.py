@@ -23,7 +23,7 @@ def number(value: Any) -> Any:
 
 
 def numbers(keywords: Mapping[str, Any]) -> dict[str, Any]:
-    """Apply `number` to every keyword."""
+    """Return keyword arguments with their numeric strings, such as `1e-4`, converted to floats."""
     return {key: number(value) for key, value in keywords.items()}
 
 
@@ -40,9 +40,10 @@ def subclasses(module: object, base: type) -> dict[str, type]:
 def name_problem(
     field: str, name: str, valid: Iterable[str], unfit: Mapping[str, str], source: str, advice: str = ""
 ) -> Problem | None:
-    """Check the class `name`; `unfit` maps the unsupported classes in `source` to the reason.
+    """Return an error for the manifest's `field` if `name` is not a supported class, or else None.
 
-    `advice` is a further sentence for the message.
+    `valid` lists the optimizer or scheduler classes of the module that `source` names, and `unfit` maps the
+    unsupported ones to the reason. `advice` is a further sentence for the message.
     """
     valid = [choice for choice in valid if choice not in unfit]
     if name in valid:
@@ -59,7 +60,11 @@ def name_problem(
 def keyword_problems(
     field: str, kind: type, keywords: Mapping[str, Any], unfit: Mapping[str, str]
 ) -> list[Problem]:
-    """Report the `keywords` that the constructor of `kind` does not accept, or that are unsupported."""
+    """Return an error for each of `keywords` that the optimizer or scheduler class `kind` cannot take.
+
+    `field` is their path in the manifest. `unfit` maps the arguments that BackupSync does not support to the
+    reason.
+    """
     valid = [name for name in inspect.signature(kind).parameters if name not in unfit]
     problems: list[Problem] = []
     for name, value in keywords.items():
@@ -75,7 +80,11 @@ def keyword_problems(
 def missing_problems(
     field: str, kind: type, keywords: Mapping[str, Any], unfit: Mapping[str, str]
 ) -> list[Problem]:
-    """Report the required arguments of `kind` that are missing."""
+    """Return an error for each required argument of the class `kind` that `keywords` lacks.
+
+    `field` is their path in the manifest. The arguments in `unfit`, which a manifest may not set, are
+    ignored.
+    """
     return [
         Problem(f"{field}.{name}", "", f"is required by {kind.__name__}")
         for name, parameter in inspect.signature(kind).parameters.items()
@@ -84,7 +93,7 @@ def missing_problems(
 
 
 def suggestion(word: str, valid: Iterable[str]) -> str:
-    """Suggest the closest valid word, ignoring case, or list all valid words."""
+    """Return a hint for a misspelt `word`: the closest `valid` one, ignoring case, or else a list of all."""
     by_lower = {choice.lower(): choice for choice in valid}
     close = difflib.get_close_matches(word.lower(), by_lower, n=1)
     if close:
@@ -93,5 +102,5 @@ def suggestion(word: str, valid: Iterable[str]) -> str:
 
 
 def is_rate(value: object) -> bool:
-    """Whether `value` can be a learning rate."""
+    """Whether `value` can be a learning rate: a finite number that is not negative."""
     return isinstance(value, int | float) and math.isfinite(value) and value >= 0

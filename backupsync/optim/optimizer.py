@@ -17,16 +17,18 @@ from backupsync.spec.training import steps_elementwise as steps_elementwise  # n
 from backupsync.wire.messages import TensorEntry
 
 KIND: Final = "kind"
-"""The key in a parameter group that names its optimizer class."""
+"""The key under which a parameter group names its own optimizer class, for an optimizer whose groups use
+different classes."""
 IMPLEMENTATION: Final = ("foreach", "fused")
-"""Keyword arguments that select the implementation for the whole optimizer."""
+"""The keyword arguments of a torch optimizer that select its implementation. They apply to the whole
+optimizer, and not to one parameter group."""
 
 
 class MixedOptimizer(torch.optim.Optimizer):
     """An optimizer with a different class for each parameter group, and one shared state."""
 
     make: Callable[[str, dict[str, Any]], torch.optim.Optimizer]
-    """Builds the optimizer of one group from its class name."""
+    """Builds the torch optimizer for one parameter group, given the optimizer's class name and that group."""
 
     def __init__(self, groups: Sequence[dict[str, Any]]) -> None:
         self._parts = [type(self).make(group[KIND], group) for group in groups]
@@ -39,7 +41,7 @@ class MixedOptimizer(torch.optim.Optimizer):
     add_param_group = inspect.unwrap(torch.optim.Optimizer.add_param_group)
 
     def step(self, closure: None = None) -> None:  # type: ignore[override]
-        """Step every group. Call this under `torch.no_grad`."""
+        """Step each parameter group with its own optimizer. Call this under `torch.no_grad`."""
         for part in self._parts:
             part.step(closure)
 
@@ -48,7 +50,10 @@ class MixedOptimizer(torch.optim.Optimizer):
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """A parameter group: indices into the trainable tensors, and its keyword arguments including `lr`."""
+    """An optimizer's parameter group: its tensors, and its keyword arguments including `lr`.
+
+    The tensors are given as positions in the list of the model's trainable tensors.
+    """
 
     positions: tuple[int, ...]
     keywords: dict[str, Any]
@@ -60,7 +65,10 @@ def optimizer_classes() -> dict[str, type[torch.optim.Optimizer]]:
 
 
 def assign_groups(spec: OptimizerSpec, trainable: Sequence[TensorEntry]) -> list[Group]:
-    """Return the base group, then one for each of `spec.groups` (maybe empty); the first match wins.
+    """Divide the trainable tensors among the optimizer's parameter groups, by their name patterns.
+
+    The first group in the result has the tensors that match no pattern. One group follows for each of
+    `spec.groups`, even if it is empty. A tensor belongs to the first group that matches it.
 
     A pattern is matched against the tensor's name and every alias of it (tied weights).
     """
@@ -74,7 +82,10 @@ def assign_groups(spec: OptimizerSpec, trainable: Sequence[TensorEntry]) -> list
 
 
 def _keywords(spec: OptimizerSpec, base: dict[str, Any], group: ParameterGroup) -> dict[str, Any]:
-    """Return a group's keyword arguments. A group with a different class inherits only the learning rate."""
+    """Return a parameter group's keyword arguments: the optimizer's (`base`), with the group's overrides.
+
+    A group that names another optimizer class than `spec` inherits only the learning rate.
+    """
     overrides = numbers(group.overrides)
     if group.name in (None, spec.name):
         return base | overrides
@@ -82,7 +93,7 @@ def _keywords(spec: OptimizerSpec, base: dict[str, Any], group: ParameterGroup) 
 
 
 def sliceable(spec: OptimizerSpec, entry: TensorEntry) -> bool:
-    """Whether the group that this tensor belongs to can step it in slices."""
+    """Whether this tensor's optimizer works element by element, so that slices of it can be stepped apart."""
     name = next((group.name for group in spec.groups if matches(group.match, entry)), None)
     return (name or spec.name) in ELEMENTWISE
 
@@ -96,9 +107,10 @@ def matches(patterns: Sequence[str], entry: TensorEntry) -> bool:
 def build(
     spec: OptimizerSpec, groups: Sequence[Group], tensors: Sequence[torch.Tensor]
 ) -> torch.optim.Optimizer:
-    """Build the optimizer for `tensors`, with all groups in order, including empty ones.
+    """Build the manifest's optimizer for `tensors`, with all parameter `groups`, including empty ones.
 
-    Unless the manifest chooses, it uses the `fused` implementation where available, and otherwise `foreach`.
+    It uses torch's `fused` implementation where available, and otherwise `foreach`. The manifest can choose
+    the implementation, unless the groups have different optimizer classes.
     """
     options = {key: number(value) for key, value in spec.keywords.items() if key in IMPLEMENTATION}
     parameter_groups: list[dict[str, Any]] = [
@@ -166,7 +178,10 @@ def step(
 
 @torch.no_grad()
 def trial_step(optimizer: torch.optim.Optimizer) -> None:
-    """Step with gradients of ones, since torch validates many values and creates its state only then."""
+    """Step the optimizer once with gradients of ones, which changes its parameters.
+
+    torch validates many settings, and creates the optimizer's state, only in the first step.
+    """
     for group in optimizer.param_groups:
         for tensor in group["params"]:
             tensor.grad = torch.ones_like(tensor)
@@ -174,7 +189,10 @@ def trial_step(optimizer: torch.optim.Optimizer) -> None:
 
 
 def needed_keys(optimizer: torch.optim.Optimizer, tensors: Sequence[torch.Tensor]) -> list[set[str]]:
-    """Return the state keys that one step creates for each tensor, by stepping tiny stand-ins."""
+    """Return, for each tensor, the keys of the optimizer state that a step creates, such as `exp_avg`.
+
+    They are found by stepping a second optimizer on tensors with one element.
+    """
     miniatures = [torch.ones([1] * tensor.dim(), dtype=tensor.dtype) for tensor in tensors]
     position = {id(tensor): index for index, tensor in enumerate(tensors)}
     groups = [

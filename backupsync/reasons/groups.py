@@ -5,18 +5,19 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NewType
 
 Reason = NewType("Reason", str)
-"""A CamelCase word. Call `Reason(text)` only for a word that another process or Kubernetes has reported."""
+"""The reason of a condition, an event or a warning: one CamelCase word. Use the declared constants, and call
+`Reason(text)` only for a word that another process or Kubernetes has reported."""
 NONE: Final = Reason("")
-"""There is nothing to report."""
+"""The empty reason, for when there is nothing to report."""
 
 
 class Entry(NamedTuple):
-    """The documentation of a reason."""
+    """The documentation of one reason of a condition, an event or a warning: its meaning and remedy."""
 
     reason: Reason
     meaning: str
     remedy: str
-    """Empty if the user has nothing to do."""
+    """What the user should do; empty if there is nothing to do."""
 
 
 @dataclass
@@ -27,10 +28,14 @@ class Group:
     introduction: str = ""
     entries: list[Entry] = field(default_factory=list)
     shared: list[Reason] = field(default_factory=list)
-    """Reasons that also occur here, but are declared in another group."""
+    """The reasons that can also occur in this group's condition or events, but are declared and explained in
+    another group."""
 
     def declare(self, name: str, meaning: str, *, remedy: str = "", also: Sequence["Group"] = ()) -> Reason:
-        """Declare a reason of this group, which can occur in the groups `also` too, and return it."""
+        """Declare a reason in this group, with the texts for its documentation, and return it.
+
+        `also` lists further groups in which the reason can occur.
+        """
         reason = Reason(name)
         self.entries.append(Entry(reason, meaning, remedy))
         for group in also:
@@ -142,4 +147,4 @@ AGGREGATOR_STATES: Final = Group(
 )
 
 ALL: Final = tuple(value for value in globals().values() if isinstance(value, Group))
-"""The groups, in the order of the reference."""
+"""All groups of reasons, in the order of their sections in docs/reference/reasons.md."""

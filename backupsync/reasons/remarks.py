@@ -12,19 +12,20 @@ from msgspec import Struct
 from backupsync.reasons.groups import Reason
 
 Notice = Callable[[Reason, str, str], None]
-"""A callback that reports a warning as (reason, fact, remedy), once per reason."""
+"""A callback that reports a warning, given its reason (a CamelCase name, as in a Kubernetes Event), what
+happened and the suggested fix. Each reason is reported only once."""
 
 
 class Remark(Struct, frozen=True):
     """A warning about a run."""
 
     reason: Reason
-    """A CamelCase identifier."""
+    """The CamelCase name of this kind of warning, like the `reason` of a Kubernetes Event."""
     fact: str
-    """What happened, with numbers."""
+    """The part of a warning that says what happened, with any numbers, and without the suggested fix."""
     remedy: str
 
     @property
     def message(self) -> str:
-        """The fact, and the remedy as a second sentence."""
+        """The full text of the warning: what happened, and the remedy as a second sentence."""
         return f"{self.fact.removesuffix('.')}. {self.remedy[:1].upper()}{self.remedy[1:]}"

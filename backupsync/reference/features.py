@@ -13,14 +13,14 @@ MATRIX_PAGE: Final = Path("docs/README.md")
 
 
 class MainFeature(NamedTuple):
-    """A row of the matrix."""
+    """A feature that has a row in the documentation's matrix of which features can be combined."""
 
     title: str
     feature: Feature
     example: Any
-    """A value of the feature's field that turns it on."""
+    """A value for the feature's field in the manifest that turns the feature on."""
     guide: str
-    """The page that explains it, relative to docs/."""
+    """The documentation page that explains the feature, relative to docs/."""
 
 
 MAIN_FEATURES: Final = (
@@ -64,7 +64,7 @@ _MATRIX_END: Final = "<!-- End of the matrix. -->"
 
 
 def page() -> str:
-    """Return the reference page, which has every rule of the table."""
+    """Return the Markdown of docs/reference/features.md, which lists all rules for combining features."""
     blocks = [_HEAD, "## All rules", _rule_table(), "## Fields that a script replaces"]
     for kind in features.SCRIPT_JOBS:
         blocks += _script_job(kind)
@@ -72,7 +72,10 @@ def page() -> str:
 
 
 def with_matrix(text: str) -> str:
-    """Return the text of `MATRIX_PAGE` with the current matrix between its two markers."""
+    """Return `text`, the content of docs/README.md, with its matrix of compatible features regenerated.
+
+    Raises ValueError if the two comments that mark the matrix are missing.
+    """
     before, _, rest = text.partition(_MATRIX_START)
     _, end, after = rest.partition(_MATRIX_END)
     if not end:
@@ -86,9 +89,10 @@ def combine(first: MainFeature, second: MainFeature) -> bool:
 
 
 def columns() -> list[MainFeature]:
-    """Return the features that exclude a later one.
+    """Return the features that get a column in the matrix of which features can be combined.
 
-    Every refused pair contains one of them. The matrix needs no other columns, and so fits a narrow page.
+    They are those that exclude a feature later in `MAIN_FEATURES`. Every incompatible pair contains one of
+    them, so the matrix needs no other columns and fits a narrow page.
     """
     return [
         feature
@@ -134,7 +138,7 @@ def _code_list(names: list[str]) -> str:
 
 
 def _describe(feature: Feature) -> str:
-    """Return the field of a feature, with the values that turn it on."""
+    """Return Markdown that names a feature's field in the manifest, with the values that turn it on."""
     if feature.on is On.IF_ABOVE_ONE:
         return f"`{feature.path}` above 1"
     if feature.on is On.IF_EQUAL:

@@ -45,7 +45,8 @@ _COMMON_FIELDS: Final = {
         "budget.perJob",
     )
 }
-"""The commonly used fields of large sections, which are listed first."""
+"""The commonly used fields of large sections of the manifest, which its reference page lists before the
+others."""
 _MANIFEST: Final = """# The manifest
 
 `backupsync run` and `backupsync validate` read this file. Fields are camelCase. Unknown fields are rejected
@@ -64,7 +65,7 @@ _TRACE: Final = "# The trace\n\n"
 
 
 def pages() -> dict[str, str]:
-    """Return the text of every page, keyed by its file name in docs/reference."""
+    """Return the generated reference pages of the file formats, keyed by file name in docs/reference."""
     return {
         "manifest.md": _page(_MANIFEST, model_sections(BackupSyncJob)),
         "report.md": _page(_REPORT + str(model.__doc__), reversed(list(struct_sections(model)))),
@@ -74,14 +75,20 @@ def pages() -> dict[str, str]:
 
 
 def model_sections(root: type[BaseModel]) -> Iterator[str]:
-    """Yield a section for a pydantic model and for each nested model, outermost first."""
+    """Yield a Markdown section on the fields of a pydantic model, and one for each nested model.
+
+    The outermost model comes first.
+    """
     schema = root.model_json_schema(by_alias=True)
     definitions = schema.get("$defs", {})
     yield from _section("The document", schema, definitions)
 
 
 def struct_sections(module: ModuleType) -> Iterator[str]:
-    """Yield a section for each struct in a module, built from its docstrings and those of public bases."""
+    """Yield a Markdown section on the fields of each public struct in a module.
+
+    The text comes from the docstrings of the struct and of its public base classes.
+    """
     body = ast.parse(inspect.getsource(module)).body
     public = {n.name: n for n in body if isinstance(n, ast.ClassDef) and not n.name.startswith("_")}
     bases = {
@@ -140,7 +147,7 @@ def _below(schema: Schema, path: str, definitions: dict[str, Schema]) -> Schema:
 
 
 def _children(field: Schema, definitions: dict[str, Schema]) -> list[Schema]:
-    """Return the models that a field may hold, directly or in a list."""
+    """Return the JSON schemas of the pydantic models that a field may hold, directly or in a list."""
     if "$ref" in field:
         definition = _resolve(field, definitions)
         return [definition] if "properties" in definition else []
@@ -209,7 +216,10 @@ def _struct_rows(node: ast.ClassDef) -> Iterator[_Row]:
 
 
 def main(directory: Path, write: Callable[[str], object] = sys.stdout.write) -> None:
-    """Write every page into `directory`."""
+    """Write the reference pages of the file formats into `directory`, and pass each path to `write`.
+
+    The formats are the manifest, the profile of injected stragglers, the trace and the report.
+    """
     for name, text in pages().items():
         (directory / name).write_text(text, encoding="utf-8")
         write(f"{directory / name}\n")

@@ -29,7 +29,7 @@ A process that is killed by signal S has the code 128 + S. The `backupsync` comm
 
 
 def page() -> str:
-    """Return the page: a section per group, with a heading per reason."""
+    """Return the Markdown of docs/reference/reasons.md, which explains every reason and exit code."""
     contents = "\n".join(
         f"- {_link(title)}" for title in (*(group.title for group in groups.ALL), _EXIT_CODES)
     )
@@ -51,7 +51,7 @@ def _section(group: groups.Group) -> Iterator[str]:
 
 
 def _exit_table() -> str:
-    """Return a table of the members of `Exit`, each with the docstring that follows it."""
+    """Return a Markdown table of the exit codes in `Exit`, with their docstrings as their meanings."""
     meanings = {}
     for statement, after in pairwise(ast.iter_child_nodes(ast.parse(inspect.getsource(Exit)).body[0])):
         match statement, after:

@@ -18,38 +18,55 @@ from backupsync.trace import Gradient, Header, Iteration, Line, Resized, Resumed
 from backupsync.waiting.balancing_advice import Estimate, server_option
 
 _MIN_ITERATIONS: Final = 30
-"""After this many iterations, a worker that has finished nothing is assumed to need their total time."""
+"""After this many timed iterations, the numbers of workers and backup workers can be advised even if some
+worker has never finished a mini-batch. Its step time is then taken to be the total time of those
+iterations."""
 _KEPT_STEP_TIMES: Final = 1000
-"""How many step times per rank are taken from a trace."""
+"""How many of each rank's latest step times are taken from a trace."""
 
 
 class StepStats(Struct, frozen=True, kw_only=True):
-    """The timing statistics of a run."""
+    """A run's step and arrival times, from which its numbers of workers and backup workers are advised."""
 
     times: Mapping[int, Sequence[float]]
-    """Each rank's uncensored times from receiving the parameters to delivering its gradient."""
+    """Each rank's step times in seconds, from receiving the parameters to delivering its gradient. Steps that
+    would have been abandoned if late understate slowness, so they are used only in a short run, for a rank
+    that has no others."""
     iteration_seconds: float
     arrivals: Sequence[float]
-    """Mean arrival time of the first, second, ..., N-th gradient of an iteration."""
+    """Mean seconds from the previous update to the arrival of an iteration's first, second, ..., N-th
+    gradient."""
     finishing: float = 0.0
-    """Fraction of late mini-batches that are computed to completion."""
+    """The fraction of late mini-batches that their workers compute to the end instead of abandoning them."""
     working_seconds: float = 0.0
-    """Mean data and compute time of an iteration's slowest accepted worker; 0 if unknown."""
+    """Mean data loading and compute time of the slowest worker whose gradient an iteration used; 0 if
+    unknown."""
     update_seconds: float = 0.0
-    """Mean time of the aggregator's update, which excludes the steps of shards."""
+    """Mean time per iteration that the aggregator spends on averaging and the optimizer step. If shards do
+    that work, their time is not included."""
     chief_seconds: float = 0.0
-    """Mean time of the chief's steps and evaluations, which is part of `iteration_seconds`."""
+    """Mean time per iteration that the chief, the process that runs the script's own optimizer, spends on its
+    steps and evaluations. It is part of `iteration_seconds`."""
     adaptive_wait: bool = False
-    """Whether the job also waits for later gradients. The times above do not include that wait."""
+    """Whether the job uses `adaptiveWait`, and so may wait for more than N gradients. The other fields' times
+    do not include that extra wait."""
 
     @property
     def busy_seconds(self) -> float:
-        """The part of an iteration in which the workers or the chief compute."""
+        """The mean seconds of an iteration that go into computing rather than into exchanging tensors.
+
+        That is the time of the slowest worker whose gradient was used, plus that of the script's own
+        optimizer process (the chief), if the job has one.
+        """
         return self.working_seconds + self.chief_seconds
 
 
 class StepStatsCollector:
-    """Keeps the last `kept` step times of each rank, and the mean arrival times since N or b changed."""
+    """Collects from a trace the timings needed to advise the numbers of workers (N) and backups (b).
+
+    It keeps the last `kept` step times of each rank, and the gradients' mean arrival times since N or b last
+    changed.
+    """
 
     def __init__(self, aggregation: AggregationSpec, kept: int) -> None:
         self.workers = aggregation.workers
@@ -59,11 +76,14 @@ class StepStatsCollector:
         self._abandons = aggregation.abandon_late
         self._kept = kept
         self._times: dict[int, tuple[int, deque[float]]] = {}
-        """Each rank's latest attempt and its step times; earlier attempts may have run on other machines."""
+        """By rank, the attempt number (which rises with each replacement) of its latest worker, and that
+        worker's step times. Earlier workers at the rank may have run on other machines."""
         self._censored: dict[int, deque[float]] = {}
-        """Censored step times, of mini-batches that would have been abandoned if slow."""
+        """By rank, the step times of mini-batches that would have been abandoned if late. They understate
+        slowness, so they are only a fallback."""
         self._open_arrivals: list[float] = []
-        """The arrival times of the current iteration's accepted gradients."""
+        """The arrival times of the current iteration's accepted gradients, in seconds since the previous
+        update."""
         self._longest_seconds = 0.0
         self._is_warm = False
         """Whether the first iteration, which includes start-up time, is over."""
@@ -75,7 +95,7 @@ class StepStatsCollector:
         self._times = {rank: (attempt, deque(times, kept)) for rank, (attempt, times) in self._times.items()}
 
     def reset_arrivals(self) -> None:
-        """Reset the arrival statistics."""
+        """Reset the mean iteration and gradient arrival times, but keep each rank's step times."""
         self._iterations = 0
         self._seconds = 0.0
         self._arrivals = [0.0] * self.workers
@@ -84,7 +104,7 @@ class StepStatsCollector:
         self._chief_seconds = 0.0
 
     def on(self, line: Line) -> None:
-        """Process one trace line."""
+        """Add one line of a job's trace to the statistics of its step and arrival times."""
         if isinstance(line, Gradient):
             self._gradient(line)
         elif isinstance(line, Iteration):
@@ -100,19 +120,22 @@ class StepStatsCollector:
             self._is_warm = False
 
     def resize(self, workers: int, backups: int) -> None:
-        """Record a change of N and b."""
+        """Record the job's numbers of workers and backups; a change resets the mean arrival times."""
         if (workers, workers + backups) != (self.workers, self.machines):
             self.workers = workers
             self.machines = workers + backups
             self.reset_arrivals()
 
     def use_censored_times(self) -> None:
-        """Fall back to censored step times if the run was too short to time every worker."""
+        """In a short run, fall back on the times of steps that would have been abandoned if late.
+
+        Those times understate slowness, so they are used only for a worker that has no other step time.
+        """
         if self._iterations < _MIN_ITERATIONS:
             self._times = {rank: (0, times) for rank, times in self._censored.items()} | self._times
 
     def missing_data(self) -> str:
-        """Describe which measurement is still missing; return "" once the statistics are complete."""
+        """Say which timing is still needed to advise the number of backup workers; "" if none is."""
         if not self._iterations:
             return f"no iteration that averages the gradients of {self.workers} workers has been timed yet"
         if self._iterations >= _MIN_ITERATIONS:
@@ -142,7 +165,7 @@ class StepStatsCollector:
             self.resize(*totals.sizes[-1][1:])
 
     def _set_traffic(self, line: Traffic) -> None:
-        """Drop the times from before a change of S or of the bytes, which no longer describe the job."""
+        """Record the job's shard count and transfer size, and drop all earlier times if either changed."""
         previous = self.traffic
         self.traffic = line
         if previous is not None and (previous.shards, previous.worker_bytes) != (
@@ -186,24 +209,28 @@ class StepStatsCollector:
 
 
 class TraceStats(NamedTuple):
-    """The backup advisor's input, read from a trace."""
+    """What a trace provides for advising the numbers of workers (N) and backup workers (b)."""
 
     job: BackupSyncJob
     stats: StepStats
     noise_scale: float | None
-    """The noise scale over the whole run; None if it was never sampled."""
+    """The gradient noise scale over the whole run, in mini-batches; None if it was never sampled."""
     traffic: Traffic | None = None
-    """The newest aggregator's; None in the trace of an older version."""
+    """The bytes per iteration and the number of shards, as the latest aggregator recorded them; None in the
+    trace of an older version."""
     computing: StepStats | None = None
-    """The statistics as if transfers took no time, from which another exchange time is planned."""
+    """The run's timing statistics as if transfers took no time; None if transfers were not measured. They are
+    the basis for predictions with another network or number of shards."""
     balancing: Estimate | None = None
-    """What `minBatchSize` would gain, if the job's report recommends it."""
+    """The estimate of what fraction of the job's time `minBatchSize` would save, by giving slower workers
+    smaller batches; None unless the job's report recommends it."""
 
 
 def read_trace_stats(lines: Iterable[Line], source: str, newest: BackupSyncJob | None = None) -> TraceStats:
-    """Read the statistics from a trace. Raises BackupSyncError, naming `source`.
+    """Read from a job's trace the timings needed to advise its numbers of workers and backup workers.
 
-    `newest` is the current manifest, if it differs from the one in the header.
+    `newest` is the current manifest, if it differs from the one in the trace's header. Raises BackupSyncError
+    if the trace is unsuitable; `source` names the job or file in that message.
     """
     lines, resumed = resumes_of(lines)
     remaining_lines = iter(lines)
@@ -251,7 +278,10 @@ def _without_transfers(line: Line) -> Line:
 
 
 def require_synchronous(job: BackupSyncJob, source: str) -> None:
-    """Raise BackupSyncError for an Async job, which has no N/b split, and for a DDP job."""
+    """Raise BackupSyncError for an Async or a DDP job, for which backup workers cannot be planned.
+
+    `source` names the job or its trace file in the message.
+    """
     if job.spec.is_ddp:
         raise BackupSyncError(
             f"{source}: backup workers cannot be planned for this job, because spec.program.ddp is true, and "

@@ -12,14 +12,18 @@ from backupsync.best_and_mean_metrics import Best
 from backupsync.report.model import Report, lower_is_better
 
 _PER_RUN_FIELDS: Final = ("spec.checkpoint.path",)
-"""Fields that differ in every run, and are therefore not shown."""
+"""Manifest fields that differ in every run, and are therefore left out when runs are compared."""
 _UNUSED_WITH_CHIEF: Final = ("spec.checkpoint.everyIterations", "spec.checkpoint.keep")
 RECENT_LOSS: Final = "recent loss"
-"""The label of `Report.recent_loss`. A plain `loss` is that of a single update."""
+"""The label under which the mean training loss of the end of a run (`Report.recent_loss`) is shown. A plain
+`loss` is that of a single update."""
 
 
 def disambiguate(evaluation: Mapping[str, float], logged: Mapping[str, float]) -> dict[str, float]:
-    """Prefix the evaluation metrics whose names clash with the training loss or a logged metric."""
+    """Return the evaluation's metrics, with `evaluation/` before names that a training metric has too.
+
+    Those are `loss` and the names in `logged`.
+    """
     return {
         f"evaluation/{name}" if name == "loss" or name in logged else name: value
         for name, value in evaluation.items()
@@ -34,14 +38,17 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
     iterations: int
     wall_seconds: float
     metrics: dict[str, float]
-    """The latest evaluation, the latest logged metrics and the recent training loss."""
+    """The latest value of each logged or evaluated metric, by name. `loss` is the recent mean training loss.
+    An evaluated metric has the prefix `evaluation/` if a training metric has the same name."""
     best: Best | None = None
     reason: str = ""
     """One word for the outcome, such as Diverged."""
     measured_at: dict[str, int] = {}
-    """The iteration of each of `metrics` that is older than the last update."""
+    """For each of `metrics` that was last measured before the run's last update, the iteration at which it
+    was."""
     missing: tuple[str, ...] = ()
-    """Metrics that were evaluated earlier, but have no current value."""
+    """The names of metrics that the run has evaluated before, but whose latest evaluation lacks them or is
+    outdated."""
     skipped_ratio: float | UnsetType = UNSET
     """The fraction of the backward passes that a DDP job skipped; omitted for other jobs."""
     examples: int | UnsetType = UNSET
@@ -97,7 +104,11 @@ def _seconds_without_pauses(report: Report) -> float:
 
 
 def _current_evaluation(report: Report) -> dict[str, float]:
-    """Return the latest evaluation unless it is outdated. Older versions kept an outdated one in `final`."""
+    """Return the metrics of a run's latest evaluation; empty if there is none, or it is outdated.
+
+    It is outdated if the job succeeded after further updates, unless the script runs its own optimizer and
+    evaluations (`program.chief`). Older versions kept such an evaluation in `Report.final`.
+    """
     if not report.evaluations:
         return {}
     newest = report.evaluations[-1]
@@ -107,7 +118,7 @@ def _current_evaluation(report: Report) -> dict[str, float]:
 
 
 class ComparedRun(Result, frozen=True, kw_only=True, rename="camel"):
-    """One run in a comparison."""
+    """One run's result, with its job's name and the settings in which the compared runs differ."""
 
     job: str
     settings: dict[str, Any]
@@ -115,7 +126,7 @@ class ComparedRun(Result, frozen=True, kw_only=True, rename="camel"):
 
 
 def compare(runs: Sequence[tuple[Mapping[str, Any], Result]]) -> list[ComparedRun]:
-    """Compare runs, each given as a manifest and its result."""
+    """Return the result of each (manifest, result) pair with the settings in which the runs differ."""
     settings_by_run = [_settings(manifest["spec"]) for manifest, _ in runs]
     differing = []
     for name in dict.fromkeys(chain.from_iterable(settings_by_run)):
@@ -134,9 +145,11 @@ def compare(runs: Sequence[tuple[Mapping[str, Any], Result]]) -> list[ComparedRu
 
 
 def best(runs: Sequence[ComparedRun], metric: str) -> float | None:
-    """Return the best value of a metric: the lowest for a loss or an error, otherwise the highest.
+    """Return the best value of `metric` among the runs; None unless at least two runs have one.
 
-    A finished run does not compete with a value from an earlier iteration.
+    If a run chose its best model by this metric, that run decides whether lower or higher is better.
+    Otherwise lower is better for a name that suggests a loss or an error, and higher for any other. A
+    finished run's value is ignored if it was measured before the last update.
     """
     current = [run for run in runs if run.outcome is None or metric not in run.measured_at]
     values = [run.metrics[metric] for run in current if metric in run.metrics]
@@ -162,7 +175,11 @@ def _script_options(argv: Sequence[str]) -> dict[str, Any]:
 
 
 def _settings(spec: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields by path. With a chief and in DDP mode, the script's options are settings."""
+    """Flatten a manifest's `spec` into its values by dotted path.
+
+    If the script runs its own optimizer (`program.chief` or `program.ddp`), each of its command-line options
+    becomes an entry of its own.
+    """
     fields = dict(_leaves(spec, "spec"))
     if fields.get("spec.program.chief") or fields.get("spec.program.ddp"):
         options = _script_options(fields.pop("spec.program.argv", None) or ())

@@ -35,93 +35,106 @@ class Quantiles(Struct, frozen=True):
     """Summary statistics of a duration, in seconds."""
 
     p50: float
-    """The median."""
+    """The median duration, in seconds."""
     p90: float
     p99: float
     mean: float
 
 
 class WorkerReport(Struct, frozen=True, kw_only=True):
-    """The outcomes of one rank's gradients, over all its attempts."""
+    """The outcomes of one rank's gradients, including those of workers that were replaced at that rank."""
 
     rank: int
     accepted: int
     dropped: int
-    """Late, unreadable, or still in progress when the worker was lost or the job ended."""
+    """Gradients that were late, unreadable, or still in progress when the worker was lost or the job
+    ended."""
     refused: int
     attempts: int = 1
-    """Highest attempt that sent a gradient."""
+    """Number of the latest of this rank's successive workers that sent a gradient; 1 if the worker was never
+    replaced."""
     compute_seconds_p50: float | None = None
-    """Median over the mini-batches selected to run to completion, which are uncensored. If there are fewer
-    than five, the median over all completed ones. It is per mini-batch also while workers are missing."""
+    """The worker's median compute time per mini-batch. It covers the mini-batches that were selected in
+    advance to be finished even if late, or all completed ones if fewer than five were. It is per mini-batch
+    also while the worker computes for missing workers."""
     passes: int | UnsetType = UNSET
-    """In a DDP job, its backward passes, including skipped ones: one per micro-batch and process."""
+    """In a DDP job, the worker's backward passes, including skipped ones: one per micro-batch and process."""
     skipped: int | UnsetType = UNSET
-    """How many of them it skipped. A gradient counts as dropped only if all its passes were skipped."""
+    """The backward passes that the worker skipped. A gradient counts as dropped only if all its passes were
+    skipped."""
     batch_size: int | UnsetType = UNSET
-    """Its last batch size, if the job balances its batches."""
+    """The worker's last batch size, if the job gives slower workers smaller batches."""
 
 
 class DdpReport(Struct, frozen=True, kw_only=True):
-    """What a DDP job skipped, and what it gained."""
+    """The backward passes that a DDP job's slow workers skipped, and the time that this saved."""
 
     skipped_ratio: float
     """Fraction of all backward passes that were skipped."""
     seconds: float
-    """Sum of the iteration times."""
+    """Sum of the DDP job's iteration times."""
     saved_seconds: float
-    """Estimated time saved over plain DDP; with b = 0, the time that one backup worker would have saved."""
+    """Estimated time saved over plain DDP; in a job without backup workers, the time that one would have
+    saved."""
     work_left_out: float = 0.0
     """The share of the forward and backward time that belongs to the skipped mini-batches, on machines of
-    equal speed; with b = 0, the share that one backup worker would have left out."""
+    equal speed; in a job without backup workers, the share that one would have left out."""
 
 
 class RedistributionReport(Struct, frozen=True, kw_only=True):
     """The iterations in which the live workers computed the mini-batches of missing ones."""
 
     iterations: int
-    """Their number."""
+    """The number of iterations in which live workers computed for missing ones."""
     mean_seconds: float
-    """Their mean duration."""
+    """The mean duration of the iterations in which live workers computed for missing ones."""
     usual_mean_seconds: float | None
-    """The mean duration of the other iterations; None if there were none."""
+    """The mean duration of the iterations in which no worker computed for a missing one; None if there were
+    none."""
 
 
 class DataShardsReport(Struct, frozen=True, kw_only=True):
-    """How evenly the data shards of a stream were trained on, and how often they have moved."""
+    """How evenly the shards of a streamed dataset were trained on, and how often they changed workers."""
 
     shares: list[float]
-    """Each data shard's fraction of the trained examples, since the stream was last divided."""
+    """Each data shard's fraction of the trained examples, since the number of the stream's data shards last
+    changed."""
     handovers: int
     """How often a worker has continued a data shard that another rank had read."""
     inexact_handovers: int
-    """Those after which examples were lost or repeated, because the state left out a shuffle buffer."""
+    """How often examples were lost or repeated when a data shard moved to another worker, because the
+    stream's saved state left out a shuffle buffer."""
 
 
 class Arrival(Struct, frozen=True, kw_only=True):
     """The arrival time of the k-th gradient, in seconds since the start of its iteration."""
 
     k: int
-    """Position in the order of arrival, from 1."""
+    """The gradient's position in its iteration's order of arrival, from 1."""
     count: int
-    """Iterations in which a k-th gradient arrived. Beyond N, abandoned gradients are missing."""
+    """Iterations in which a k-th gradient arrived. Beyond the N gradients that an update needs, it is lower
+    if late workers abandoned their gradients."""
     mean: float
     p10: float
     p50: float
     p90: float
     ideal_mean: float | None = None
-    """Mean k-th order statistic of the injected step times."""
+    """If workers are slowed down artificially, the mean of the k-th shortest step time that this prescribes,
+    in seconds; None if the report has no `ideal_seconds`."""
 
 
 class Staleness(Struct, frozen=True):
-    """The number of updates between reading the parameters and applying the gradient."""
+    """The mean and maximum number of updates between reading the parameters and applying the gradient."""
 
     mean: float
     max: int
 
 
 class BatchStatistics(Struct, frozen=True, kw_only=True):
-    """Size and loss of the mini-batches with one outcome. They show whether speed depends on the data."""
+    """Size and loss of the accepted, or of the dropped, mini-batches.
+
+    They show if speed depends on the data.
+    """
 
     count: int
     examples_mean: float | None = None
@@ -137,10 +150,11 @@ class CurvePoint(Struct, frozen=True, array_like=True):
 
 
 class EvaluationPoint(Struct, frozen=True, kw_only=True):
-    """One evaluation."""
+    """The metrics of one evaluation of the model, and how far training had got."""
 
     wall_seconds: float
-    """When the evaluated parameters were produced. The evaluation itself overlaps with training."""
+    """When the evaluated parameters were produced, counted from the start of the first iteration. The
+    evaluation itself overlaps with training."""
     iteration: int
     examples: int
     metrics: dict[str, float]
@@ -151,7 +165,7 @@ class LoggedPoint(Struct, frozen=True, kw_only=True):
 
     wall_seconds: float
     iteration: int
-    """Number of updates so far."""
+    """Number of updates up to this point of the run."""
     examples: int
     metrics: dict[str, float]
 
@@ -168,32 +182,38 @@ class Report(Struct, frozen=True, kw_only=True):
     workers: list[WorkerReport]
     """One entry for each rank that sent a gradient, in rank order."""
     required: int
-    """N in the manifest."""
+    """The number of gradients that each update needs (N), as in the manifest."""
     backup_workers: int
-    """b in the manifest."""
+    """The number of backup workers (b), as in the manifest."""
     iterations: int
-    """Number of updates, without those lost in aggregator restarts. With a chief, the script's last step."""
+    """Number of updates, without those lost in aggregator restarts. If the script runs its own optimizer (a
+    chief), its last step."""
     iteration_seconds: Quantiles | None
     """Iteration time; None if there was no iteration."""
     ideal_seconds: Quantiles | None
-    """N-th fastest injected step time; None with relative times, mode Async, local steps or DDP mode,
-    or if mini-batches were redistributed."""
+    """If workers are slowed down artificially, the iteration time without overhead: the N-th shortest step
+    time that this prescribes, where an update needs N gradients. None if it prescribes no absolute times,
+    with mode Async, local steps or DDP mode, or if mini-batches were shrunk or redistributed."""
     redistribution: RedistributionReport | UnsetType = UNSET
-    """Omitted unless the job has trained with fewer than N workers, under the policy Redistribute."""
+    """The iterations in which live workers computed for missing ones, under the policy Redistribute. Omitted
+    if there were none."""
     data_shards: DataShardsReport | UnsetType = UNSET
-    """Omitted unless the job has trained on a sharded stream."""
+    """How evenly the data shards of a stream were trained on. Omitted unless the job has trained on a sharded
+    stream."""
     ddp: DdpReport | UnsetType = UNSET
-    """Omitted unless it is a DDP job, whose iterations are the gradient all-reduces of all its attempts."""
+    """The figures of a DDP job, whose iterations are its gradient all-reduces, counted across restarts.
+    Omitted for other jobs."""
     chief_seconds: Quantiles | UnsetType = UNSET
-    """The part of the iteration time in which workers waited for the chief's step, evaluation or checkpoint.
-    It is omitted for a job without a chief."""
+    """The part of the iteration time in which workers waited for the chief, the copy of the script that runs
+    the optimizer, evaluates and saves. It is omitted for a job without a chief."""
     time_breakdown: TimeBreakdown | UnsetType = UNSET
     """How long the ranks waited, for which ranks, and why, with the fields of a job's
     `status.progress.timeBreakdown`. It is omitted if no update had two gradients, and in older reports."""
     iteration_quantiles: list[float]
-    """101 quantiles of the iteration time, from 0 % to 100 %."""
+    """101 quantiles of the iteration time in seconds, from 0 % to 100 %."""
     ideal_quantiles: list[float]
-    """101 quantiles of the ideal iteration time."""
+    """101 quantiles, in seconds, of the iteration time that artificial slowdowns prescribe; empty if
+    `ideal_seconds` is None."""
     examples: int
     """Number of examples in the applied gradients."""
     examples_per_second: float
@@ -203,14 +223,15 @@ class Report(Struct, frozen=True, kw_only=True):
     final: dict[str, float]
     """The latest evaluation and the latest logged metrics. `loss` is the training loss of the last update,
     unless the evaluation returns one. An evaluation metric is missing if the latest evaluation had no value
-    for it, or if a job without a chief succeeded and its final parameters were not evaluated."""
+    for it, or if a job with `training.optimizer` succeeded and its final parameters were not evaluated."""
     dropped_ratio: float
     """Dropped gradients as a fraction of all gradients with an outcome."""
     coverage: float | None
-    """Fraction of the assigned mini-batches that were applied at least once. It is None if workers have read
-    different data, or if data shards may have lost examples, since mini-batches then do not show that."""
+    """Fraction of the assigned mini-batches that were applied at least once; in a DDP job, of the backward
+    passes that were not skipped. It is None if workers have read different data, or if data shards may have
+    lost examples, since counting mini-batches then does not show which examples were trained on."""
     passes: float | None
-    """Applied mini-batches, in epochs; None if the dataset has no length."""
+    """The number of epochs that the applied mini-batches add up to; None if the dataset has no length."""
     coverage_by_pass: list[float] = []
     """Fraction of each epoch's mini-batches that were applied. The last epoch may be partial."""
     gradients: dict[str, int] = {}
@@ -218,12 +239,13 @@ class Report(Struct, frozen=True, kw_only=True):
     staleness: Staleness | None
     """Gradient staleness, in mode Async only."""
     arrivals: list[Arrival]
-    """Arrival times by position, without the iterations in which workers computed for missing ones. Empty in
-    mode Async, where an iteration waits for one gradient."""
+    """Arrival times of each iteration's first gradient, second gradient and so on, without the iterations in
+    which workers computed for missing ones. Empty in mode Async, where an iteration waits for one
+    gradient."""
     curve: list[CurvePoint]
     """The training loss, in at most 500 points."""
     evaluations: list[EvaluationPoint]
-    """At most 500 evaluations, including the last."""
+    """The results of at most 500 of the run's evaluations, including the last."""
     logged: list[LoggedPoint] = []
     """The program's logged metrics, in at most 500 points. Some points may lack a metric."""
     training: list[LoggedPoint] = []
@@ -234,13 +256,14 @@ class Report(Struct, frozen=True, kw_only=True):
     """Mean loss of dropped gradients minus that of accepted ones in the same iterations. A value far from 0
     means that dropping biases training."""
     best: Best | None = None
-    """The evaluation whose parameters are in model-best.safetensors."""
+    """The evaluation whose parameters are in model-best.safetensors; None if there is none."""
     noise_scale: NoiseScale | None = None
     """Gradient noise scale: the number of mini-batches beyond which more hardly help. None if unknown."""
     resized_to: tuple[int, int] | None = None
-    """N and b at the end, if the job was scaled or changed its split."""
+    """The numbers of workers (N) and backup workers (b) at the end; None if they are those of the
+    manifest."""
     virtual: bool = False
-    """Whether the run used virtual time."""
+    """Whether the run used a simulated clock (virtual time), so that its times are not measured ones."""
     resumes: int = 0
     """Number of times that a new aggregator resumed the job."""
     outcome: str | None
@@ -259,14 +282,21 @@ class Report(Struct, frozen=True, kw_only=True):
 
     @property
     def chief_share(self) -> float | None:
-        """The fraction of the training time in which workers waited for the chief; None without a chief."""
+        """The fraction of the training time in which workers waited for the chief; None without a chief.
+
+        The chief is the copy of the script that runs the optimizer, evaluates and saves.
+        """
         if not self.chief_seconds or not self.iteration_seconds or not self.iteration_seconds.mean:
             return None
         return self.chief_seconds.mean / self.iteration_seconds.mean
 
     @property
     def counts_examples(self) -> bool:
-        """False if the sizes of the mini-batches are unknown, as when a chief's script draws its own data."""
+        """Whether the mini-batches' sizes are known.
+
+        They are not if a script with its own optimizer draws its data itself, without giving the job a
+        loader.
+        """
         if self.ddp:
             return self.examples > 0
         accepted = self.batches.get("accepted")
@@ -274,7 +304,10 @@ class Report(Struct, frozen=True, kw_only=True):
 
     @property
     def steady(self) -> dict[str, float]:
-        """Like `final`, but with `recent_loss` in place of the noisy loss of the last update."""
+        """The run's final metrics, with the mean `recent_loss` in place of the last update's noisy loss.
+
+        They are left as they are if an evaluation has returned a `loss`.
+        """
         if self.recent_loss is None or any("loss" in point.metrics for point in self.evaluations):
             return self.final
         return self.final | {"loss": self.recent_loss}

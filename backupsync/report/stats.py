@@ -12,11 +12,12 @@ from msgspec import Struct
 from backupsync.report.model import Quantiles
 
 MAX_EXACT_VALUES: Final = 2048
-"""The number of values that a histogram keeps exactly."""
+"""The most durations that a histogram stores one by one. With more, it only counts them in buckets."""
 _BUCKET_WIDTH: Final = math.log(1.01)
-"""Bucket width on a logarithmic scale."""
+"""The width of a histogram bucket on a logarithmic scale: each bucket's upper bound is 1 % above its lower
+one."""
 _MIN_SECONDS: Final = 1e-9
-"""Durations below this many seconds share one bucket."""
+"""A histogram counts all durations below this many seconds in its lowest bucket."""
 MAX_CURVE_POINTS: Final = 8192
 """The number of points above which a curve is downsampled."""
 
@@ -48,23 +49,24 @@ class Histogram(Struct, omit_defaults=True):
     """Durations in buckets 1 % wide; exact while there are at most `MAX_EXACT_VALUES` values."""
 
     count: int = 0
-    """Number of values in the buckets."""
+    """The number of durations that are counted in buckets, without those still stored one by one."""
     total: float = 0.0
     least: float = 0.0
     most: float = 0.0
     buckets: dict[int, int] = {}
-    """Number of values by ln(value) / ln(1.01), rounded down."""
+    """The number of durations in each bucket, by the bucket's index: ln(duration) / ln(1.01), rounded
+    down."""
     values: list[float] = []
-    """Recent values that are not yet in buckets."""
+    """Recent durations that are still stored one by one, and not yet counted in buckets."""
 
     def extend(self, values: Sequence[float]) -> None:
-        """Add several values."""
+        """Add several durations to the histogram."""
         self.values += values
         if len(self.values) > MAX_EXACT_VALUES:
             self.fold()
 
     def fold(self) -> None:
-        """Move the recent values into their buckets."""
+        """Move the values that are still stored exactly into the histogram's buckets."""
         if not self.values:
             return
         ascending = sorted(self.values)
@@ -82,7 +84,7 @@ class Histogram(Struct, omit_defaults=True):
 
     @property
     def size(self) -> int:
-        """The total number of values."""
+        """The total number of durations in the histogram."""
         return self.count + len(self.values)
 
     def mean(self) -> float | None:
@@ -108,7 +110,7 @@ class Histogram(Struct, omit_defaults=True):
         return Quantiles(p50, p90, p99, average)
 
     def _in_buckets(self, shares: Sequence[float]) -> Iterator[float]:
-        """Interpolate quantiles, assuming that values are spread evenly within a bucket."""
+        """Yield the quantiles at the ascending fractions `shares`, by interpolating within buckets."""
         buckets = sorted(self.buckets)
         cumulative = list(accumulate(self.buckets[bucket] for bucket in buckets))
         index = 0
@@ -123,19 +125,23 @@ class Histogram(Struct, omit_defaults=True):
 
 
 class Point(Struct, array_like=True):
-    """One or more consecutive updates or evaluations. Time and counters are those of the last."""
+    """A point of a metrics curve, which stands for one or more consecutive updates or evaluations.
+
+    Its time and counters are those of the last one.
+    """
 
     count: int
     at: float
     iteration: int
     examples: int
     needed: int
-    """Gradients that the update waited for."""
+    """The number of gradients that the point's last update waited for, which is usually N; 0 for an
+    evaluation."""
     values: dict[str, tuple[float, int]]
-    """Sum and count of each metric."""
+    """By metric name, the sum and the count of the values that this point of a metrics curve stands for."""
 
     def means(self) -> dict[str, float]:
-        """Return the mean of each metric."""
+        """Return the mean of each metric over the updates or evaluations that this point stands for."""
         return {name: total / count for name, (total, count) in self.values.items()}
 
 
@@ -143,7 +149,7 @@ Join = Callable[[list[Point]], Point]
 
 
 class Curve(Struct):
-    """Points in iteration order."""
+    """The metrics of a run over time, as a bounded number of points in iteration order."""
 
     points: list[Point] = []
 
@@ -155,17 +161,20 @@ class Curve(Struct):
 
     @property
     def updates_per_point(self) -> int:
-        """The number of updates that the next point should cover, to match the others."""
+        """How many training updates the curve's next point should stand for, to match its earlier points."""
         return self.points[0].count if self.points else 1
 
     def at(self, iteration: int) -> Point | None:
-        """Return the first point at or after `iteration` updates, if there is one."""
+        """Return the first point at or after `iteration` updates, if any; always None for iteration 0."""
         index = bisect_left(self.points, iteration, key=attrgetter("iteration"))
         return self.points[index] if iteration > 0 and index < len(self.points) else None
 
 
 def downsample(points: list[Point], most: int, join: Join) -> list[Point]:
-    """Downsample to at most `most` points, each covering about the same number of updates."""
+    """Reduce a metrics curve to at most `most` points, each covering about the same number of updates.
+
+    `join` merges consecutive points into one.
+    """
     total_updates = sum(point.count for point in points)
     parts = min(most, total_updates)
     earlier_updates = 0
@@ -177,7 +186,7 @@ def downsample(points: list[Point], most: int, join: Join) -> list[Point]:
 
 
 def averaged(points: list[Point]) -> Point:
-    """Merge points by averaging each metric."""
+    """Merge consecutive points of a metrics curve into one, with the mean of each metric."""
     if len(points) == 1:
         return points[0]
     values: dict[str, tuple[float, int]] = {}
@@ -189,12 +198,12 @@ def averaged(points: list[Point]) -> Point:
 
 
 def newest(points: list[Point]) -> Point:
-    """Merge points by keeping the metrics of the last."""
+    """Merge consecutive points of a metrics curve into one, with the metrics of the last."""
     return _joined(points, points[-1].values)
 
 
 def until(points: Iterable[Point], iteration: int) -> list[Point]:
-    """Return the points up to and including `iteration`."""
+    """Return the points of a metrics curve up to and including `iteration`."""
     return [point for point in points if point.iteration <= iteration]
 
 

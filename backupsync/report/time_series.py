@@ -13,13 +13,15 @@ class MetricSample(NamedTuple):
     """The metrics of one update or evaluation."""
 
     kind: str
-    """train, logged or evaluation."""
+    """Where the values come from: `train` (loss, learning rate and gradient norm), `logged` (by the program)
+    or `evaluation`."""
     iteration: int
-    """Updates so far."""
+    """The number of updates that the job had applied when these metrics were recorded."""
     seconds: float
-    """Time since the job started."""
+    """Seconds since the job first started."""
     examples: int | None
-    """Examples applied so far; None for an evaluation that does not record them."""
+    """The number of examples that the job has trained on so far; None for an evaluation that does not record
+    it."""
     values: dict[str, float]
 
     def named(self) -> Iterator[tuple[str, float]]:
@@ -28,7 +30,11 @@ class MetricSample(NamedTuple):
 
 
 def metric_samples(lines: Iterable[Line]) -> Iterator[MetricSample]:
-    """Yield all valid metrics in order; in a summarized part, as means over updates. Raises TraceError."""
+    """Yield a trace's training, logged and evaluation metrics in order. Raises TraceError.
+
+    Iterations that a resume rolled back are left out. Where the trace was compacted, values are means over
+    several updates.
+    """
     lines, resumed = resumes_of(lines)
     rollback = RollbackFilter(resumed)
     for line in lines:

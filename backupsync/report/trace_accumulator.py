@@ -43,15 +43,23 @@ _BATCH_SIZE: Final = 512
 
 
 class Arrivals:
-    """Buffers the gradients of recent iterations until their order of arrival is final."""
+    """Buffers a trace's gradient records by iteration, until no more late ones are expected.
+
+    Only then is it known which gradient of the iteration arrived first, second and so on.
+    """
 
     def __init__(self, closed: float = -1) -> None:
         self.closed = closed
-        """The latest iteration that has been counted."""
+        """The latest iteration whose arrival times have been added to the totals. Later gradients for it are
+        ignored."""
         self._open: dict[int, list[Gradient]] = {}
 
     def add(self, gradients: list[Gradient]) -> None:
-        """Add the gradients that arrived complete."""
+        """Buffer gradient records of the trace by iteration, for the report's arrival times.
+
+        Those are left out that did not arrive in full, were refused, or belong to an iteration that is
+        already counted.
+        """
         waiting = self._open
         closed = self.closed
         for gradient in gradients:
@@ -63,7 +71,11 @@ class Arrivals:
                     waiting[number] = [gradient]
 
     def close(self, newest: float, sums: Totals) -> None:
-        """Count all iterations up to and including `newest`."""
+        """Add the buffered gradients of the iterations up to `newest` to the report's totals, `sums`.
+
+        Each iteration gives its arrival times, and the difference in loss between its dropped and its
+        accepted gradients.
+        """
         self.closed = max(self.closed, newest)
         numbers = [number for number in self._open if number <= newest]
         iterations = [self._open.pop(number) for number in numbers]
@@ -83,7 +95,10 @@ def _arrival_times(gradients: list[Gradient]) -> list[float]:
 
 
 def _difference(gradients: list[Gradient]) -> float | None:
-    """Return the mean loss of an iteration's dropped gradients minus that of its accepted ones."""
+    """Return the mean loss of an iteration's dropped gradients minus that of its accepted ones.
+
+    Return None unless both kinds have a loss.
+    """
     dropped = [
         gradient.loss for gradient in gradients if gradient.outcome == "dropped" and gradient.loss is not None
     ]
@@ -98,7 +113,7 @@ def _difference(gradients: list[Gradient]) -> float | None:
 
 
 def _pieces(gradient: Gradient) -> list[tuple[int, float]]:
-    """Return the index of each mini-batch that a gradient has examples of, and their share of a full one."""
+    """Return (mini-batch index, fraction of a full batch) for each mini-batch that a gradient covers."""
     if not gradient.share:
         return [(gradient.ticket, 1)]
     pieces = gradient.pieces or [(gradient.ticket, gradient.share)]
@@ -110,18 +125,28 @@ def _indices(gradients: Iterable[Gradient]) -> list[int]:
 
 
 class DecidedTickets:
-    """Tracks which mini-batches have an outcome. Those in progress when the job ended do not count."""
+    """Tracks which mini-batches of a trace were accepted, dropped or refused, to compute data coverage.
+
+    Those that were in progress when the job ended do not count.
+    """
 
     def __init__(self, length: int | None, *, has_gaps: bool = False) -> None:
-        """With `has_gaps`, some ticket numbers are never assigned, as when a chief leaves a pass early."""
+        """Start tracking which of a trace's mini-batches have an outcome.
+
+        `length` is the number of mini-batches per epoch, if known. `has_gaps` says that some mini-batch
+        indexes are never assigned, as when the user's script leaves an epoch early.
+        """
         self._has_gaps = has_gaps
         self._length = length
-        """Mini-batches per epoch."""
+        """The number of mini-batches per epoch according to the trace's header; None if it is unknown."""
         self._decided: set[int] = set()
         self._unfinished: set[int] = set()
 
     def add(self, gradients: list[Gradient], sums: Totals) -> None:
-        """Record the outcomes of these gradients."""
+        """Record which mini-batches these gradient records of the trace cover.
+
+        This updates the counts in `sums` from which the report tells how much of the data was trained on.
+        """
         decided = _indices(gradient for gradient in gradients if gradient.reason != "ended")
         if self._has_gaps:
             new_numbers = max(sums.highest, *decided, -1) - sums.highest
@@ -150,12 +175,12 @@ class DecidedTickets:
                 sums.passes[epoch] += share
 
     def add_skipped(self, ticket: int, sums: Totals) -> None:
-        """Record a mini-batch whose loss was None, which has an outcome but no gradient."""
+        """Record that the program skipped the mini-batch with index `ticket` by returning no loss."""
         self._decided.add(batch_index(ticket))
         sums.highest = max(sums.highest, batch_index(ticket))
 
     def regroup(self, line: Regrouped, sums: Totals) -> None:
-        """Convert the counts to the new mini-batches."""
+        """Convert the mini-batch counts in `sums` to the new batch size after the job has changed it."""
         self._decided = set()
         self._unfinished = set()
         sums.highest = round(line.finished) - 1
@@ -170,14 +195,20 @@ class DecidedTickets:
             sums.passes[-1] = max(0, sums.passes[-1] + line.finished - line.finished_before * length / before)
 
     def end(self, sums: Totals) -> None:
-        """Count the unfinished tickets at the end of the trace."""
+        """At the end of the trace, add the mini-batches that were still in progress to `sums.unfinished`.
+
+        Only those count whose index is below the highest one with an outcome, `sums.highest`.
+        """
         unfinished = self._unfinished - self._decided
         sums.unfinished += sum(ticket < sums.highest for ticket in unfinished)
         self._unfinished = set()
 
 
 class Accumulator:
-    """Accumulates valid trace lines; `resumed` lists the iterations at which aggregators resumed."""
+    """Adds up a trace's lines into the totals for a report, without those that a resume rolled back.
+
+    `resumed` lists the iterations from which aggregators resumed.
+    """
 
     def __init__(self, header: Header, resumed: Sequence[int]) -> None:
         self.header = header
@@ -194,7 +225,10 @@ class Accumulator:
 
     @classmethod
     def of(cls, lines: Iterable[Line]) -> "Accumulator":
-        """Accumulate a whole trace. Raises TraceError if the first line is not the header."""
+        """Add up all lines of a job's trace for its report.
+
+        Raises TraceError if the first line is not the header.
+        """
         header, rest, resumed = open_trace(lines)
         accumulator = cls(header, resumed)
         for line in rest:
@@ -202,7 +236,7 @@ class Accumulator:
         return accumulator
 
     def take(self, line: Line) -> None:
-        """Count one more line, unless it was rolled back."""
+        """Add one trace line to the totals, unless a resume from a checkpoint has undone it."""
         kind = type(line)
         if self._sums.began is None and isinstance(line, Iteration):
             self._sums.began = line.at - line.seconds
@@ -223,7 +257,11 @@ class Accumulator:
             self._take_rare(line)
 
     def sums(self) -> Totals:
-        """Return the totals, after the last line."""
+        """Return the totals of a job's trace, from which its report is built.
+
+        Call this after the trace's last line was passed to `take`, because it treats every iteration as
+        complete.
+        """
         self._flush()
         self._arrivals.close(math.inf, self._sums)
         self._tickets.end(self._sums)
@@ -260,7 +298,7 @@ class Accumulator:
                 pass
 
     def _flush(self) -> None:
-        """Count the buffered gradients and updates."""
+        """Add the trace's buffered gradient and iteration records to the report's totals."""
         if gradients := self._gradients:
             self._gradients = []
             self._count_gradients(gradients)
@@ -280,7 +318,7 @@ class Accumulator:
             self._arrivals.close(updates[-1].iteration - LOOK_BACK, self._sums)
 
     def _count_gradients(self, gradients: list[Gradient]) -> None:
-        """Count gradients in groups with the same rank, attempt, outcome and reason."""
+        """Add gradient records of the trace to the report's totals by rank, outcome and drop reason."""
         groups: dict[tuple[int, int, str, str | None], list[Gradient]] = {}
         for gradient in gradients:
             key = gradient.rank, gradient.attempt, gradient.outcome, gradient.reason
@@ -305,7 +343,10 @@ class Accumulator:
                 rank.take(group)
 
     def _count_data_shards(self, gradients: list[Gradient]) -> None:
-        """Count each data shard's examples. The batches of one gradient count as equally large."""
+        """Add the examples of the accepted gradients to the count of each data shard of a stream.
+
+        If a gradient covers several mini-batches, its examples are divided equally among them.
+        """
         for gradient in gradients:
             if not gradient.data_shards or gradient.outcome != "accepted":
                 continue

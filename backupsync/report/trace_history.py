@@ -34,12 +34,16 @@ __all__ = ["History", "applied_in"]
 
 
 def applied_in(gradient: Gradient) -> int:
-    """Return the iteration in which the gradient was applied, or for which it was computed."""
+    """Return the iteration in which the gradient was applied or, if it was not, for which it was computed."""
     return gradient.iteration if gradient.applied_at is None else gradient.applied_at
 
 
 def _stays_left_out(line: LeftOut, edge: float) -> bool:
-    """A resumed job retries the mini-batches that were skipped after its last update, but no short one."""
+    """Whether a record of a skipped mini-batch still holds after the job resumed from iteration `edge`.
+
+    A resumed job retries the mini-batches that were skipped after its last update, except those skipped for
+    being too short.
+    """
     return line.iteration <= edge if line.error.startswith(SHORT_BATCH) else line.iteration < edge
 
 
@@ -53,13 +57,14 @@ _IS_VALID: dict[type, _Validity] = {
     LeftOut: _stays_left_out,
     Ended: lambda _, edge: edge == math.inf,
 }
-"""Whether a line remains valid, given the first iteration rolled back later. Other kinds always do."""
+"""By type of trace line, a function that tells whether a line survives a later resume from a given iteration.
+Lines of other types always do."""
 
 
 def resumes_of(lines: Iterable[Line]) -> tuple[Iterable[Line], list[int]]:
-    """Return the lines again, and the iterations at which aggregators resumed. Raises TraceError.
+    """Return a fresh iterable of a trace's lines, and the iterations at which aggregators resumed.
 
-    A file is read twice, so that it need not be held in memory.
+    A file is read twice, so that it need not be held in memory. Raises TraceError.
     """
     if isinstance(lines, TraceReader):
         return lines.twice()
@@ -68,7 +73,10 @@ def resumes_of(lines: Iterable[Line]) -> tuple[Iterable[Line], list[int]]:
 
 
 def open_trace(lines: Iterable[Line]) -> tuple[Header, Iterator[Line], list[int]]:
-    """Like `resumes_of`, but split off the header. Raises TraceError if it is missing."""
+    """Return a trace's header, its other lines, and the iterations at which aggregators resumed.
+
+    Raises TraceError without a header.
+    """
     lines, resumed = resumes_of(lines)
     rest = iter(lines)
     header = next(rest, None)
@@ -80,7 +88,10 @@ def open_trace(lines: Iterable[Line]) -> tuple[Header, Iterator[Line], list[int]
 
 
 class RollbackFilter:
-    """Identifies rolled-back lines, given the iterations at which aggregators resumed."""
+    """Identifies the trace lines that were undone when an aggregator resumed from an earlier checkpoint.
+
+    `resumed` has the iterations of those checkpoints, in the order of the trace.
+    """
 
     def __init__(self, resumed: Sequence[int]) -> None:
         self._edges: list[float] = list(accumulate(reversed(resumed), min, initial=math.inf))
@@ -98,7 +109,7 @@ class RollbackFilter:
 
 @dataclass
 class History:
-    """The valid lines of a trace, by kind."""
+    """The lines of a trace, sorted by kind, without those that a resume from a checkpoint rolled back."""
 
     header: Header
     iterations: list[Iteration] = field(default_factory=list)
@@ -108,20 +119,21 @@ class History:
     regrouped: list[Regrouped] = field(default_factory=list)
     noted: list[LeftOut | Unsaved | Noticed] = field(default_factory=list)
     summary: Summary | None = None
-    """The summary of everything before the other lines."""
+    """If the trace was compacted, the line with the totals of its removed beginning; else None."""
     resumes: int = 0
     ended: Ended | None = None
     began: float | None = None
-    """The start of the first iteration on the job's clock, even if that iteration was rolled back."""
+    """When the first iteration began, in seconds since the job first started, even if a resume from a
+    checkpoint has undone that iteration."""
 
     @property
     def aggregation(self) -> dict[str, Any]:
-        """`spec.aggregation` of the manifest."""
+        """`spec.aggregation` of the job's manifest, as the trace's header has recorded it."""
         return dict(self.header.manifest.get("spec", {}).get("aggregation", {}))
 
     @property
     def wall_seconds(self) -> float:
-        """The time from the start of the first iteration to the last update."""
+        """The time from the start of the first iteration to the last parameter update; 0 without any."""
         return self.iterations[-1].at - (self.began or 0.0) if self.iterations else 0.0
 
     @classmethod

@@ -14,9 +14,11 @@ from backupsync.report.stats import Curve, Histogram, Point, averaged, downsampl
 from backupsync.trace import Gradient, Summary, TraceError
 
 _KEPT_POINTS = 500
-"""The points of each curve that are kept, which are as many as a report has."""
+"""The most points of each metrics curve that are kept when a trace is compacted. A report has as many."""
 _KEPT_CHANGES = 1000
-"""How many resizes and attempts are kept, for the ideal iteration times."""
+"""The most changes of the numbers of workers and backup workers, and the most replacements of each rank's
+worker, that are kept when a trace is compacted. They are needed to compute the step times that artificial
+slowdowns prescribed."""
 
 
 class Mean(Struct, omit_defaults=True):
@@ -26,7 +28,7 @@ class Mean(Struct, omit_defaults=True):
     count: int = 0
 
     def add(self, values: Sequence[float]) -> None:
-        """Add several values."""
+        """Add several values to the running mean."""
         self.total = sum(values, self.total)
         self.count += len(values)
 
@@ -36,7 +38,7 @@ class Mean(Struct, omit_defaults=True):
 
 
 class BatchTotals(Struct, omit_defaults=True):
-    """Totals of the mini-batches with one outcome."""
+    """The count, mean size and mean loss of the mini-batches with one outcome, such as dropped."""
 
     count: int = 0
     examples: Mean = field(default_factory=Mean)
@@ -44,18 +46,20 @@ class BatchTotals(Struct, omit_defaults=True):
 
 
 class RankTotals(Struct, omit_defaults=True):
-    """Totals of one rank, over all its attempts."""
+    """The gradient outcomes and compute times of one rank, including workers that were replaced."""
 
     outcomes: dict[str, int] = {}
     attempts: list[tuple[int, int]] = []
-    """(iteration of its first gradient, attempt) for each attempt."""
+    """For each worker that has held this rank, the iteration of its first gradient and its attempt number,
+    which rises with each replacement."""
     whole: Histogram = field(default_factory=Histogram)
-    """Compute times of completed mini-batches."""
+    """The compute seconds of each mini-batch that this rank has completed."""
     uncensored: Histogram = field(default_factory=Histogram)
-    """Compute times of the mini-batches selected in advance to run to completion."""
+    """The compute seconds of the mini-batches that were selected in advance to be finished even if late, and
+    so are not biased toward fast ones."""
 
     def take(self, gradients: Sequence[Gradient]) -> None:
-        """Add the compute times of completed mini-batches."""
+        """Add the compute seconds per mini-batch of those of this rank's `gradients` that report them."""
         timed = [
             (gradient.compute_seconds / _mini_batches(gradient), gradient.to_the_end)
             for gradient in gradients
@@ -66,55 +70,70 @@ class RankTotals(Struct, omit_defaults=True):
 
 
 def _mini_batches(gradient: Gradient) -> float:
-    """Return the work in a gradient, so that a worker that computes for missing ones does not look slow."""
+    """Return how many mini-batches' work a gradient holds: 1, unless its worker computed for missing ones.
+
+    Compute times are divided by it, so that such a worker does not look slow.
+    """
     return gradient.share if gradient.batches and gradient.share else 1.0
 
 
 class Totals(Struct, kw_only=True, omit_defaults=True):
-    """Totals of a run, or of its first part."""
+    """The counts, distributions and curves that a job's report needs, summed over the lines of its trace.
+
+    They cover the whole trace, or the early lines that a `summary` line replaces when the trace is compacted.
+    """
 
     began: float | None = None
-    """Start of the first iteration on the job's clock, even if that iteration was lost."""
+    """When the first iteration started, in seconds on the clock of the trace's timestamps, even if a rollback
+    to a checkpoint has undone that iteration. None before the first."""
     updates: int = 0
     seconds: Histogram = field(default_factory=Histogram)
     chief: Histogram = field(default_factory=Histogram)
-    """The chief's part of `seconds`."""
+    """The seconds in each iteration for which the workers waited for the chief, the process that runs the
+    script's optimizer."""
     redistributed: int = 0
-    """The values in `seconds` that belong to updates with missing workers."""
+    """The number of iterations in which live workers computed the mini-batches of missing ones."""
     redistributed_seconds: float = 0.0
-    """Their sum."""
+    """The total time of the iterations in which live workers computed the mini-batches of missing ones."""
     loss: float | None = None
     """Training loss of the last update."""
     said: dict[str, float] = {}
     """The metrics that the program logged last."""
     noise: NoiseMeter = field(default_factory=NoiseMeter)
     evaluated: dict[str, float] = {}
-    """The latest evaluation; empty if it had no result."""
+    """The metrics of the latest evaluation in the trace, by name; empty if it had no result."""
     curve: Curve = field(default_factory=Curve)
     logged: Curve = field(default_factory=Curve)
     evaluations: Curve = field(default_factory=Curve)
     sizes: list[tuple[int, int, int]] = []
-    """First iteration, N and b of each resize."""
+    """For each change in the trace of the number of workers (N) or backup workers (b): the first iteration
+    after it, the new N and the new b."""
     ranks: dict[int, RankTotals] = {}
     fates: dict[str, int] = {}
-    """The number of accepted gradients, and of the others by reason."""
+    """How many of the trace's gradients had each outcome. The key is "accepted", or the reason why a gradient
+    was not."""
     batches: dict[str, BatchTotals] = {}
     arrivals: list[Histogram] = []
-    """Arrival times of each iteration's first gradient, second gradient, and so on."""
+    """The seconds from the previous update to the arrival of an iteration's first gradient, its second, and
+    so on, with one histogram for each position."""
     difference: Mean = field(default_factory=Mean)
-    """Mean loss of dropped minus accepted gradients, by iteration."""
+    """The mean, over iterations, of the dropped gradients' mean loss minus that of the accepted ones."""
     staleness: Mean = field(default_factory=Mean)
     stalest: int = 0
     passes: list[int | float] = []
-    """Mini-batches applied in each epoch."""
+    """For each epoch, the number of its mini-batches that went into updates. It can be fractional, as after a
+    change of the batch size."""
     batches_per_epoch: int | None = None
-    """Replaces the header's value once the batch size has changed."""
+    """The number of mini-batches per epoch after a change of the batch size; None while the value in the
+    trace's header applies."""
     highest: int = -1
-    """The highest ticket with an outcome."""
+    """The highest index of a mini-batch that has an outcome in the trace, such as accepted, dropped (too
+    late) or refused (invalid); -1 if there is none."""
     unfinished: int = 0
-    """Lower tickets that were still in progress when the job ended."""
+    """The number of mini-batches that have no outcome in the trace although a later one (`highest`) has, as
+    when they were still in progress when the job ended."""
     data_shard_examples: list[float] = []
-    """The applied examples of each data shard of a stream, since it was last divided."""
+    """The applied examples of each data shard of a stream, since the number of data shards last changed."""
     handovers: int = 0
     inexact_handovers: int = 0
     resumes: int = 0
@@ -123,21 +142,24 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
 
     @property
     def start(self) -> float:
-        """The origin of wall time."""
+        """The start of the first iteration on the job's clock, from which a report's wall times count."""
         return self.began or 0.0
 
     @property
     def last(self) -> Point | None:
-        """The latest update."""
+        """The training curve's latest point, with the last update's time and counters, or None."""
         return self.curve.points[-1] if self.curve.points else None
 
     @property
     def accepted(self) -> int:
-        """The number of accepted gradients, which is also the number of distinct tickets applied."""
+        """The number of accepted gradients."""
         return self.fates.get("accepted", 0)
 
     def line(self, at: float) -> Summary:
-        """Compact the totals and return them as a `summary` line."""
+        """Return these totals as a `summary` line with the timestamp `at`, to replace the trace lines summed.
+
+        The histograms and curves are first reduced in place, to keep that line small.
+        """
         for histogram in self._histograms():
             histogram.fold()
         self.curve.points = downsample(self.curve.points, _KEPT_POINTS, averaged)
@@ -153,7 +175,7 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
 
     @classmethod
     def load(cls, line: Summary) -> Self:
-        """Restore the totals from a `summary` line. Raises TraceError."""
+        """Restore the totals from a compacted trace's `summary` line. Raises TraceError if it is invalid."""
         try:
             return msgspec.convert(line.sums, cls, strict=False, str_keys=True)
         except msgspec.ValidationError as error:
@@ -162,9 +184,10 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
             ) from error
 
     def rewind(self, iteration: int) -> None:
-        """Roll back to `iteration`, scaling the counts in proportion.
+        """Roll the totals back to `iteration`, after the job has resumed from a checkpoint there.
 
-        The individual lines are no longer known, so the distributions stay as they are.
+        The individual trace lines are no longer known, so the counts are scaled in proportion, and the
+        distributions stay as they are.
         """
         share = iteration / self.updates
         self.updates = iteration

@@ -11,33 +11,44 @@ from backupsync.shard_advisor import ExchangeModel
 from backupsync.trace import Gradient, Iteration, Traffic
 
 _KEPT_ITERATIONS: Final = 100
-"""The latest iterations, whose medians describe the job. They are stored in each checkpoint."""
+"""How many of the latest iterations' timings are kept. Their medians are used to find a bottleneck, and they
+are stored in each checkpoint."""
 _MIN_ITERATIONS: Final = 20
-"""Iterations that the medians need before they justify a warning."""
+"""The fewest timed iterations on which a warning about a bottleneck may be based."""
 _MIN_EXCHANGE_SECONDS: Final = 0.05
-"""Shorter exchanges may be caused by latency or by a busy node, which shards do not remove."""
+"""Shards are advised only if workers wait at least this long per iteration for transfers and the update. A
+shorter wait may be caused by latency or by a busy node, which shards do not remove."""
 _MIN_TRANSFER_SECONDS: Final = 0.01
-"""Shorter transfers are not worth overlapping."""
+"""The shortest transfer time per iteration for which `overlapForward` (starting the forward pass while
+parameters still arrive) is predicted to save anything."""
 _MIN_SPEEDUP: Final = 1.3
-"""The predicted speedup from which a job is warned that it needs more shards."""
+"""A job is warned that it needs more shards if they are predicted to make it at least this many times as
+fast."""
 _TRANSFER_PER_PARAMETERS: Final = 2
-"""The whole transfer takes at most this many times as long as that of the parameters."""
+"""The assumed ratio of an iteration's whole transfer time (parameters and gradient) to that of the parameters
+alone, which is the part that `overlapForward` can overlap with the forward pass. The real ratio is at most
+this."""
 _STEP_PER_FORWARD: Final = 3
-"""A step takes about this many forward passes, because the backward pass takes two."""
+"""The assumed ratio of a worker's compute time to its forward pass alone. The backward pass takes about twice
+as long as the forward pass."""
 _CHANGED_PACE: Final = 2.0
-"""If the latest iterations differ from the earlier ones by this factor, those no longer describe the job."""
+"""If the latest iterations' median time differs from that of all kept iterations by more than this factor,
+the job's speed has changed, and only the latest ones are used to find a bottleneck."""
 
 
 class IterationTimes(NamedTuple):
     """The parts of one iteration, in seconds."""
 
     working: float
-    """Data and compute time of the slowest accepted worker."""
+    """The seconds of data loading and computing of the slowest worker whose gradient was used."""
     transfer: float
-    """The rest of the longest time from sending the parameters to receiving a gradient."""
+    """The seconds for sending parameters and gradients: the longest time from sending the parameters to
+    receiving an accepted gradient, minus that of data loading and computing (`working`)."""
     update: float
     other: float
-    """The aggregator's remaining work, such as decoding and summing, and any pause in training."""
+    """The seconds of an iteration that go to neither computing, transfers, the update nor waiting for the
+    script's own optimizer: the aggregator's other work, such as decoding and summing, and any pause in
+    training."""
 
 
 class RecentIterations(Struct, omit_defaults=True):
@@ -47,24 +58,26 @@ class RecentIterations(Struct, omit_defaults=True):
     machines: int = 0
     times: list[IterationTimes] = []
     chief: list[float] = []
-    """The chief's time in the same iterations; empty without a chief."""
+    """For each recent iteration, the seconds for which workers waited for the process that runs the script's
+    own optimizer (the chief); empty if the job has none."""
     working: float = 0.0
     busy: float = 0.0
-    """The longest times among the accepted gradients of the current iteration."""
+    """The most seconds from sending the parameters to receiving the gradient, among the gradients accepted so
+    far in the current iteration."""
 
     def accepted(self, line: Gradient) -> None:
-        """Record an accepted gradient."""
+        """Record the times in an accepted gradient's trace line, unless the job runs on one machine."""
         if self.traffic is not None and not self.traffic.one_host:
             self.working = max(self.working, (line.compute_seconds or 0.0) + (line.data_seconds or 0.0))
             self.busy = max(self.busy, line.busy_seconds or 0.0, self.working)
 
     def forget(self) -> None:
-        """Drop the times of the iterations that have ended."""
+        """Drop the recorded times of all completed iterations."""
         self.times.clear()
         self.chief.clear()
 
     def updated(self, line: Iteration) -> None:
-        """Record the end of an iteration."""
+        """Record how much of a finished iteration went to computing, transfers, the update and the rest."""
         if self.working:
             chief = line.chief_seconds or 0.0
             other = max(0.0, line.seconds - self.busy - line.apply_seconds - chief)
@@ -81,7 +94,11 @@ class RecentIterations(Struct, omit_defaults=True):
 
 
 def find_slow_chief(recent: RecentIterations) -> Remark | None:
-    """Return a warning if the chief's usual step takes longer than the workers compute."""
+    """Return a warning if the workers usually wait longer for the script's optimizer than they compute.
+
+    That optimizer runs in the chief, one more copy of the script. Return None otherwise, and also if the wait
+    is very short or too few iterations were timed.
+    """
     if len(recent.chief) < _MIN_ITERATIONS:
         return None
     chief = median(recent.chief)
@@ -98,7 +115,11 @@ def find_slow_chief(recent: RecentIterations) -> Remark | None:
 
 
 def overlap_gain(working: float, transfer: float, other: float = 0.0) -> float:
-    """Return the share of an iteration that `overlapForward` saves."""
+    """Return the fraction of an iteration that `overlapForward` is predicted to save.
+
+    That setting starts the forward pass while parameters still arrive. The arguments are an iteration's
+    seconds of computing, of transfers, and of everything else.
+    """
     if transfer < _MIN_TRANSFER_SECONDS:
         return 0.0
     overlapped = min(transfer / _TRANSFER_PER_PARAMETERS, working / _STEP_PER_FORWARD)
@@ -115,7 +136,7 @@ def recent_overlap_gain(recent: RecentIterations) -> float:
 
 
 def _usual_times(times: list[IterationTimes]) -> IterationTimes:
-    """Return the median of each part; after a change of pace, only of the latest iterations."""
+    """Return the median of each part of an iteration; only of the latest ones if the speed has changed."""
     overall = IterationTimes(*map(median, zip(*times, strict=True)))
     latest = IterationTimes(*map(median, zip(*times[-_MIN_ITERATIONS:], strict=True)))
     shorter, longer = sorted((sum(overall), sum(latest)))

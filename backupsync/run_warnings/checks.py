@@ -56,19 +56,22 @@ class RunContext(Struct, frozen=True, kw_only=True):
     evaluates_every: int = 0
     """Iterations between evaluations; 0 evaluates only at the end."""
     requeues: bool = False
-    """Whether dropped mini-batches are requeued."""
+    """Whether a mini-batch whose gradient was dropped as late is queued again, to be trained on later."""
     handed_out: int = 0
-    """Mini-batches that were assigned and are no longer in progress."""
+    """The number of mini-batches that were assigned to workers in this run, and are no longer in progress."""
     iteration: int = 0
-    """The updates so far. A chief may have made some of them before the counting began."""
+    """The number of updates so far. If the script runs its own optimizer and has resumed from its own
+    checkpoint, this may exceed the updates that the run's totals (`RunCounters`) cover, and those totals are
+    then incomplete."""
     length: int | None = None
     """Mini-batches per epoch; None if the dataset has no length."""
     over: bool = False
-    """Whether the run has ended."""
+    """Whether the run has succeeded or failed. It is False for a suspended run."""
     stopped: bool = False
-    """Whether it was suspended instead."""
+    """Whether the run was suspended instead of finishing."""
     steps: int = 1
-    """Local steps (H). The counts above are then tickets of this many mini-batches."""
+    """The number of local steps between two synchronizations. If it is above 1, `handed_out` and `length`
+    count groups of this many mini-batches."""
     saves_every: int = 0
     """Iterations between checkpoints; 0 if unknown."""
     saves_every_seconds: float | None = None
@@ -84,7 +87,7 @@ class RunContext(Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, manifest: Mapping[str, Any], **progress: Any) -> Self:
-        """Build the context from a manifest with defaults filled in, and the fields of its `progress`."""
+        """Build the context from a manifest with defaults filled in; `progress` sets the other fields."""
         spec = manifest.get("spec", {})
         training = spec.get("training", {})
         aggregation = spec.get("aggregation", {})
@@ -116,14 +119,17 @@ class RunContext(Struct, frozen=True, kw_only=True):
 
 
 def reported_elsewhere(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
-    """Pass on the warnings that other components reported."""
+    """Yield the warnings that workers and other components have already written to the trace."""
     for reason, (fact, remedy) in counters.noticed.items():
         totals = _describe_skipped(counters, context) if reason == reasons.MINI_BATCHES_SKIPPED else ""
         yield Remark(reason, totals + fact, remedy)
 
 
 def _describe_skipped(counters: RunCounters, context: RunContext) -> str:
-    """Return the number and the share of the skipped mini-batches, as the beginning of a sentence."""
+    """Return how many mini-batches the program has skipped, and their percentage; "" if there are none.
+
+    The text ends with "the first time, ", and the caller appends the warning about the first skip.
+    """
     count = counters.skipped_batches + counters.weightless_batches
     if not count:
         return ""
@@ -136,7 +142,10 @@ def _describe_skipped(counters: RunCounters, context: RunContext) -> str:
 
 
 def missing_evaluations(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
-    """Warn at the end about missing evaluations; during the run each failure has its own event."""
+    """Warn, once the run has ended, about evaluations that failed or never ran.
+
+    During the run, each failure has its own event.
+    """
     if not context.over:
         return
     tried = counters.evaluated + counters.unevaluated
@@ -266,7 +275,7 @@ def never_accepted(counters: RunCounters, context: RunContext) -> Iterator[Remar
 
 
 def mostly_skipped(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
-    """Warn about the workers of a DDP job whose part of the data is mostly not trained on."""
+    """Warn about DDP workers that skipped most backward passes, so that most of their data is unused."""
     min_iterations = _MIN_DDP_ITERATIONS if context.over else _MIN_DDP_ITERATIONS_RUNNING
     skipping = {
         rank: outcomes
@@ -334,7 +343,7 @@ def _clipping_warning(noun: str, field: str, scaled: int, sum_of_scales: float, 
 
 
 def undersized_updates(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
-    """Warn about updates with a smaller global batch than requested."""
+    """Warn about updates that averaged fewer gradients than configured, because workers were missing."""
     if counters.shrunk:
         yield Remark(
             reasons.UPDATES_SHRUNK,
@@ -345,7 +354,11 @@ def undersized_updates(counters: RunCounters, context: RunContext) -> Iterator[R
 
 
 def exchange_bottleneck(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
-    """Warn if the workers mostly wait for the aggregator, or for too few shards."""
+    """Warn if the aggregator, or too few parameter server shards, limit the job's speed.
+
+    The advice also names `adaptiveWait` and `overlapForward` if they apply, so that the job has to be
+    suspended only once to change its settings.
+    """
     pauses_often = any(
         0 < interval <= _FREQUENT_PAUSE_ITERATIONS
         for interval in (context.saves_every, context.evaluates_every)
@@ -390,7 +403,7 @@ def avoidable_time(counters: RunCounters, context: RunContext) -> Iterator[Remar
 
 
 def chief_bottleneck(counters: RunCounters, _: RunContext) -> Iterator[Remark]:
-    """Warn if the workers mostly wait for the chief."""
+    """Warn if the workers mostly wait for the chief, the process that runs the script's optimizer."""
     if warning := find_slow_chief(counters.timing):
         yield warning
 

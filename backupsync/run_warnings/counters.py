@@ -39,38 +39,43 @@ CANCELLED_EVALUATIONS: Final = frozenset(
 )
 """Errors of evaluations that were cancelled because nobody needs them. They are not failures."""
 _NOT_COMPUTED: Final = frozenset({"ended", "not-live", "unasked"})
-"""Reasons for which a gradient was never computed or never requested."""
+"""The drop reasons in the trace which mean that a gradient was never computed or never requested. The
+warnings ignore these gradients."""
 _NAMED_EXAMPLES: Final = 5
-"""The unreadable examples that the summary lists, which is enough to see a pattern. The trace has all."""
+"""How many unreadable dataset examples a warning names, which is enough to see a pattern. The trace has
+all."""
 _KEPT_ITERATIONS: Final = 64
-"""How many iterations' mean losses are kept for comparison with late gradients."""
+"""For how many recent iterations the mean training loss is kept, to compare the loss of a late gradient with
+that of the accepted ones."""
 
 
 class RankOutcomes(Struct, omit_defaults=True):
-    """The outcomes of one rank's gradients, over all its attempts."""
+    """The outcomes of one rank's gradients, including those of workers that were replaced at that rank."""
 
     accepted: int = 0
     dropped: int = 0
-    """Late or abandoned."""
+    """The number of the rank's gradients that missed their update, because they arrived too late or the
+    worker stopped computing them."""
     unfinished: int = 0
-    """Dropped because the worker was lost or the job ended. The warnings ignore these."""
+    """The rank's gradients that were dropped because the worker was lost or the job ended. The warnings
+    ignore them."""
     not_finite: int = 0
     refused: int = 0
-    """Refused for any other reason."""
+    """The number of the rank's gradients that were refused as invalid, other than for NaN or infinity."""
     passes: int = 0
-    """In a DDP job, its backward passes, including the skipped ones."""
+    """In a DDP job, the rank's backward passes, including the skipped ones."""
     skipped: int = 0
     batch_size: int | None = None
-    """Its latest one, if the job balances its batches."""
+    """The rank's latest batch size, if the job gives slower workers smaller batches; otherwise None."""
 
     @property
     def skipped_ratio(self) -> float:
-        """The fraction of its backward passes that it skipped."""
+        """In a DDP job, the fraction of the rank's backward passes that it skipped."""
         return self.skipped / self.passes if self.passes else 0.0
 
     @property
     def made(self) -> int:
-        """The total number of gradients."""
+        """The number of the rank's accepted, dropped and refused gradients, without `unfinished` ones."""
         return self.accepted + self.dropped + self.not_finite + self.refused
 
 
@@ -90,77 +95,96 @@ class RunningStats(Struct, omit_defaults=True):
 
     @property
     def error(self) -> float:
-        """Standard error of the mean."""
+        """The standard error of the mean; infinity with fewer than two values."""
         if self.count < 2:
             return math.inf
         return math.sqrt(self.squares / (self.count - 1) / self.count)
 
 
 class RunCounters(Struct, kw_only=True, omit_defaults=True):
-    """The counters of a run, and the most recent error of each kind."""
+    """The totals of a run, from which its summary and its warnings are derived.
+
+    The aggregator's `Recorder` passes every trace line to `take` on the event loop, and a report does the
+    same with a stored trace, so both give the same numbers. Checkpoints store the result of `dump`, so a new
+    field needs a default with which older checkpoints load.
+    """
 
     ranks: dict[int, RankOutcomes] = {}
     missing_batches: float = 0.0
-    """The full mini-batches by which `minBatchSize` has made the accepted ones smaller."""
+    """How far the accepted mini-batches fall short of the full batch size in total, as with `minBatchSize`,
+    in units of full mini-batches."""
     regrouped_batches: float = 0.0
-    """What converts the accepted mini-batches from before a change of `batchSize` to the current size."""
+    """A correction that is added to the number of accepted mini-batches, so that those from before a change
+    of `batchSize` count in units of the current size."""
     scaled: int = 0
     """Accepted gradients that were clipped."""
     scales: float = 0.0
-    """Sum of their clipping factors."""
+    """The sum of the factors by which clipping has scaled the workers' accepted gradients, over those that
+    were clipped."""
     updates: int = 0
     scaled_updates: int = 0
-    """Updates whose mean gradient was clipped."""
+    """The number of the run's updates whose mean gradient was clipped."""
     update_scales: float = 0.0
-    """Sum of their clipping factors."""
+    """The sum of the factors by which clipping has scaled an update's mean gradient, over the updates that
+    were clipped."""
     shrunk: int = 0
-    """Updates with fewer than N gradients, because workers were missing."""
+    """The number of updates that averaged fewer gradients than the usual N, because workers were missing."""
     left_out: int = 0
     left_out_last: str = ""
     unreadable_examples: list[str] = []
-    """The first few, such as `dataset[357]`."""
+    """The first few dataset examples that raised an error when they were loaded, such as `dataset[357]`."""
     short_batches: float = 0.0
-    """Mini-batches that were too short or that the program has skipped, converted like the accepted ones."""
+    """The mini-batches that were left out because they were too short or the program skipped them, in units
+    of the current batch size."""
     skipped_batches: int = 0
-    """Mini-batches whose loss was None, which other mini-batches have replaced."""
+    """The mini-batches that the program skipped by returning None as the loss. Other mini-batches took their
+    place."""
     weightless_batches: int = 0
-    """With a chief, the skipped mini-batches, which count as accepted with weight 0."""
+    """The number of mini-batches that were skipped by a script that runs its own optimizer (`program.chief`).
+    They count as accepted gradients with weight 0."""
     evaluated: int = 0
     unevaluated: int = 0
-    """Evaluations without a result."""
+    """The number of evaluations that failed or timed out. Those that were cancelled because the job stopped
+    do not count."""
     unevaluated_last: str = ""
     unsaved: int = 0
     """Checkpoints that could not be written."""
     unsaved_last: str = ""
     noticed: dict[reasons.Reason, tuple[str, str]] = {}
-    """The first fact and remedy of every other warning, by reason."""
+    """By reason, the message and the advice of the first warning that a component wrote to the trace as a
+    `Noticed` line. In a DDP job, a repeat with the same advice replaces it."""
     loss: float | None = None
     """Mean training loss of the newest update."""
     dropped_losses: RunningStats = msgspec.field(default_factory=RunningStats)
     """The loss of each dropped gradient minus the mean accepted loss of its iteration."""
     recent: dict[int, tuple[float, int]] = {}
-    """Sum and count of the accepted losses in recent iterations."""
+    """For each recent iteration, the sum and the count of the training losses of its accepted gradients. The
+    losses of late gradients are compared with their mean."""
     wait_gains: RunningStats = msgspec.field(default_factory=RunningStats)
-    """For late gradients that were computed to the end, what waiting for each would have gained, in
-    gradients: 1 if it was late by nothing, and 0 if the wait would have cost as much as it is worth."""
+    """Statistics of what waiting for a late gradient would have gained, over the late ones that were computed
+    to the end. A sample is the net gain in gradients: 1, less what the accepted workers could have computed
+    during the wait, and at least 0."""
     busy: dict[int, float] = {}
-    """The longest step among the accepted gradients of recent iterations."""
+    """By recent iteration, the longest step time in seconds among its accepted gradients."""
     timing: RecentIterations = msgspec.field(default_factory=RecentIterations)
     waiting: WaitingTotals = msgspec.field(default_factory=WaitingTotals)
     waiting_since_resume: WaitingTotals | None = None
-    """The part of `waiting` that all workers share, since the settings could last have changed."""
+    """The delays that affect all workers alike, such as data loading, counted only since the last resume,
+    when settings may have changed. None if the job has not resumed."""
     steps: RecentSteps = msgspec.field(default_factory=RecentSteps)
     ddp_seconds: float = 0.0
     """In a DDP job, the sum of the iteration times."""
     saved_seconds: float = 0.0
-    """The time that skipping saved."""
+    """In a DDP job, the estimated time that was saved by letting slow ranks skip their backward passes."""
     possible_seconds: float = 0.0
-    """The time that one backup worker would have saved in the iterations that had none."""
+    """In a DDP job, the time that one backup worker would have saved in the iterations that had none."""
     work_seconds: float = 0.0
-    """The time of all forward and backward passes on machines that are not slow."""
+    """In a DDP job, the total time that all ranks' forward and backward passes, including skipped ones, would
+    take on machines that are not slow."""
     skipped_work_seconds: float = 0.0
     possible_work_seconds: float = 0.0
-    """The work that one backup worker would have skipped in the iterations that had none."""
+    """In a DDP job, the forward and backward time of the mini-batches that one backup worker would have
+    skipped, in the iterations that had no backup worker."""
 
     def breakdown(
         self,
@@ -169,9 +193,11 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         *,
         is_first_manifest: bool = False,
     ) -> TimeBreakdown | None:
-        """Return where the time has gone, with the remedies that the job's manifest allows.
+        """Return how the training time divides into waiting and its causes; None if nothing was analyzed.
 
-        A trace has only the job's first manifest, whose values a resume may have changed.
+        The result includes advice on those settings that the job's `manifest` could use. `batches_per_epoch`
+        is None if the dataset's length is unknown. `is_first_manifest` says that this is the manifest with
+        which the job began, as in a trace, so its values may be outdated if the job has resumed.
         """
         is_ddp = bool(self.ddp_seconds) or self.steps.ddp
         breakdown = self.waiting.breakdown("rank" if is_ddp else "worker")
@@ -197,11 +223,18 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         return self.ranks[rank].batch_size if rank in self.ranks else None
 
     def saving(self, backups: int) -> float:
-        """Return the estimate that applies to a DDP job that now has this many backup workers."""
+        """Return the seconds that skipped backward passes have saved a DDP job.
+
+        If `backups` is 0, return what one backup worker would have saved.
+        """
         return self.saved_seconds if backups else self.possible_seconds
 
     def work_left_out(self, backups: int) -> float:
-        """Return the share of the work that `saving` costs. Older traces only count the passes."""
+        """Return the fraction of a DDP job's compute time that belongs to skipped mini-batches.
+
+        If `backups` is 0, it is what one backup worker would have skipped. Older traces have no times, so the
+        fraction of skipped passes is returned.
+        """
         if not self.work_seconds:
             return self.skipped_ratio
         return (self.skipped_work_seconds if backups else self.possible_work_seconds) / self.work_seconds
@@ -219,11 +252,11 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
 
     @property
     def applied_batches(self) -> float:
-        """The accepted gradients, in full mini-batches of the current size."""
+        """How much data the run's accepted gradients cover, in full mini-batches of the current size."""
         return self.accepted - self.missing_batches + self.regrouped_batches
 
     def take(self, line: Line) -> None:
-        """Count a line of the trace."""
+        """Update the run's totals with one line of its trace, such as a gradient's outcome."""
         match line:
             case Gradient():
                 self._gradient(line)
@@ -288,7 +321,10 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         self.left_out_last = f"mini-batch {batch_index(line.ticket)}{error}"
 
     def _warning(self, line: Noticed) -> None:
-        """Keep the first warning of each reason. A DDP job's repeats replace it with newer totals."""
+        """Keep a warning from the trace for the run's summary, unless one with its reason is already kept.
+
+        In a DDP job, a repeat with the same advice replaces the earlier one, as it has newer totals.
+        """
         if line.reason in self.noticed:
             _, first_remedy = self.noticed[line.reason]
             if not self.ddp_seconds or line.remedy != first_remedy:

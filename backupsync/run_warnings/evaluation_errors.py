@@ -7,16 +7,17 @@ WORKER_LEFT: Final = "the worker left"
 WORKER_NEEDED: Final = "the evaluating worker is needed for training, because too few other workers are live"
 _DEADLINE_FIELD: Final = "training.evaluation.deadlineSeconds"
 _MAX_LINE_LENGTH: Final = 1000
-"""An exception's text may have any length, but messages go into the job's status."""
+"""The most characters of an exception's text that are kept. It may have any length, but messages go into the
+job's status."""
 
 
 def deadline_error(seconds: float) -> str:
-    """Return the error of an evaluation that has passed its deadline."""
+    """Return the error message for an evaluation that has taken longer than its limit of `seconds`."""
     return f"the evaluation took longer than spec.{_DEADLINE_FIELD} = {seconds:g}"
 
 
 def exception_of(error: str) -> str:
-    """Return an error on one line, without its traceback. An exception's own text may have several lines."""
+    """Return the exception at the end of the traceback text `error`, joined into one line."""
     lines = error.strip().splitlines()
     frames = [number for number, line in enumerate(lines) if line.startswith('  File "')]
     after_frames = lines[frames[-1] :] if frames else [line.strip() for line in lines[-1:]]
@@ -25,7 +26,7 @@ def exception_of(error: str) -> str:
 
 
 def remedy_for(error: str) -> str:
-    """Return what the user can do about this error."""
+    """Return the advice for the user on an evaluation that has failed with the message `error`."""
     if _DEADLINE_FIELD in error:
         return f"raise spec.{_DEADLINE_FIELD}, or evaluate on fewer examples"
     if WORKER_NEEDED in error:

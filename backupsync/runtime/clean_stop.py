@@ -12,15 +12,20 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import STOPPED_WITH_OTHERS, message_path
 
 VARIABLE: Final = "BACKUPSYNC_EXIT_ZERO_ON_STOP"
-"""Set by an operator that calls `process_exit_code`."""
+"""The environment variable that lets a container exit with 0 instead of RESTART (75) when its script was
+stopped without an error. It is set by operators that can restore the real code from the termination
+message."""
 UNFINISHED: Final = "the script was stopped before it had finished"
-"""Starts that termination message. Operators and images of different versions rely on these words."""
+"""Starts the termination message of a container that exits with 0 although its script was stopped early.
+Operators and images of different versions rely on these words."""
 
 
 def container_exit_code(code: int, environment: Mapping[str, str] = os.environ) -> int:
-    """Return the code for a container whose process has exited with `code`.
+    """Return the container's exit code: 0 if the script was stopped without an error, else `code`.
 
-    It changes only once the termination message is on disk, and not if the process has reported an error.
+    The pod then shows as Completed. Only the code RESTART (75) is converted, and only if the operator has
+    allowed that through `VARIABLE`, the process has reported no error, and the stop could be recorded in the
+    termination message.
     """
     if code != Exit.RESTART or not environment.get(VARIABLE):
         return code
@@ -39,6 +44,10 @@ def container_exit_code(code: int, environment: Mapping[str, str] = os.environ) 
 
 
 def process_exit_code(code: int, message: str) -> int:
-    """Return the code of the process in a container that has ended with this code and termination message."""
+    """Return the real exit code of a container's process, given the container's code and message.
+
+    That is RESTART (75) if the container exited with 0, only so that its pod shows as Completed, but its
+    termination message says that the script was stopped before its end. Otherwise it is `code`.
+    """
     was_stopped = code == Exit.SUCCESS and UNFINISHED in message
     return int(Exit.RESTART) if was_stopped else code

@@ -10,25 +10,26 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 READ_BYTES: Final = 4096
-"""A read size that covers any of the /proc and cgroup files with these counters."""
+"""A read size that is enough for any whole /proc or cgroup file with CPU time counters, such as cpu.stat."""
 
 
 class CpuTimes(NamedTuple):
-    """The times of all threads of a process, in seconds; 0 where the kernel does not report them."""
+    """The seconds for which a process's threads ran, waited for a CPU and were throttled; 0 if unknown."""
 
     running: float = 0.0
     queued: float = 0.0
-    """Runnable, but waiting for a CPU. Most kernels include the time for which a thread was throttled."""
+    """The seconds for which threads were runnable but waited for a CPU. Most kernels include the time for
+    which a thread was throttled."""
     throttled: float = 0.0
-    """Stopped by the CPU limit of its cgroup."""
+    """The seconds for which the process was throttled by the CPU limit of its cgroup."""
 
     @property
     def total(self) -> float:
-        """The time for which the threads ran or wanted to run."""
+        """The seconds for which the threads ran or wanted to run."""
         return self.running + max(self.queued, self.throttled)
 
     def plus(self, other: "CpuTimes", factor: float = 1.0) -> "CpuTimes":
-        """Return these times plus `factor` times the others."""
+        """Return the sum of these times and `factor` times those of `other`."""
         return CpuTimes(*(own + factor * added for own, added in zip(self, other, strict=True)))
 
     def scaled(self, factor: float) -> "CpuTimes":
@@ -37,9 +38,9 @@ class CpuTimes(NamedTuple):
 
 
 class CpuCounters:
-    """Reads this process's `CpuTimes` from any thread. They include threads that have ended since.
+    """Reads this process's cumulative `CpuTimes`, including those of threads that have ended.
 
-    It suits a reading every few seconds, and keeps no file of a thread open.
+    Any thread may call it. It suits a reading every few seconds, and keeps no file of a thread open.
     """
 
     def __init__(self, tasks: Path = Path("/proc/self/task")) -> None:
@@ -49,7 +50,7 @@ class CpuCounters:
         self._queued = 0.0
 
     def read(self) -> CpuTimes:
-        """Return the times since the process started."""
+        """Return how long this process has run, waited for a CPU and been throttled since it started."""
         with self._lock:
             with suppress(OSError):  # the process may be out of file descriptors
                 self._count_queued()

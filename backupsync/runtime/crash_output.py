@@ -16,11 +16,13 @@ from backupsync.runtime.patches import Patch
 HANG_PREFIX: Final = "it is stuck in "
 """Prefix of the last line that a hung worker prints."""
 HANG_PREFIXES: Final = (HANG_PREFIX, "it stands in ")
-"""The prefixes to recognize, including that of older workers."""
+"""The prefixes by which a hung worker's last output line is recognized, including the one that older versions
+print."""
 FATAL_PREFIX: Final = "Fatal Python error: "
-"""Prefix of `faulthandler`'s output."""
+"""The words with which `faulthandler` begins its report of a crash."""
 _MODULES: Final = re.compile(r"\n*^(?:Extension modules: )?\S+(?:, \S+)* \(total: \d+\)$", re.MULTILINE)
-"""Matches the list of modules, even if its start was cut off."""
+"""Matches the list of extension modules that `faulthandler` prints after a crash, even if its start was cut
+off."""
 _FRAME: Final = re.compile(r'^ +File "(?P<file>.+)", line (?P<line>\d+) in (?P<function>.+)$', re.MULTILINE)
 _CURRENT: Final = "Current thread "
 
@@ -48,19 +50,22 @@ class _Names(frozenset[str]):
 
 
 def list_no_modules() -> None:
-    """Exclude all currently loaded modules from the crash output."""
+    """Keep `faulthandler` from listing the currently loaded extension modules after a crash.
+
+    The long list would push the stack out of the end of the log that the kubelet keeps.
+    """
     Patch.CRASH_OUTPUT.replace(sys, "stdlib_module_names", _Names.of(sys.stdlib_module_names, sys.modules))
 
 
 def strip_module_list(text: str) -> str:
-    """Remove the list of modules from crash output."""
+    """Remove the list of extension modules that `faulthandler` prints at the end of a crash report."""
     return _MODULES.sub("", text)
 
 
 def true_exit_code(code: int, text: str) -> int:
-    """Return the code of SIGABRT where a process printed that it aborted and then ended with SIGSEGV.
+    """Return SIGABRT's exit code if `code` is SIGSEGV's but the output `text` shows an abort; else `code`.
 
-    That is how `abort()` ends PID 1, which the worker is in images of earlier versions.
+    In PID 1, `abort()` ends with SIGSEGV, and the worker is PID 1 in images of earlier versions.
     """
     aborted = code == 128 + signal.SIGSEGV and f"{FATAL_PREFIX}Aborted" in text
     return 128 + signal.SIGABRT if aborted else code
@@ -72,7 +77,10 @@ def parse_frames(text: str) -> list[tuple[str, int, str]]:
 
 
 def summarize_crash(text: str) -> str:
-    """Summarize a fatal error and its location in one line; return other text unchanged."""
+    """Shorten `faulthandler`'s crash report to one line: the error and its location.
+
+    A `text` that does not begin with such a report is returned unchanged.
+    """
     if not text.startswith(FATAL_PREFIX):
         return text
     current_thread = max(text.find(_CURRENT), 0)

@@ -7,16 +7,18 @@ from enum import IntEnum, StrEnum
 from typing import Final
 
 NO_CHECKPOINT: Final = "finds no checkpoint in"
-"""Part of the message of an aggregator that exits with BAD_INPUT because the checkpoints are gone. All
-versions write these words, and an older backend would retry a new exit code."""
+"""Part of the message of an aggregator that exits with BAD_INPUT because the checkpoints are gone. This case
+is recognized by these words, which all versions write. It has no exit code of its own, because an older
+operator would not know that code and would retry."""
 CHIEF_STARTS_OVER: Final = "would train from step 0 again"
-"""Part of the message of a chief that exits with BAD_INPUT because its script did not resume."""
+"""Part of the error message with which a restarted chief, the process that runs the script's optimizer, exits
+(with the code BAD_INPUT) if the script has not resumed from a checkpoint."""
 NO_DEBUGGER: Final = "but this worker has no terminal for a debugger"
 """Part of the message of a worker that exits with BAD_INPUT because its program has reached a breakpoint."""
 UNUSABLE_GPU: Final = "the pod was given a GPU, but cannot use it"
-"""Part of the message of a worker or chief that exits with NO_GPU."""
+"""Part of the error message of a process that exits with the code NO_GPU, as torch cannot use its GPU."""
 GPU_ACCESS_DENIED: Final = "access to the GPU is denied"
-"""Also part of that message if the pod's user may not open the GPU's device files."""
+"""Part of the error message about an unusable GPU if the pod's user may not open the GPU's device files."""
 
 
 class Exit(IntEnum):
@@ -25,24 +27,26 @@ class Exit(IntEnum):
     SUCCESS = 0
     """The process has done its work, or was told to exit."""
     CRASHED = 1
-    """The program raised an exception, or BackupSync has a bug."""
+    """The user's code raised an exception, or BackupSync has a bug."""
     BAD_INPUT = 65
-    """EX_DATAERR: the program or its model is invalid, so retrying cannot help."""
+    """EX_DATAERR: the user's code or model is invalid, so retrying cannot help."""
     UNAVAILABLE = 69
-    """EX_UNAVAILABLE: the aggregator or a shard remained unreachable."""
+    """EX_UNAVAILABLE: the aggregator, or a shard (a server for part of the parameters), remained
+    unreachable."""
     CANNOT_WRITE = 73
     """EX_CANTCREAT: the checkpoint directory cannot be written."""
     BROKEN = 70
-    """EX_SOFTWARE: the program raised an error before its first gradient, and the error does not look
-    transient. It counts as a crash unless it repeats."""
+    """EX_SOFTWARE: the user's code raised an error before the worker's first gradient, and the error does not
+    look transient. It is retried like any crash, but the job may fail early if the error repeats."""
     HUNG = 71
-    """EX_OSERR: the program hung, so the worker reported its stack and exited."""
+    """EX_OSERR: the user's code hung, so the worker reported its stack and exited."""
     NO_GPU = 72
     """EX_OSFILE: the pod was given a GPU that torch cannot use. Another node may have a usable one."""
     RESTART = 75
-    """EX_TEMPFAIL: a worker must restart in place, or an aggregator exits while the job continues."""
+    """EX_TEMPFAIL: a worker's process must be restarted without replacing its pod, or an aggregator exits
+    while the job continues."""
     FENCED = 76
-    """A newer attempt or aggregator has replaced this process."""
+    """A newer process, such as a replacement worker or aggregator, has taken this one's place in the job."""
     CONFIGURATION = 78
     """EX_CONFIG: the process is misconfigured (wrong key, port in use)."""
     OUT_OF_MEMORY = 137
@@ -50,14 +54,14 @@ class Exit(IntEnum):
 
 
 class ExitKind(StrEnum):
-    """The classes of exits, which determine how a backend responds."""
+    """The classes of process exits, by which the operator or `backupsync run` decides whether to retry."""
 
     SUCCEEDED = "Succeeded"
     RETRYABLE = "Retryable"
     PERMANENT = "Permanent"
     OUT_OF_MEMORY = "OutOfMemory"
     ASKED = "Asked"
-    """A restart or fencing that BackupSync requested. It counts against no budget."""
+    """The process exited because BackupSync restarted or replaced it. This does not count as a failure."""
     DISRUPTED = "Disrupted"
     """An eviction, preemption or node shutdown, whatever the exit code."""
 
@@ -69,7 +73,8 @@ _SIGNAL_ORDER: Final = (
     "TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS"
 )
 _SIGNAL_NAMES: Final = dict(enumerate(_SIGNAL_ORDER.split(), 1)) | {34: "RTMIN", 64: "RTMAX"}
-"""Linux's signals. A client on macOS or Windows, whose numbers differ, also describes the exits of pods."""
+"""The names of Linux's signals by number. They are listed here because a client on macOS or Windows, whose
+own numbers differ, also describes the exits of pods."""
 _SIGNAL_CAUSES: Final = {
     "SIGSEGV": "a library accessed invalid memory",
     "SIGBUS": "a mapped file was truncated, or shared memory (/dev/shm) is full",

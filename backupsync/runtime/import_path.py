@@ -21,7 +21,7 @@ _SHADOWABLE: Final = frozenset(
 )
 """Standard modules that BackupSync loads but torch does not, so a plain PyTorch program may shadow them."""
 _programs: Final[set[str]] = set()
-"""Program directories that were put first on `sys.path`."""
+"""The directories of the user's program that `prepend_import_path` has put first on `sys.path`."""
 
 
 def standard_library_first() -> None:
@@ -43,9 +43,11 @@ def resolve_links(path: Path | str) -> Path:
 
 
 def prepend_import_path(directory: Path | str) -> None:
-    """Resolve imports as `python` does for a script in `directory`. BackupSync must be fully imported.
+    """Put `directory` first on `sys.path`, so that imports resolve as they do for a script in it.
 
-    Standard modules that torch needs stay loaded: shadowing them would also break plain PyTorch.
+    BackupSync must be fully imported before. A standard module that only BackupSync has loaded is dropped
+    from `sys.modules` if the directory or PYTHONPATH has one of its name. Those that torch needs stay loaded:
+    shadowing them would also break plain PyTorch.
     """
     program = str(resolve_links(directory))
     python_path = os.environ.get("PYTHONPATH", "").split(os.pathsep)
@@ -61,7 +63,10 @@ def prepend_import_path(directory: Path | str) -> None:
 
 @contextmanager
 def hide_program_directories() -> Iterator[None]:
-    """Hide the program's directories while a new interpreter starts and imports BackupSync."""
+    """Take the directories of the user's program off `sys.path` for the duration of the block.
+
+    Their files then cannot shadow BackupSync's imports in an interpreter that multiprocessing starts.
+    """
     original = sys.path[:]
     sys.path[:] = [place for place in original if place not in _programs]
     standard_library_first()

@@ -26,39 +26,52 @@ from backupsync.reasons import Notice
 from backupsync.runtime.patches import Patch
 
 VARIABLE: Final = "BACKUPSYNC_ASSIGNED"
-"""This environment variable names the file, a pickled dict of pickled `ModuleRecord`s by module name."""
+"""The environment variable that names the file in which the caller of `backupsync.run` passes its module and
+class attributes to the workers. The file has a pickled dict of pickled `ModuleRecord`s by module name."""
 
 _MOST_ITEMS: Final = 1000
-"""A longer list is data, not a setting."""
+"""The most items that a collection in a module or class attribute may have to be copied from the caller of
+`backupsync.run` to the workers. A longer one is data, not a setting."""
 _DESCRIBED_ITEMS: Final = 64
-"""A list, tuple or dict that cannot be sent is compared only by its length and this many leading items."""
+"""A list, tuple or dict that cannot be copied from the caller of `backupsync.run` to a worker is compared
+between the two by its length and this many leading items."""
 _REASON: Final = reasons.ASSIGNED_IN_THE_CALLER
 _REMEDY: Final = 'pass such values as settings={"program.args": …}'
 
 
 class AttributeRecord(NamedTuple):
-    """The attributes of a class or module in the caller's process."""
+    """The attributes of a class or module in the process that called `backupsync.run`."""
 
     owner: Any
-    """The class or module. Inside a `ModuleRecord`, this is instead its attribute path from the module."""
+    """The class or module that has the attributes. Inside a `ModuleRecord`, it is instead the attribute names
+    that lead to it from the module."""
     plain: dict[str, object]
-    """The values that are sent to the workers, by attribute name."""
+    """The attribute values that are simple enough to be copied to the workers, by attribute name."""
     others: Collection[str]
-    """The names of attributes that are not sent, or a mapping from these names to `describe`'s result.
+    """The attributes whose values cannot be sent to the workers: their names, or a mapping from each name to
+    a text that describes its value for comparison.
 
     A name without a description cannot be compared, so it is always reported as different.
     """
 
 
 class ModuleRecord(NamedTuple):
-    """A module and its classes. Each owner is the path of attributes that leads to it from the module."""
+    """The attributes of one module and its classes in the process that called `backupsync.run`.
+
+    `file` is the module's real path. `owners` has the records of the module and its classes, whose `owner` is
+    the attribute names that lead there from the module.
+    """
 
     file: str
     owners: list[AttributeRecord]
 
 
 def is_plain(value: object, depth: int = 4) -> bool:
-    """Return whether a value is a setting that can be sent."""
+    """Whether a value is simple enough to be copied from the caller of `backupsync.run` to the workers.
+
+    That holds for None, strings, numbers, paths, enums, torch dtypes and devices, and small collections of
+    them that are nested at most `depth` deep.
+    """
     if type(value) in (list, tuple, set, frozenset, dict) and isinstance(value, Collection):
         if not depth or len(value) > _MOST_ITEMS:
             return False
@@ -70,7 +83,11 @@ def is_plain(value: object, depth: int = 4) -> bool:
 
 
 def describe(value: Any, *, arrays: bool = False, depth: int = 3) -> str:
-    """Describe a value for comparison across processes; `arrays` includes small arrays' contents."""
+    """Return a text for a value, by which it is compared with its counterpart in another process.
+
+    With `arrays`, the text includes the contents of small tensors and NumPy arrays. `depth` limits how many
+    levels of nested objects are described.
+    """
     kind = type(value)
     inner = partial(describe, arrays=arrays, depth=depth - 1)
     with suppress(Exception):  # a user-defined object may raise anywhere here
@@ -115,14 +132,20 @@ def is_installed(module: ModuleType | None) -> bool:
 
 
 def _holds_settings(kind: type) -> bool:
-    """Exclude library objects such as loggers, whose state always differs between processes."""
+    """Whether objects of this type hold the user's settings, and so are compared by their attributes.
+
+    Library objects such as loggers do not, as their state always differs between processes.
+    """
     if is_dataclass(kind) or kind in (SimpleNamespace, Namespace) or kind.__module__.startswith("torch.nn."):
         return True
     return not is_installed(sys.modules.get(kind.__module__))
 
 
 def take_over(assigned: list[AttributeRecord], notice: Notice) -> None:
-    """Apply the caller's assignments in a worker, and report what still differs."""
+    """In a worker, set the class and module attributes to the values they have in `backupsync.run`'s caller.
+
+    Attributes that still differ, because they could not be sent or set, are reported through `notice`.
+    """
     for owner, plain, others in assigned:
         in_worker = vars(owner)
         # A module's arrays are data, often random, so only the arrays of a class are compared by content.
@@ -155,7 +178,7 @@ def take_over(assigned: list[AttributeRecord], notice: Notice) -> None:
 
 
 class AttributeImportHook:
-    """An import hook that applies the caller's record to each module that this process imports."""
+    """An import hook that gives each imported module the attribute values from `backupsync.run`'s caller."""
 
     def __init__(self) -> None:
         self._records: dict[str, bytes] = {}
@@ -165,7 +188,10 @@ class AttributeImportHook:
         self._notice: Notice | None = None
 
     def install(self) -> None:
-        """Start watching imports. Does nothing unless the job was started by `backupsync.run`."""
+        """Install this hook, which gives modules the attribute values from `backupsync.run`'s caller.
+
+        It does nothing unless the job was started by `backupsync.run`.
+        """
         if (file := os.environ.get(VARIABLE)) is None:
             return
         self._records = pickle.loads(Path(file).read_bytes())  # noqa: S301 -- the caller's own
@@ -174,14 +200,20 @@ class AttributeImportHook:
             self._imported += [name for name in self._records if name in sys.modules]
 
     def report_to(self, notice: Notice) -> None:
-        """Report the differences found so far in one notice, and later ones as they are found."""
+        """Use `notice` to warn of attributes that differ from those in the caller of `backupsync.run`.
+
+        The differences found so far are reported at once, and later ones as they are found.
+        """
         self._notice = notice
         if self._facts:
             notice(_REASON, "; ".join(self._facts)[:1024], _REMEDY)
 
     @contextmanager
     def deferred(self) -> Iterator[None]:
-        """Apply records only after the outermost import: modules also assign to each other as they load."""
+        """Delay setting the attributes from `backupsync.run`'s caller until the outermost such block ends.
+
+        Each import runs in such a block, because modules also assign to each other as they load.
+        """
         self._depth += 1
         try:
             yield
@@ -193,7 +225,11 @@ class AttributeImportHook:
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return what the other finders find, with a loader that notes when the module has run."""
+        """Return the module spec that the other finders find, with a loader that also sets attributes.
+
+        Once the module has run, it gets the values from `backupsync.run`'s caller. Return None for a module
+        without such values.
+        """
         if name not in self._records:
             return None
         finders = [finder for finder in sys.meta_path if finder is not self and hasattr(finder, "find_spec")]
@@ -226,4 +262,5 @@ class AttributeImportHook:
 
 
 ASSIGNMENTS: Final = AttributeImportHook()
-"""The hook of this process. Worker processes and their data loader processes install it."""
+"""This process's import hook that copies module and class attributes from the caller of `backupsync.run`.
+Worker processes and their data loader processes install it."""

@@ -9,7 +9,10 @@ import backupsync
 
 
 def versions() -> dict[str, str]:
-    """Return the versions and the CPU capability that a replay must match."""
+    """Return the versions of BackupSync, Python, torch and NumPy, and torch's CPU capability.
+
+    Replaying a recorded run is bit-exact only if they match that run's.
+    """
     return {
         "backupsync": backupsync.__version__,
         "python": platform.python_version(),

@@ -46,7 +46,10 @@ def as_text(log: str, prefix: str = "") -> str:
 
 
 def without_routine_lines(log: str) -> str:
-    """Return a log, as text or JSON, without its lines of the level INFO, which explain no exit."""
+    """Return a text or JSON log without its INFO lines, which do not explain why a process exited.
+
+    A JSON record with a traceback is kept.
+    """
     return "\n".join(line for line in log.split("\n") if not _is_routine(line))
 
 
@@ -118,7 +121,10 @@ class _StderrHandler(logging.StreamHandler[Any]):
 
 
 def formatter(log_format: str, role: str, fields: Mapping[str, Any]) -> logging.Formatter:
-    """Return the formatter of `role` ("worker", "aggregator", ...) with `fields` such as job and rank."""
+    """Return a log formatter for `log_format`, "text" or "json".
+
+    It labels each line with the process's `role`, such as "worker", and with `fields` such as job and rank.
+    """
     if log_format == "json":
         return _JsonFormatter({"role": role, **fields})
     who = role
@@ -146,7 +152,10 @@ def configure(log_format: str, role: str, *, level: int = logging.INFO, **fields
 
 
 def release_root_logger() -> None:
-    """Move our handler to our own loggers, so that a script can configure logging as it does alone."""
+    """Move BackupSync's log handler from the root logger to BackupSync's own loggers.
+
+    The user's script can then configure logging as it does without BackupSync.
+    """
     root = logging.getLogger()
     for logger in map(logging.getLogger, ("backupsync", "backupsync_worker")):
         logger.handlers = list(root.handlers)

@@ -17,11 +17,11 @@ _INITIAL_THRESHOLD: Final = 128 << 10
 """glibc's initial mmap threshold in bytes, which grows dynamically unless it is set."""
 _LARGE_THRESHOLD: Final = 1 << 30
 _OLD_GLIBC_MAX_THRESHOLD: Final = 32 << 20
-"""The largest threshold that older versions of glibc accept."""
+"""The largest mmap threshold of malloc, in bytes, that older versions of glibc accept."""
 
 
 def prepare_for_torch() -> None:
-    """Apply the settings that only work before torch is imported.
+    """Apply the memory allocator settings that only work before torch is imported.
 
     Use one arena for all threads. Otherwise ZeroMQ's receive buffers get their own, and glibc releases empty
     arenas regardless of the thresholds. It also reuses arenas of torch's threads, even from before a fork.
@@ -43,7 +43,10 @@ def release_freed_memory() -> None:
 
 
 def keep_freed_memory() -> None:
-    """Keep freed blocks for reuse. Call this after the start-up allocations."""
+    """Make malloc keep freed blocks of up to 1 GiB (32 MiB in older glibc) for reuse, to avoid page faults.
+
+    Call this after the start-up allocations.
+    """
     if not _set(_MMAP_THRESHOLD, _LARGE_THRESHOLD):
         _set(_MMAP_THRESHOLD, _OLD_GLIBC_MAX_THRESHOLD)
     _set(_TRIM_THRESHOLD, _LARGE_THRESHOLD)

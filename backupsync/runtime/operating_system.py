@@ -13,11 +13,11 @@ NEEDS_LINUX: Final = (
 
 
 def supports_local_jobs() -> bool:
-    """Whether this is Linux, with the signal handling that supervises a job's processes."""
+    """Whether `backupsync run` can run a job here, which needs Linux with SIGKILL and `sigwaitinfo`."""
     return sys.platform == "linux" and all(hasattr(signal, name) for name in ("SIGKILL", "sigwaitinfo"))
 
 
 def require_linux() -> None:
-    """Raise BackupSyncError unless local jobs can run here."""
+    """Raise BackupSyncError unless this is a Linux system on which `backupsync run` can run a job."""
     if not supports_local_jobs():
         raise BackupSyncError(NEEDS_LINUX)

@@ -17,7 +17,10 @@ Handle = TypeVar("Handle")
 
 @unique
 class Patch(Enum):
-    """The patches with one purpose. A member refuses to install a name that its value does not list."""
+    """A group of monkey patches of Python, torch or a framework that serve one purpose.
+
+    A member's value lists the names that it patches, and it refuses to install any other.
+    """
 
     CRASH_OUTPUT = "sys.stdlib_module_names"
     INHERITED_ATTRIBUTES = "sys.meta_path"
@@ -79,17 +82,26 @@ class Patch(Enum):
         self._names = {target.rpartition(".")[2] for target in targets.split()}
 
     def replace(self, owner: Any, name: str, value: Any) -> ExitStack:
-        """Set an attribute. It stays until the result is closed, for example by a `with` block."""
+        """Monkey-patch the attribute `name` of `owner`, which this group of patches must list.
+
+        Closing the result, for example by a `with` block, undoes the patch.
+        """
         self._check(name)
         return replaced(owner, name, value)
 
     def wrap(self, owner: Any, name: str, decorator: Callable[[Function], Function]) -> ExitStack:
-        """Replace a function with its decorated version, which keeps its name and signature."""
+        """Replace the function `name` of `owner` with its decorated version, keeping its name and signature.
+
+        Closing the result undoes the patch.
+        """
         original = getattr(owner, name)
         return self.replace(owner, name, wraps(original)(decorator(original)))
 
     def add_hook(self, register: Callable[[Any], Handle], hook: Function) -> Handle:
-        """Add a hook with a library's own `register` function."""
+        """Install a process-wide hook by calling a library's `register(hook)`, and return its handle.
+
+        The name of `register` must be among those that this group of patches declares.
+        """
         self._check(register.__name__)
         return register(hook)
 
@@ -99,7 +111,7 @@ class Patch(Enum):
 
 
 def around(hook: Function) -> Callable[[Function], Function]:
-    """Return a decorator that calls `hook` instead, with the original function as its first argument."""
+    """Return a decorator that turns a call `function(...)` into `hook(function, ...)`."""
 
     def decorator(original: Function) -> Function:
         def wrapper(*arguments: Any, **keywords: Any) -> Any:
@@ -111,7 +123,10 @@ def around(hook: Function) -> Callable[[Function], Function]:
 
 
 def replaced(owner: Any, name: str, value: Any) -> ExitStack:
-    """Set an attribute until the result is closed. Call this directly only for data, such as a setting."""
+    """Set an attribute of `owner`, and return a context manager that restores it.
+
+    Call this directly only for data, such as a setting. Functions are patched through `Patch`.
+    """
     members = vars(owner)
     undo = ExitStack()
     put: Function

@@ -1,4 +1,4 @@
-"""Start-up and exit of a process: signal handling as PID 1, the open file limit, and a fast exit."""
+"""Start-up and exit of a process: signal handling as PID 1, its limits, and a fast exit."""
 
 import atexit
 import ctypes
@@ -47,7 +47,10 @@ def raise_open_file_limit() -> None:
 
 
 def require_open_files(workers: int, *, per_worker: int, others: int = 0) -> None:
-    """Ensure that this process can open `per_worker` files per worker, and `others`. Raises TooFewFiles."""
+    """Ensure that this process can open `per_worker` files for each worker, plus `others` and `BASE_FILES`.
+
+    It raises the soft limit if needed. Raises TooFewFiles if the hard limit is too low.
+    """
     base = BASE_FILES + others
     needed = base + per_worker * workers
     if needed > allowed_files():
@@ -88,9 +91,11 @@ def _flush_files() -> None:
 
 
 def begin(on_sigterm: Exit = Exit.SUCCESS, *, tune_allocator: bool = True) -> None:
-    """Exit with this code on SIGTERM until the role installs its own handler, and tune the allocator.
+    """Set up a new process: exit with `on_sigterm` on SIGTERM, enable `faulthandler`, and tune malloc.
 
-    This also handles a SIGTERM that was blocked during a re-exec. Call it before torch is imported.
+    Call it before torch is imported. The SIGTERM handler stays until the worker or aggregator installs its
+    own, and also handles a SIGTERM that was blocked during a re-exec. PID 1 forks, and continues as the
+    child.
     """
     if os.getpid() == 1:
         _continue_as_child()
@@ -139,7 +144,10 @@ def _continue_as_child() -> None:
 
 
 def refuse(role: str, error: BackupSyncError) -> NoReturn:
-    """Exit with a configuration error, before logging is set up."""
+    """Print `error`, write it as the termination message, and exit with the code for a bad configuration.
+
+    `role`, such as `worker`, names this process in the printed line.
+    """
     sys.stderr.write(f"backupsync {role}: {error}\n")
     write_termination_message(str(error))
     end(Exit.CONFIGURATION)

@@ -34,13 +34,17 @@ class Waker:
                 pass
 
     def close(self) -> None:
-        """Close both ends."""
+        """Close both sockets of the pair behind the file descriptor."""
         self._receiver.close()
         self._sender.close()
 
 
 class StopSignal:
-    """Counts SIGTERMs. Ignores SIGINT, which Ctrl-C sends to the whole terminal and the backend handles."""
+    """A context manager that counts this process's SIGTERMs, and wakes its event loop at each.
+
+    It ignores SIGINT, which Ctrl-C sends to all of the terminal's processes and `backupsync run` handles.
+    Outside the main thread, it does nothing.
+    """
 
     def __init__(self, wake: Waker) -> None:
         self.count = 0

@@ -21,7 +21,7 @@ class _LossyFile(io.FileIO):
 
 
 class _CopyingFile(_LossyFile):
-    """A file that also passes its output to a function."""
+    """A file that ignores write errors, and also passes the bytes written to the callback `copy`."""
 
     def __init__(self, descriptor: int, copy: Callable[[bytes], None]) -> None:
         super().__init__(descriptor, "w", closefd=False)

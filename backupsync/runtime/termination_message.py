@@ -19,20 +19,25 @@ from msgspec import structs
 from backupsync.control_api import AggregatorStatus
 
 VARIABLE: Final = "BACKUPSYNC_TERMINATION_LOG"
-"""Overrides the path of the file."""
+"""The environment variable that overrides the path of the termination message."""
 DEFAULT_PATH: Final = "/dev/termination-log"
 MAX_BYTES: Final = 4096
-"""The most that the kubelet reads."""
+"""The most bytes of a container's termination message that the kubelet reads."""
 GUARANTEED_BYTES: Final = 12 * 1024 // 6
-"""The least that the kubelet keeps in a pod with up to six containers."""
+"""The bytes of a container's termination message that the kubelet is sure to keep in a pod with up to six
+containers, which share 12 KiB."""
 STOPPED_WITH_OTHERS: Final = "stopped because another worker was told to stop"
-"""The message of a DDP worker that exits with RESTART, although nothing has terminated it."""
+"""The termination message of a DDP worker that got no SIGTERM itself, but stopped its script along with a
+worker that did. It exits with the code RESTART (75)."""
 SAVE_FAILED: Final = "the script may not have saved"
-"""Part of the message of a chief or a DDP worker whose script failed while it was being stopped."""
+"""Part of the termination message of a process whose script failed while it was being stopped, and so may not
+have saved a checkpoint. That is a DDP worker, or the chief, which runs the script's optimizer."""
 LOST_PEER: Final = "lost its connection to another rank"
-"""Ends that message if the script failed only for this reason."""
+"""Ends the termination message of a script that failed while it was being stopped, if it failed only because
+it lost its connection to another rank."""
 PROGRAM_EXITED: Final = "the program exited with"
-"""Starts the message of a worker whose program chose the exit code, which therefore names no signal."""
+"""Starts the termination message of a worker whose program chose its own exit code. Such a code does not
+stand for a signal, even if it is above 128."""
 OUT_OF_MEMORY: Final = "out of memory"
 """Part of the message of a process that exits with 137 because an allocation failed."""
 _OPTIONAL_FIELDS: Final[dict[str, Any]] = {
@@ -47,7 +52,8 @@ _OPTIONAL_FIELDS: Final[dict[str, Any]] = {
     "timing": None,
     "memory_needs": None,
 }
-"""Empty values of the status fields that may be dropped, the most important first."""
+"""The fields of the aggregator's final status that may be emptied to fit it into a termination message, with
+their empty values. The most important come first, and are emptied last."""
 _CUT: Final = "...\n"
 _AT_TIME: Final = "at Unix time"
 _RANK_FAILURE: Final = re.compile(rf"rank (\d+) (.+) \({_AT_TIME} (\d+\.\d+)\)(?:\n|$)")
@@ -67,9 +73,10 @@ class RankFailure(NamedTuple):
     rank: int
     """The process's RANK."""
     time: float
-    """Unix time."""
+    """The Unix time of the failure."""
     cause: str
-    """Continues "rank 3 ", as in "raised ValueError at train.py, line 7: no data" or "exited with code 2"."""
+    """How the rank failed, in words that follow "rank 3", such as "raised ValueError at train.py, line 7: no
+    data" or "exited with code 2"."""
     traceback: str = ""
 
     @property
@@ -88,7 +95,7 @@ class RankFailure(NamedTuple):
         return "SIGABRT" in self.cause and 'File "' not in self.traceback
 
     def order(self) -> tuple[int, float]:
-        """Return a key that sorts the cause of a job's failure first.
+        """Return a sort key that puts a root cause before the timeouts and lost connections it caused.
 
         The time alone would not do: clocks differ, and the peers of a killed process notice it first.
         """
@@ -99,19 +106,19 @@ class RankFailure(NamedTuple):
         return 0, self.time
 
     def describe(self) -> str:
-        """Return the failure as it is shown to users."""
+        """Return the text that users see for a DDP rank's failure: the rank, the cause and the traceback."""
         return f"rank {self.rank} {self.cause}\n{self.traceback}".strip()
 
 
 def format_rank_failure(failure: RankFailure) -> str:
-    """Return the termination message of a worker in a DDP job."""
+    """Format the failure of a DDP rank as its worker's termination message."""
     first = f"rank {failure.rank} {failure.cause} ({_AT_TIME} {failure.time:.6f})"
     first = first.encode(errors="replace").decode()
     return f"{first}\n{tail(failure.traceback, GUARANTEED_BYTES - len(first.encode()) - 1)}".strip()
 
 
 def parse_rank_failure(text: str) -> RankFailure | None:
-    """Parse a message from `format_rank_failure`; return None for any other text."""
+    """Find and parse a message from `format_rank_failure` in `text`; return None if there is none."""
     match = _RANK_FAILURE.search(text)
     if match is None:
         return None
@@ -159,9 +166,10 @@ def tail(text: str, limit: int = GUARANTEED_BYTES) -> str:
 
 
 def encode_final_status(status: AggregatorStatus) -> str:
-    """Encode the aggregator's final status as one line that fits into a termination message.
+    """Encode the aggregator's final status as one line of JSON that fits into a termination message.
 
-    Workers, parts and refusals are omitted. Metrics, warnings and a message's start are dropped as needed.
+    The lists of workers, of copies of the shards' parameters and of refused connections are always omitted.
+    Metrics, warnings and the start of the message are dropped as needed.
     """
     status = structs.replace(status, members=(), supervisors=(), parts=(), shard_silence=None, refusals=())
     status = _shorten_message(status)
@@ -187,7 +195,10 @@ def _line(status: AggregatorStatus) -> bytes:
 
 
 def _shorten_message(status: AggregatorStatus) -> AggregatorStatus:
-    """Drop the start of the message until the essential fields fit into `GUARANTEED_BYTES`."""
+    """Return the aggregator's status with the start of its `message` cut to fit a termination message.
+
+    It is cut until the status's JSON, with `_OPTIONAL_FIELDS` emptied, has at most `GUARANTEED_BYTES`.
+    """
     while status.message:
         excess_bytes = len(_line(structs.replace(status, **_OPTIONAL_FIELDS))) - GUARANTEED_BYTES
         if excess_bytes <= 0:

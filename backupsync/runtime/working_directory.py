@@ -19,11 +19,14 @@ from backupsync.launch_config import WorkerLaunch
 from backupsync.upload.working_copy import copy_project, written_files
 
 OWN_DIRECTORY: Final = ".backupsync"
-"""Marks a working directory. The aggregator writes its trace there if it can mount the volume."""
+"""The subdirectory for BackupSync's own files in a script's working directory, by which such a working
+directory is also recognized. The aggregator writes its trace there if it can mount the volume."""
 MAX_LINKS: Final = 2000
-"""A subdirectory that would exceed this total, such as a dataset, becomes a single link."""
+"""The limit on the symbolic links that mirror the program's subdirectories in a script's working directory. A
+subdirectory that would exceed it, such as a dataset, is linked as a whole."""
 NEW_ATTEMPT: Final = "this worker starts the ranks of attempt %d"
-"""The line in a DDP worker's output that separates the attempts that its pod has run."""
+"""The line that a DDP worker logs when it restarts its ranks inside the same pod, which separates their
+output from that before the restart. The number rises with each restart."""
 
 _log = logging.getLogger(__name__)
 
@@ -39,7 +42,11 @@ def _require_earlier_files(directory: Path) -> None:
 
 
 def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
-    """Change to the launch's working directory, if it has one. Raises BackupSyncError."""
+    """Copy or link the user's program into the worker's working directory, if it has one, and change to it.
+
+    `launch` is the worker's start-up configuration, which is returned with the program's new location. Raises
+    BackupSyncError if the directory cannot be prepared, or is empty although a DDP job resumes in it.
+    """
     if not launch.working_directory:
         return launch
     program = Path(launch.program_directory).resolve()
@@ -64,13 +71,20 @@ def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
 
 
 def saved_output_paths(directory: str, uid: str, rank: int, attempt: int) -> tuple[str, str]:
-    """Return the files in a working directory that keep a DDP worker's output, the older one first."""
+    """Return the paths of the rotated and the current log file of a DDP worker in its working directory.
+
+    `uid` is the job's UID. `attempt` counts from 1, and rises each time the worker is replaced or its ranks
+    restart.
+    """
     path = f"{directory}/{OWN_DIRECTORY}/logs/{uid}/worker-{rank}-{attempt}.log"
     return f"{path}.1", path
 
 
 def warn_of_lost_files(launch: WorkerLaunch) -> None:
-    """Name the files that a worker has written into its copy of an upload, unless a chief keeps them."""
+    """Warn that the files which a worker wrote into its copy of the project are deleted with its pod.
+
+    There is no warning with `program.chief`, where a separate copy of the script saves and keeps the files.
+    """
     if not launch.working_directory or launch.manifest["spec"]["program"].get("chief"):
         return
     with suppress(OSError):
@@ -83,7 +97,10 @@ def warn_of_lost_files(launch: WorkerLaunch) -> None:
 
 
 def link_program(program: Path, directory: Path) -> None:
-    """Make the files of `program` visible in `directory`. Files that the script has written there stay."""
+    """Symlink the files of the directory `program` into `directory`.
+
+    Files that the script wrote there stay.
+    """
     if program == directory:
         return
     links_left = MAX_LINKS
@@ -122,7 +139,10 @@ def _is_own_directory(entry: Path) -> bool:
 
 
 def _remove_dangling_links(source: Path, target: Path) -> None:
-    """Remove the links to files that the program no longer has. Other workers may be using the rest."""
+    """Remove the symbolic links in `target` to files that the program's directory `source` no longer has.
+
+    The other links stay, as other workers may be using them.
+    """
     for link in target.iterdir():
         with suppress(FileNotFoundError):
             if link.is_symlink() and link.readlink() == source / link.name and not link.exists():

@@ -13,7 +13,8 @@ MAX_WORKERS: Final = 1000
 """Upper limit of N + b: every rank has an entry in the job's status, which is one Kubernetes object."""
 MAX_SHARDS: Final = 128
 DEFAULT_OUTER_OPTIMIZER: Final = {"name": "SGD", "lr": 1.0, "momentum": 0.5, "nesterov": True}
-"""The default outer optimizer."""
+"""The default of `outerOptimizer`, which the aggregator applies to the workers' mean parameter change in a
+job with `localSteps`."""
 _ShardCount = Annotated[int, Field(ge=1, le=MAX_SHARDS)]
 
 
@@ -95,8 +96,9 @@ class WireSpec(SpecModel):
     timeout_seconds: float = Field(default=10.0, gt=0, le=600)
     """Seconds without a message after which a worker no longer counts as live."""
     stall_seconds: float = Field(default=600.0, gt=0)
-    """Seconds without progress (a chunk, a micro-batch or a wait) after which a worker counts as hung.
-    Workers also wait this long for a silent aggregator, for example while it writes a checkpoint."""
+    """Seconds without progress (sending a chunk, computing a micro-batch, or waiting for the aggregator)
+    after which a worker counts as hung. Workers also wait this long for a silent aggregator, for example
+    while it writes a checkpoint."""
 
     @property
     def packs(self) -> bool:
@@ -110,7 +112,7 @@ class WireSpec(SpecModel):
 
     @property
     def gradient_dtype(self) -> WireDtype:
-        """The dtype in which a worker lays out its gradient, before any Int8 encoding."""
+        """The dtype to which a worker converts its gradient for sending, before any Int8 encoding."""
         return WireDtype.BFLOAT16 if self.compression == "BFloat16" else self.dtype
 
     @model_validator(mode="after")
@@ -165,10 +167,10 @@ class AggregationSpec(SpecModel):
     mirrored shard per worker (N + b), counted when the job starts or resumes. It starts none in a local run,
     with a single worker, with program.ddp or in mode Async. Defaults to 1: the aggregator holds all."""
     mirror_shards: bool | None = None
-    """Whether each shard's part is also kept on a second shard, on another node, which takes over if the
-    first is lost or slow. The job then loses no iteration. Each shard holds twice the state, or three times
-    while a lost shard is replaced. A job with a chief needs no mirrors, and ignores this field. Defaults to
-    false. `shards: Auto` includes mirrors, unless this field is false."""
+    """Whether each shard's parameters and optimizer state are also kept on a second shard, on another node,
+    which takes over if the first is lost or slow. The job then loses no iteration. Each shard holds twice the
+    state, or three times while a lost shard is replaced. A job with a chief needs no mirrors, and ignores
+    this field. Defaults to false. `shards: Auto` includes mirrors, unless this field is false."""
     adaptive_wait: bool | None = None
     """Whether an update may average up to N + b gradients. After the N-th, the aggregator waits for others
     while that lowers the time per trained example, and for mini-batches that are late because they are
@@ -196,8 +198,8 @@ class AggregationSpec(SpecModel):
     """What the job does while fewer than N workers are live."""
     dropped_batches: DroppedBatches | None = None
     """Requeue assigns the mini-batch of a dropped gradient to another worker. Discard skips it, so up to b of
-    every N + b mini-batches are never trained on. Defaults to Requeue with `epochs`, with `adaptiveWait` and
-    for streams, and to Discard otherwise."""
+    every N + b mini-batches are never trained on. Defaults to Requeue with `epochs`, `adaptiveWait` or
+    `groupByLength` and for streams, and to Discard otherwise."""
     max_requeues: int = Field(default=3, ge=1, le=100)
     """How many times a mini-batch is requeued after its worker was lost, before it is skipped. Requeues of
     late mini-batches do not count."""
@@ -213,14 +215,18 @@ class AggregationSpec(SpecModel):
     """Settings of the connection between the workers and the aggregator."""
 
     def requeues(self, *, every_example: bool) -> bool:
-        """Return whether dropped mini-batches are requeued; `every_example` is the default."""
+        """Whether the mini-batch of a dropped gradient is given to another worker.
+
+        If `droppedBatches` is unset, that happens with `adaptiveWait`, or if `every_example` says that the
+        job must train on all of its data.
+        """
         if self.dropped_batches is None:
             return every_example or bool(self.adaptive_wait)
         return self.dropped_batches is DroppedBatches.REQUEUE
 
     @property
     def steps(self) -> int:
-        """The number of local steps (H), which is the number of mini-batches per ticket."""
+        """The number of optimizer steps that a worker takes locally between two synchronizations (H)."""
         return self.local_steps or 1
 
     @property
@@ -233,17 +239,20 @@ class AggregationSpec(SpecModel):
 
     @property
     def keeps_state(self) -> bool:
-        """Whether a worker's result depends on its earlier tickets."""
+        """Whether workers keep their local optimizer state from one synchronization to the next.
+
+        A worker's result then depends on the mini-batches that it has computed before.
+        """
         return self.steps > 1 and self.local_state != "Reset"
 
     @property
     def redistributes(self) -> bool:
-        """Whether fewer than N live workers compute all N mini-batches of an update."""
+        """Whether the live workers share all N mini-batches of an update while fewer than N are live."""
         return self.below_quorum.policy is BelowQuorum.REDISTRIBUTE
 
     @property
     def chooses(self) -> bool:
-        """Whether the aggregator looks for a better split."""
+        """Whether the aggregator looks for a faster split of the machines into N workers and b backups."""
         return self.choose not in (None, Choose.NEVER)
 
     @property
@@ -252,9 +261,10 @@ class AggregationSpec(SpecModel):
         return self.workers + self.backup_workers
 
     def in_force(self, required: int, backups: int) -> tuple[int, int]:
-        """Return the N and b that the aggregator reports, or those of the spec while `required` is 0.
+        """Return the N and b in effect: `required` and `backups` as the aggregator reports them.
 
-        In mode Async the spec always counts, because the aggregator reports one gradient per update there.
+        Those of the spec are returned while `required` is 0, and always in mode Async, where the aggregator
+        reports one gradient per update.
         """
         if self.mode is Mode.ASYNC or not required:
             return self.workers, self.backup_workers

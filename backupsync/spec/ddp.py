@@ -12,19 +12,20 @@ from backupsync.spec.training import ChiefTrainingSpec, TrainingSpec, training_e
 
 TRAINING_ERRORS: Final = training_errors(DDP_JOB)
 TRAINING_FIELDS: Final = frozenset(TRAINING_ERRORS)
-"""The fields of `training` that a DDP job takes from its script."""
+"""The fields of `training` that a DDP job's manifest must not set, because its script decides them."""
 FIXED_SIZE: Final = (
     "with program.ddp, workers + backupWorkers is the size of the script's process group, and cannot change "
     "while the job runs"
 )
 UNUSED_FIELDS: Final = {path: DDP_JOB.error(path) for paths in DDP_JOB.unused.values() for path in paths}
-"""The error for each field outside `training` that must keep its default."""
+"""By path, the error message for each manifest field outside `training` that has no meaning in a DDP job, and
+so must keep its default."""
 ALSO_ALLOWED: Final = DDP_JOB.also_allowed
 SECTIONS: Final = frozenset(to_snake(path.partition(".")[0]) for path in UNUSED_FIELDS)
 
 
 class DdpTrainingSpec(ChiefTrainingSpec):
-    """`training` in a DDP job, where only `threads` applies."""
+    """The manifest's `training` in a DDP job, where only `threads` (intra-op threads) applies."""
 
     @field_validator(*TRAINING_FIELDS)
     @classmethod
@@ -35,7 +36,7 @@ class DdpTrainingSpec(ChiefTrainingSpec):
 
 
 def refuse_unused_fields(name: str, section: BaseModel | None) -> None:
-    """Raise a ValidationError with one entry for each unused field that this section of the spec sets."""
+    """Raise a ValidationError if the spec's section `name` sets fields that have no meaning in a DDP job."""
     if errors := list(_errors(name, section, None)):
         raise ValidationError.from_exception_data(name, errors)
 

@@ -28,18 +28,21 @@ from backupsync.spec.validation import BrokenRules
 Spec = BaseModel | Mapping[str, Any]
 """A job's `spec`, as a model or as the plain data of a manifest."""
 Changes = Mapping[str, Any]
-"""New values by path, such as `{"aggregation.shards": 4}`. None removes a field."""
+"""New values for manifest fields, by their path below `spec`, such as `{"aggregation.shards": 4}`. None
+removes a field."""
 _Reader = Callable[[str], Any]
-"""Returns the value of the field with a given path, or None if it is unset."""
+"""A function that returns the value of the manifest field at a path below `spec`, or None if it is unset."""
 
 PLACEHOLDER: Final = re.compile(r"\{([\w.]+)\}")
-"""In a rule's message, `{aggregation.shards}` stands for the value of that field."""
+"""Matches a placeholder such as `{aggregation.shards}` in a validation rule's error message. It stands for
+the value of the manifest field that it names."""
 _SECTIONS_WITH_RULES: Final = ("program", "aggregation", "aggregation.wire")
-"""The sections whose models check the table. `spec` itself checks the rules of all others."""
+"""The manifest sections whose models check their own rules on which features combine. The model of `spec`
+checks all other rules."""
 
 
 class On(Enum):
-    """The values of its field that turn a feature on. An unset field never does."""
+    """Which values of a manifest field turn its feature on. An unset field never does."""
 
     IF_SET = auto()
     IF_TRUE = auto()
@@ -49,13 +52,13 @@ class On(Enum):
 
 
 class Feature(NamedTuple):
-    """Something that one field of the manifest turns on."""
+    """An optional feature of a job, given by a manifest field and the values that turn it on."""
 
     path: str
-    """The field's path below `spec`."""
+    """The dotted path below `spec` of the manifest field that turns the feature on."""
     on: On
     operand: Any = None
-    """The value that IF_EQUAL and UNLESS_EQUAL compare with."""
+    """The value with which the manifest field is compared if `on` is IF_EQUAL or UNLESS_EQUAL."""
 
     def is_on(self, value: Any) -> bool:
         """Return whether this value of the field turns the feature on."""
@@ -75,27 +78,33 @@ class Feature(NamedTuple):
 
 
 class Rule(NamedTuple):
-    """A feature that either excludes others, or requires another."""
+    """A validation rule of the manifest: if `feature` is on, it excludes other features or requires one."""
 
     feature: Feature
     message: str
-    """The error, with a `PLACEHOLDER` for each value that it names."""
+    """The validation error for a manifest that breaks the rule. A placeholder such as `{aggregation.shards}`
+    stands for the value of that field."""
     excludes: tuple[Feature, ...] = ()
     requires: Feature | None = None
     message_without_values: str = ""
-    """The error in the CRD's documentation. By default it is `message` without its final parenthesis."""
+    """The variant of the error `message` without placeholders, for the CRD. If empty, `message` without its
+    final parenthesis is used."""
     blames: str = ""
-    """The field that the API server names in the error, if that is not the whole section."""
+    """The path of the field that the API server names in this rule's validation error; if empty, it names the
+    whole section."""
 
     @property
     def paths(self) -> list[str]:
-        """The fields that the rule reads."""
+        """The paths below `spec` of the manifest fields that this validation rule reads."""
         others = self.excludes if self.requires is None else (self.requires,)
         return [feature.path for feature in (self.feature, *others)]
 
     @property
     def section(self) -> str:
-        """The path of the innermost section that can check all those fields; empty for `spec` itself."""
+        """The path of the manifest section whose model checks this rule; empty for `spec`.
+
+        It is the innermost of `_SECTIONS_WITH_RULES` that contains all of the rule's fields.
+        """
         containing = (
             section
             for section in _SECTIONS_WITH_RULES
@@ -104,7 +113,7 @@ class Rule(NamedTuple):
         return max(containing, key=len, default="")
 
     def is_broken(self, read: _Reader) -> bool:
-        """Return whether the job whose fields `read` returns breaks this rule."""
+        """Return whether a manifest breaks this rule. `read` returns the value of its field at a path."""
         if not self.feature.is_on(read(self.feature.path)):
             return False
         if self.requires is not None:
@@ -112,7 +121,7 @@ class Rule(NamedTuple):
         return any(other.is_on(read(other.path)) for other in self.excludes)
 
     def error(self, read: _Reader) -> str:
-        """Return the message with the job's values."""
+        """Return the rule's error message with the field values filled in, which `read` returns by path."""
 
         def value_text(placeholder: re.Match[str]) -> str:
             value = read(placeholder[1])
@@ -122,27 +131,41 @@ class Rule(NamedTuple):
 
 
 class ScriptJob(NamedTuple):
-    """A kind of job whose script does the work of some fields. Those fields must keep their defaults."""
+    """The manifest fields that a job leaves to its script, if the script runs its own optimizer.
+
+    That is so with `program.chief` or `program.ddp`. Those fields must keep their defaults.
+    """
 
     feature: Feature
     training_fields: frozenset[str]
-    """The fields of `training` that still apply."""
+    """The fields of `training` that a manifest may still set if its script runs its own optimizer
+    (`program.chief` or `program.ddp`). The script decides all others."""
     training_error: str
-    """The error for the others."""
+    """The error message for setting a field of `training` that the job's script decides."""
     min_batch_size_error: str
-    """The error for the one field of `training` that a script cannot simply set itself."""
+    """The error message for setting `training.minBatchSize` with `program.chief` or `program.ddp`. The usual
+    advice, to set the value in the script instead, does not apply to this field."""
     unused: Mapping[str, tuple[str, ...]] = {}
-    """The fields outside `training` that have no meaning, by the cause."""
+    """The manifest fields outside `training` that have no meaning if `feature` (`program.chief` or
+    `program.ddp`) is on, keyed by the explanation that their error gives."""
     also_allowed: Mapping[str, Any] = {}
-    """Values other than the default that describe what such a job does anyway."""
+    """By path, a non-default value that an otherwise forbidden manifest field may have, because it describes
+    what the job does anyway, such as `aggregation.mode: Sync` with DDP."""
 
     def allowed_values(self, path: str) -> tuple[Any, ...]:
-        """Return the values besides its default that an unused field may have."""
+        """Return the non-default values allowed for the manifest field `path`, despite a ban on setting it.
+
+        `program.chief` and `program.ddp` forbid many fields, but `aggregation.mode` may be Sync with DDP.
+        """
         values = (self.also_allowed[path],) if path in self.also_allowed else ()
         return (*values, AUTO_SHARDS.operand) if path == AUTO_SHARDS.path else values
 
     def error(self, path: str) -> str | None:
-        """Return the error for setting a field, or None if the field applies to this kind of job."""
+        """Return the error for setting the manifest field `path` in this kind of job; None if it may be set.
+
+        The script of such a job runs its own optimizer (`program.chief` or `program.ddp`), so many fields do
+        not apply.
+        """
         section, _, inside = path.partition(".")
         if path == MIN_BATCH_SIZE.path:
             return self.min_batch_size_error
@@ -200,7 +223,8 @@ CHECKPOINT_SETTINGS: Final = (
 )
 
 WITHOUT_MEAN_GRADIENT: Final = (CHIEF, DDP, ASYNC, LOCAL_STEPS)
-"""With any of these, the manifest's optimizer does not step with the mean gradient of each iteration."""
+"""The features with which the aggregator does not step the manifest's optimizer with the mean of each
+iteration's gradients: the script runs the optimizer, or updates are made in another way."""
 
 
 # 2. The rules. The errors of one section are reported in this order.
@@ -449,7 +473,7 @@ SCRIPT_JOBS: Final = (CHIEF_JOB, DDP_JOB)
 
 
 def accepts(spec: Spec, changes: Changes) -> bool:
-    """Return whether the table allows these changes, all together, in a job that is valid without them."""
+    """Whether the valid job `spec` still has only compatible features after all `changes` are applied."""
 
     def read(path: str) -> Any:
         return changes[path] if path in changes else value_of(spec, path)
@@ -466,7 +490,10 @@ def is_on(spec: Spec, feature: Feature) -> bool:
 
 
 def check_section(section: str, model: BaseModel) -> None:
-    """Raise BrokenRules with the errors of all rules that belong to the section with this path."""
+    """Raise BrokenRules if the manifest section `model` combines features that are incompatible.
+
+    `section` is its path below `spec`. The error lists every rule that is broken.
+    """
     read = partial(_value_in_section, section, model)
     errors = []
     for rule in _rules_of(section):
@@ -480,7 +507,7 @@ def check_section(section: str, model: BaseModel) -> None:
 
 
 def value_of(spec: Spec, path: str) -> Any:
-    """Return the value of the field with this path, or None if it is unset."""
+    """Return the value of the manifest field at a dotted `path` below `spec`, or None if it is unset."""
     value: Any = spec
     for name in path.split("."):
         if value is None:
@@ -502,7 +529,7 @@ def _value_in_section(section: str, model: BaseModel, path: str) -> Any:
 
 @cache
 def _attribute_name(name: str) -> str:
-    """Return the models' name for a field of the manifest."""
+    """Convert a manifest field's camelCase name into its Python attribute name."""
     return f"{name}_" if keyword.iskeyword(name) else to_snake(name)
 
 

@@ -39,9 +39,11 @@ from backupsync.spec.worker_minimum import minimum_workers, threshold_cause, too
 API_VERSION = "backupsync.dev/v1alpha1"
 KIND = "BackupSyncJob"
 RANDOM_SEED_LABEL: Final = "backupsync.dev/random-seed"
-"""If "true", a script with a chief starts from a seed that is derived from the job's UID instead of 0."""
+"""A label of the job. If "true", a script that runs its own optimizer (`program.chief`) starts from a seed
+that is derived from the job's UID instead of 0."""
 AUTO_SHARDS_LABEL: Final = "backupsync.dev/auto-shards"
-"""If "true", the operator has chosen the number of shards, so a small model may leave some of them empty."""
+"""A label of the job. If "true", the operator has chosen the number of shards, so a small model may leave
+some of them empty."""
 # Metadata that the API server adds. It is ignored, so that the output of `kubectl get -o yaml` is valid.
 SERVER_METADATA: Final = frozenset(
     {
@@ -62,9 +64,9 @@ class RunPolicy(SpecModel):
     this long to exit before a restart, unless a rank has crashed or hangs."""
     backoff_limit: int = Field(default=6, ge=0)
     """Number of crashes of one rank, or of the aggregator, that the job tolerates before it fails. The count
-    resets after 10 minutes and 10 gradients of training. In a DDP job, it limits the number of restarts,
-    and six hours of training give one back. Evictions, preemptions and lost nodes do not count there either,
-    as long as the job trains in between."""
+    resets after 10 minutes and 10 gradients of training. In a DDP job, it limits the number of restarts, and
+    the count falls by one for every six hours of training. Evictions, preemptions and lost nodes do not
+    count, unless a DDP job has not trained since its previous restart."""
     active_deadline_seconds: float | None = Field(default=None, gt=0)
     """Seconds that the job may run before it fails. Time spent suspended does not count."""
     after_loop_seconds: float | None = Field(default=None, gt=0)
@@ -96,13 +98,20 @@ class SecuritySpec(SpecModel):
 
 
 class _Optional(dict[str, Any]):
-    """Marks an optional section, whose validator cannot see `program` if that is invalid."""
+    """The raw `training` section of a manifest, tagged with the model class that must validate it.
+
+    It is used if the script runs its own optimizer (`program.chief` or `program.ddp`), which makes the
+    section optional. The tag is needed because the field's validator cannot see `program` if that is invalid.
+    """
 
     model: type[TrainingSpec]
 
 
 def _training_model(document: Any) -> type[TrainingSpec] | None:
-    """Return the model of `training` if this spec leaves the optimizer to its script."""
+    """Return the model class that validates `training` if the script runs its own optimizer; else None.
+
+    That is so if the spec `document` sets `program.chief` or `program.ddp`.
+    """
     program = value_at(document, "program")
     fields = vars(program) if isinstance(program, ProgramSpec) else program
     if value_at(fields, "ddp") is True:
@@ -142,17 +151,21 @@ class JobSpec(SpecModel):
 
     @property
     def has_chief(self) -> bool:
-        """Whether the script's own optimizer, in a chief, applies the updates."""
+        """Whether a chief, an extra copy of the script, applies the updates with the script's optimizer."""
         return bool(self.program.chief)
 
     @property
     def has_mirrors(self) -> bool:
-        """Whether each shard's part has a second copy on another shard."""
+        """Whether each shard's parameters and optimizer state have a second copy on another shard."""
         return bool(self.aggregation.mirror_shards) and not self.has_chief
 
     @property
     def shards_fail_over(self) -> bool:
-        """Whether the other shards take over from a lost one, from their mirrors or the chief's weights."""
+        """Whether training continues without a return to a checkpoint when a shard is lost.
+
+        Other shards then take over its parameters, from a second copy on another shard or from the chief, the
+        process that runs the script's optimizer.
+        """
         return self.has_mirrors or (self.has_chief and self.aggregation.shard_replicas > 0)
 
     @property
@@ -162,7 +175,11 @@ class JobSpec(SpecModel):
 
     @property
     def averages_gradients(self) -> bool:
-        """Whether the manifest's optimizer steps with the mean gradient of each iteration."""
+        """Whether the optimizer that the manifest declares steps with the mean gradient of each iteration.
+
+        That is not so if the script runs its own optimizer (`program.chief` or `program.ddp`), in mode Async
+        or with local steps.
+        """
         return not any(features.is_on(self, feature) for feature in features.WITHOUT_MEAN_GRADIENT)
 
     @property
@@ -179,7 +196,7 @@ class JobSpec(SpecModel):
 
     @property
     def claim_template(self) -> dict[str, Any] | None:
-        """The template of the checkpoints' claim, from `checkpoint.storage` or from its long form."""
+        """The PVC template for the checkpoints, from `checkpoint.storage` or `volumeClaimTemplate`."""
         size = self.checkpoint.storage
         if size is None:
             return self.checkpoint.volume_claim_template
@@ -189,39 +206,48 @@ class JobSpec(SpecModel):
 
     @property
     def needs_init_container(self) -> bool:
-        """Whether the operator's image prepares the pods of the workers and the chief."""
+        """Whether the pods that run user code need an init container, to install packages or unpack code."""
         return self.installs_packages or self.program.archive is not None
 
     @property
     def installs_packages(self) -> bool:
-        """Whether the pods of workers and the chief install BackupSync when they start."""
+        """Whether the pods that run the user's code install BackupSync when they start."""
         return bool(self.worker.install_backup_sync or self.program.requirements)
 
     @property
     def reference_workers(self) -> int:
-        """The N that the learning rate was tuned for."""
+        """The number of gradients per update that the learning rate was tuned for."""
         return self.training.reference_workers or self.aggregation.workers
 
     @property
     def ticket_size(self) -> int:
-        """The number of examples per ticket."""
+        """The number of examples that a worker trains on for one gradient message.
+
+        That is the batch size times the local steps, the optimizer steps that it takes by itself per message.
+        """
         return self.training.batch_size * self.aggregation.steps
 
     @property
     def batch_sizes(self) -> range:
-        """The batch sizes that a worker may get, in ascending order."""
+        """The batch sizes that a worker may get, ascending from `minBatchSize`, if set, to `batchSize`."""
         training = self.training
         step = training.accumulate * self.worker.process_count
         return range(training.min_batch_size or training.batch_size, training.batch_size + 1, step)
 
     def share_of(self, ticket: int) -> float:
-        """Return a ticket's batch size as a fraction of `batchSize`."""
+        """Return the size of a mini-batch as a fraction of `batchSize`; always 1 without `minBatchSize`.
+
+        `ticket` is the mini-batch's index, which for a smaller mini-batch also encodes its size.
+        """
         full = self.training.batch_size
         return BatchRange.of(ticket, full).size / full if self.training.min_batch_size else 1
 
     @property
     def central_optimizer(self) -> OptimizerSpec:
-        """The optimizer that the aggregator runs."""
+        """The optimizer that the aggregator runs: `training.optimizer`, or with local steps the outer one.
+
+        With local steps, each worker runs `training.optimizer` itself for several steps per update.
+        """
         if self.aggregation.steps == 1:
             return self.training.optimizer
         return self.aggregation.outer_optimizer or _OUTER
@@ -235,7 +261,10 @@ class JobSpec(SpecModel):
 
     @property
     def watched(self) -> dict[str, str]:
-        """The metrics that evaluations must return, keyed by the field that needs each."""
+        """The names of the metrics that the program's evaluation must return, by the field that uses each.
+
+        Those manifest fields are `training.stopWhen` and `checkpoint.best`.
+        """
         rules = {"training.stopWhen": self.training.stop_when, "checkpoint.best": self.checkpoint.best}
         return {field: rule.metric for field, rule in rules.items() if rule is not None}
 
@@ -251,7 +280,10 @@ class JobSpec(SpecModel):
 
     @classmethod
     def optional_sections(cls, document: Any) -> tuple[str, ...]:
-        """Return the required sections that this document may omit or fill in only partly."""
+        """Return the sections, otherwise required, that the spec `document` may omit.
+
+        That is `("training",)` if its script runs its own optimizer (`program.chief` or `program.ddp`).
+        """
         return ("training",) if _training_model(document) else ()
 
     @model_validator(mode="before")
@@ -406,7 +438,11 @@ class BackupSyncJob(SpecModel):
 
     @property
     def labels_when_created(self) -> dict[str, str]:
-        """The labels of a new job. They record that it has no seed, since a stored job has every default."""
+        """The labels for a new job: its own, plus one that asks for a random seed if the job needs one.
+
+        It does if its script runs its own optimizer (`program.chief`) and `training.seed` is unset. The
+        missing seed must be recorded in a label, because the API server fills in the default.
+        """
         unseeded = self.spec.has_chief and "seed" not in self.spec.training.model_fields_set
         return ({RANDOM_SEED_LABEL: "true"} if unseeded else {}) | self.metadata.labels
 
@@ -446,7 +482,7 @@ class NewJob(BackupSyncJob):
 
 
 def _without(given: Any, names: Collection[str]) -> Any:
-    """Remove keys from a mapping; leave other values for validation to reject."""
+    """Return the dict `given` without the keys `names`; anything else is left for validation to reject."""
     if not isinstance(given, dict):
         return given
     return {name: value for name, value in given.items() if name not in names}

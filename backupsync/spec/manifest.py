@@ -52,12 +52,16 @@ class ManifestFile(NamedTuple):
 
     job: BackupSyncJob
     document: dict[str, Any]
-    """The job as written, without defaults."""
+    """The BackupSyncJob as plain data, as it was written and with any overrides applied, but without
+    defaults."""
     others: tuple[dict[str, Any], ...]
 
 
 def manifest_warnings(path: Path) -> list[str]:
-    """Return warnings about values that `kubectl` would read differently. Raises ManifestError."""
+    """Return warnings about YAML values in a manifest file that `kubectl` and BackupSync read differently.
+
+    Raises ManifestError.
+    """
     return kubectl_warnings(read_text(path, ManifestError))
 
 
@@ -107,7 +111,11 @@ def parse_manifest_file(
 
 
 def _only_job(documents: list[Any], source: str) -> Any:
-    """Return the only job among several Kubernetes objects. Raises ManifestError."""
+    """Return the only BackupSyncJob among several Kubernetes objects.
+
+    Raises ManifestError, which names the file as `source`, unless all documents are Kubernetes objects and
+    exactly one is a job.
+    """
     invalid = [
         Problem(f"document {number}", "", "must be a Kubernetes object: a mapping with apiVersion and kind")
         for number, document in enumerate(documents, 1)
@@ -127,5 +135,9 @@ def _only_job(documents: list[Any], source: str) -> Any:
 
 
 def check_manifest(document: Any, source: str = "manifest") -> BackupSyncJob:
-    """Validate an existing job, such as one read from the API server. Raises ManifestError."""
+    """Validate the plain data of an existing job, such as one read from the API server, and return the job.
+
+    The checks that apply only to new jobs are skipped. Raises ManifestError, which names the data as
+    `source`.
+    """
     return check(document, source, BackupSyncJob, ManifestError)

@@ -14,24 +14,29 @@ from backupsync.spec.yaml_loader import YamlProblem, load_yaml
 
 _EXAMPLE: Final = "--set training.optimizer.lr=0.01"
 _PART: Final = re.compile(r"((?:\\.|[^.\[\]\\])+)((?:\[\d+\])*)(?:\.|$)")
-"""One path segment: a key, in which dots are escaped with a backslash, followed by list indices."""
+"""Matches one segment of a `--set` field path: a key, in which dots are escaped with a backslash, followed by
+list indices."""
 _TOP: Final = ("apiVersion", "kind", "metadata", "spec")
 _OUTER: Final = ("spec", "aggregation", "outerOptimizer")
 
 
 class Override(NamedTuple):
-    """One `--set` override."""
+    """A new value for one field of the manifest, from the command line's `--set FIELD=VALUE`."""
 
     path: tuple[str | int, ...]
     value: Any
     argument: str
-    """The argument as the user wrote it."""
+    """The `FIELD=VALUE` text of the `--set` option, for messages and for repeating the command."""
     option: str = ""
-    """The option that the user wrote instead of `--set`, such as `--workers 6`."""
+    """The shorthand option that the user wrote instead of `--set`, such as `--workers 6`; empty if it was
+    `--set`."""
 
     @classmethod
     def parse(cls, argument: str) -> Self:
-        """Parse `FIELD=VALUE`; the path is relative to `spec` by default. Raises BackupSyncError."""
+        """Parse the `FIELD=VALUE` of a `--set` option, whose value is YAML. Raises BackupSyncError.
+
+        FIELD is a dotted path in the manifest, relative to `spec` unless it starts with a top-level key.
+        """
         field, separator, text = argument.partition("=")
         if not separator:
             raise BackupSyncError(f"--set {argument}: has no value; write it as in {_EXAMPLE}")
@@ -52,11 +57,17 @@ class Override(NamedTuple):
 
     @classmethod
     def of(cls, field: str, value: Any) -> Self:
-        """Create an override from an already parsed value. Raises BackupSyncError."""
+        """Create the equivalent of `--set` for the dotted manifest path `field` and a parsed `value`.
+
+        Raises BackupSyncError if the path is malformed.
+        """
         return cls(cls.parse(f"{field}=null").path, value, f"{field}={value}")
 
     def put(self, document: dict[str, Any]) -> None:
-        """Write the value into the document; null removes the field. Raises BackupSyncError."""
+        """Write this `--set` value into the manifest `document`; null removes the field.
+
+        Raises BackupSyncError if the field's path does not fit the manifest.
+        """
         place: Any = document
         for index, key in enumerate(self.path):
             last = index == len(self.path) - 1
@@ -81,7 +92,10 @@ class Override(NamedTuple):
             place = None if last else place[key]
 
     def _path_error(self, index: int, place: Any) -> BackupSyncError:
-        """Return the error for a path that does not fit the document."""
+        """Return the error for a `--set` path whose segment `index` does not exist in the manifest.
+
+        `place` is the value that the segments before it lead to.
+        """
         parent_path = ".".join(map(str, self.path[:index]))
         description = repr(place)
         if isinstance(place, list | dict):
@@ -107,7 +121,10 @@ class Overrides(NamedTuple):
         return cls(tuple(Override.parse(argument) for argument in settings or ()), name)
 
     def applied(self, document: Any) -> Any:
-        """Return a copy of the document with the overrides; leave a non-mapping for validation to reject."""
+        """Return a copy of the parsed manifest `document` with `--set` and `--name` applied.
+
+        Anything but a mapping is returned unchanged, for validation to reject.
+        """
         if self == Overrides() or not isinstance(document, dict):
             return document
         document = copy.deepcopy(document)
@@ -118,7 +135,10 @@ class Overrides(NamedTuple):
         return document
 
     def _outer_defaults(self, document: dict[str, Any]) -> list[Override]:
-        """Return the default outer optimizer's fields, so that overriding one of them keeps the others."""
+        """Return overrides that write out the default `outerOptimizer`, if `--set` changes a field of it.
+
+        Its other fields then keep their defaults.
+        """
         given = {setting.path[3:]: setting.value for setting in self.settings if setting.path[:3] == _OUTER}
         outer_optimizer: Any = document
         for key in _OUTER:
@@ -132,7 +152,7 @@ class Overrides(NamedTuple):
 
     @property
     def as_options(self) -> str:
-        """The overrides as command-line options, each preceded by a space."""
+        """The `--name`, `--set` and shorthand options that repeat these overrides, each after a space."""
         words = [f"--name {shlex.quote(self.name)}"] if self.name is not None else []
         words += [setting.option or f"--set {shlex.quote(setting.argument)}" for setting in self.settings]
         return "".join(f" {word}" for word in words)

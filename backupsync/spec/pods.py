@@ -40,7 +40,7 @@ class WorkerSpec(RoleSpec):
 
     @property
     def process_count(self) -> int:
-        """The number of processes, with Auto resolved."""
+        """The number of processes in each worker, with Auto resolved from its number of GPUs."""
         return resolve_process_count(self.processes, self.template)
 
     @model_validator(mode="before")
@@ -58,7 +58,10 @@ class WorkerSpec(RoleSpec):
 
 
 def resolve_process_count(processes: int | Literal["Auto"] | None, template: dict[str, Any] | None) -> int:
-    """Return the number of processes in a worker with these values of `processes` and `template`."""
+    """Return the number of processes in a worker, given the manifest's `worker.processes` and pod template.
+
+    Auto means one for each GPU of the template, and at least one. None means one.
+    """
     if processes == "Auto":
         return gpus_in(template) or 1
     return processes or 1
@@ -79,7 +82,7 @@ def program_mount_in(template: dict[str, Any] | None) -> str | None:
 
 
 def has_program_volume(template: dict[str, Any] | None) -> bool:
-    """Return whether a pod template has a volume with the name of the program's."""
+    """Return whether a pod template has a volume named `program`, the name used for the user's code."""
     return any(value_at(volume, "name") == PROGRAM_VOLUME for volume in list_at(template, "spec", "volumes"))
 
 
@@ -114,7 +117,11 @@ def value_at(value: Any, *keys: str) -> Any:
 
 
 def check_template(kind: str, given: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Check the top-level shape of a template; the API server validates the contents."""
+    """Return the pod or PVC template `given`; raise ValueError if it has more than `metadata` and `spec`.
+
+    Both must be mappings. The API server validates their contents. `kind` names the type of template in the
+    error message.
+    """
     if stray := sorted(str(key) for key in (given or {}).keys() - {"metadata", "spec"}):
         raise ValueError(f"a {kind} template may only contain metadata and spec, not {', '.join(stray)}")
     for part, inside in (given or {}).items():

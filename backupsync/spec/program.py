@@ -13,7 +13,8 @@ _REQUIREMENT = re.compile(
     rf"[A-Za-z0-9][\w.-]*(\[[\w, .-]+\])? *({_VERSION}( *, *{_VERSION})*|@ *[^\s;]+)?( *;.+)?"
     r"|(\.{0,2}/|[a-z][a-z+]*://)\S+"
 )
-"""A name with extras, versions or a URL, and markers; or a path or URL alone."""
+"""Matches a pip requirement: a name with optional extras, versions or URL, and markers; or a path or URL
+alone."""
 _OBJECT_NAME = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*$"
 """The name of a Kubernetes object, which is a DNS subdomain (RFC 1123)."""
 
@@ -73,7 +74,7 @@ class ProgramSpec(SpecModel):
 
     @property
     def target(self) -> str | None:
-        """The script or the module that runs as `__main__`; None for a Program."""
+        """The script or the module that runs as `__main__`; None if the code is a class (`entrypoint`)."""
         return self.script or self.module
 
     @field_validator("requirements", mode="before")

@@ -12,7 +12,7 @@ _SUFFIXES: Final = {
     **{suffix: Decimal(1000) ** power for power, suffix in enumerate("kMGTPE", 1)},
     **{suffix: Decimal(1000) ** -power for power, suffix in enumerate("mun", 1)},
 }
-"""Suffixes of quantities (Kubernetes API reference, Quantity)."""
+"""The factor for each suffix of a Kubernetes quantity, such as 1024 for `Ki` (API reference, Quantity)."""
 _QUANTITY: Final = re.compile(rf"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+|{'|'.join(_SUFFIXES)})?")
 
 

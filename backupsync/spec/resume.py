@@ -10,11 +10,11 @@ from backupsync.errors import BackupSyncError
 from backupsync.spec.job import JobSpec
 
 WITH_REPLACE: Final = "start over with --replace"
-"""How the command line starts a job from the beginning."""
+"""The advice that ends an error about a refused resume: how to start the job from the beginning instead."""
 
 
 class FixedSettings(Struct, frozen=True, kw_only=True):
-    """The settings that stay as they were when training began. Checkpoints store them."""
+    """The manifest settings that must not change when a job resumes. Checkpoints store them."""
 
     seed: int
     local_steps: int
@@ -28,7 +28,11 @@ class FixedSettings(Struct, frozen=True, kw_only=True):
 
 
 def check_same_kind(name: str, spec: JobSpec, before: JobSpec) -> None:
-    """Raise BackupSyncError for another kind of job, which could not read the checkpoints."""
+    """Raise BackupSyncError if a resume turns `program.ddp` or `program.chief` on or off.
+
+    These settings make the script run its own optimizer and write its own checkpoints, so a job of another
+    kind could not read the checkpoints.
+    """
     for field, preposition, what in (("ddp", "in", "DDP mode"), ("chief", "with", "a chief")):
         is_set = bool(getattr(spec.program, field))
         if is_set != bool(getattr(before.program, field)):
@@ -50,7 +54,10 @@ def check_fixed_settings(
 
 
 def _check_seed(name: str, spec: JobSpec, before: FixedSettings, start_over: str) -> None:
-    """Another seed would reshuffle the data, repeating some examples of this epoch and skipping others."""
+    """Raise BackupSyncError if a resumed job has another seed.
+
+    That would reshuffle the data, repeating some examples of this epoch and skipping others.
+    """
     seed = spec.training.seed
     if seed != before.seed:
         raise BackupSyncError(
@@ -60,7 +67,10 @@ def _check_seed(name: str, spec: JobSpec, before: FixedSettings, start_over: str
 
 
 def _check_local_steps(name: str, spec: JobSpec, before: FixedSettings) -> None:
-    """Tickets and the learning rate schedule are counted in local steps."""
+    """Raise BackupSyncError if a resumed job has another value of `localSteps`.
+
+    The position in the data and the learning rate schedule are counted in units that depend on it.
+    """
     steps = spec.aggregation.steps
     if steps != before.local_steps:
         raise BackupSyncError(
@@ -82,7 +92,7 @@ def _check_best(name: str, spec: JobSpec, best: Best | None) -> None:
 
 
 def _check_initial_weights(name: str, spec: JobSpec, before: FixedSettings, start_over: str) -> None:
-    """New initial weights would be ignored."""
+    """Raise BackupSyncError if a resumed job names other weights in `initFrom`, which would be ignored."""
     weights = spec.training.init_from
     if weights is not None and before.init_from not in (weights, str(Path(weights).expanduser().absolute())):
         raise BackupSyncError(

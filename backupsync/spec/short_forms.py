@@ -8,23 +8,28 @@ from backupsync.spec.job import AUTO_SHARDS_LABEL, BackupSyncJob, JobSpec
 
 
 def with_claim_template(job: BackupSyncJob) -> BackupSyncJob:
-    """Return the job with a volumeClaimTemplate in the place of `checkpoint.storage`."""
+    """Return the job with the shorthand `checkpoint.storage`, if set, expanded to a volumeClaimTemplate."""
     if job.spec.checkpoint.storage is None:
         return job
     return _with_fields(job, "checkpoint", storage=None, volume_claim_template=job.spec.claim_template)
 
 
 def auto_shard_count(spec: JobSpec) -> int:
-    """Return the number of shards that Auto stands for when a cluster job starts; 1 means none."""
+    """Return the number of shards that `aggregation.shards: Auto` stands for when a cluster job starts.
+
+    Shards are processes that each hold a part of the parameters. There is one per worker, backups included,
+    up to `MAX_SHARDS`. 1 means none, as when the job's other settings rule them out.
+    """
     count = min(spec.aggregation.total, MAX_SHARDS)
     return count if features.accepts(spec, {features.SHARDS.path: count}) else 1
 
 
 def with_shards(job: BackupSyncJob, count: int) -> BackupSyncJob:
-    """Return the job with this number of mirrored shards in the place of `shards: Auto`.
+    """Return the job with `count` parameter server shards in the place of `shards: Auto`; 1 means none.
 
-    A label tells the aggregator that the user did not choose the number. Unlike a field, it is accepted by
-    images of any age.
+    Each gets a mirror (a standby copy) unless the job has turned mirrors off, or its script runs its own
+    optimizer (`program.chief`). A label tells the aggregator that the user did not choose the number. Unlike
+    a field, it is accepted by images of any age.
     """
     if count <= 1:
         return _with_fields(job, "aggregation", shards=None)

@@ -21,9 +21,11 @@ JobName = Annotated[
     str, StringConstraints(pattern=r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", min_length=1, max_length=45)
 ]
 SIZE_PATTERN: Final = "^(0*[1-9][0-9]*([.][0-9]+)?|0*[.]0*[1-9][0-9]*)([KMGTPE]i|[kMGTPE])$"
-"""A positive quantity with a unit. Kubernetes would read 10 as ten bytes, and 10m as a hundredth of one."""
+"""Matches a valid `checkpoint.storage`: a positive quantity with a unit, such as 10Gi. Kubernetes would read
+10 as ten bytes, and 10m as a hundredth of one."""
 DEFAULT_EVERY_ITERATIONS: Final = 100
-"""Applies only without `everySeconds`, so the model fills it in, and the API server does not."""
+"""The default of `everyIterations`. It applies only without `everySeconds`, so the model fills it in, and the
+API server does not."""
 
 
 class WarmStartSpec(SpecModel):
@@ -99,13 +101,14 @@ class CheckpointSpec(SpecModel):
     local run ignores it."""
     volume_claim_template: dict[str, Any] | None = None
     """On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints. Use it
-    instead of `storage` to choose a StorageClass or access modes. In a job with a chief, the claim holds the
-    chief's working directory. In a DDP job it holds that of worker 0, or with ReadWriteMany of all workers.
-    """
+    instead of `storage` to choose a StorageClass or access modes. In a job with a chief (the copy of the
+    script that runs the optimizer), the claim holds the chief's working directory. In a DDP job it holds that
+    of worker 0, or with ReadWriteMany of all workers."""
     run_directory: str | None = Field(default=None, max_length=63, pattern=r"^[a-z0-9][a-z0-9-]*$")
-    """With a chief or in a DDP job, the name of the working directory on that claim; by default the job's
-    UID, or `resumeFrom`. `submit --replace` sets it to the earlier job's, and `backupsync checkpoints` lists
-    the others. It brings only the files: to continue a job, use `resumeFrom`."""
+    """For a script that runs its own optimizer, with or without DDP, the name of its working directory on the
+    checkpoint volume; by default the job's UID, or `resumeFrom`. `submit --replace` sets it to the earlier
+    job's, and `backupsync checkpoints` lists the other directories. An earlier job's directory provides only
+    its files: to continue a job, use `resumeFrom`."""
 
     @field_validator("every_iterations")
     @classmethod
@@ -137,5 +140,5 @@ class TraceSpec(SpecModel):
 
     @property
     def limit_bytes(self) -> int:
-        """The limit in bytes."""
+        """The maximum size of the trace (`limitMebibytes`), in bytes."""
         return self.limit_mebibytes << 20

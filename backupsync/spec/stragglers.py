@@ -12,38 +12,39 @@ from pydantic import Field, model_validator
 from backupsync.spec.validation import SpecModel
 
 FULL_BATCH_SHARE: Final = 4
-"""One ticket in this many is computed to completion even when late, to get uncensored step times."""
+"""One in this many mini-batches is computed to the end even if it is late. Those give step times that are not
+cut short for slow workers."""
 
 
 class StragglerMode(StrEnum):
     """What the job does about stragglers."""
 
     OBSERVE = "Observe"
-    """Report them."""
+    """Report stragglers."""
     DRY_RUN = "DryRun"
-    """Also report the remediation that Enforce would apply."""
+    """Report stragglers, and the restart or replacement that Enforce would apply."""
     ENFORCE = "Enforce"
-    """Restart or replace them."""
+    """Restart or replace stragglers."""
 
 
 class StragglerRule(StrEnum):
     """How the job decides that a slow worker should be replaced."""
 
     BREAK_EVEN = "BreakEven"
-    """Once it has cost the job twice as much time as a replacement costs."""
+    """Replace a worker once it has cost the job twice as much time as a replacement costs."""
     THRESHOLD = "Threshold"
-    """Once it has exceeded the thresholds in `slow` for several metrics windows."""
+    """Replace a worker once it has exceeded the thresholds in `slow` for several metrics windows."""
 
 
 class WindowSpec(SpecModel):
     """The period over which step times are compared. Windows are consecutive and do not overlap."""
 
     iterations: int = Field(default=60, ge=4)
-    """Minimum number of iterations in a window. Shorter windows detect stragglers sooner, but raise far more
-    false alarms.
-    """
+    """Minimum number of iterations in a window, the period over which step times are compared. Shorter
+    windows detect stragglers sooner, but raise far more false alarms."""
     seconds: float = Field(default=120.0, gt=0)
-    """Minimum duration of a window in seconds. It must be long enough for Prometheus to scrape it."""
+    """Minimum duration in seconds of a window, the period over which step times are compared. It must be long
+    enough for Prometheus to scrape it."""
     samples: int = Field(default=5, ge=1)
     """Minimum number of timed mini-batches that a worker needs in a window to be evaluated. One mini-batch in
     four is timed: it is computed to completion even when late."""
@@ -60,18 +61,18 @@ class WindowSpec(SpecModel):
 
 
 class SlowSpec(SpecModel):
-    """A worker is slow in a window if its median busy time exceeds all three of these thresholds."""
+    """A worker is slow in a metrics window if its median step time exceeds all three of these thresholds."""
 
     ratio: float = Field(default=1.5, gt=1, le=100)
     """Threshold for a worker's busy time (its time per mini-batch), as a multiple of the other workers'
     median.
     """
     deviations: float = Field(default=3.0, ge=0, le=100)
-    """Threshold in robust standard deviations (1.4826 × MAD) above the other workers' median. It prevents
-    false alarms when busy times vary widely by nature."""
+    """Threshold for a worker's step time, in robust standard deviations (1.4826 × MAD) above the other
+    workers' median. It prevents false alarms when step times vary widely by nature."""
     floor_seconds: float = Field(default=0.01, ge=0)
-    """Threshold in seconds above the other workers' median. It prevents false alarms when iterations take
-    only milliseconds."""
+    """Threshold for a worker's step time, in seconds above the other workers' median. It prevents false
+    alarms when iterations take only milliseconds."""
 
 
 class LateSpec(SpecModel):
@@ -83,12 +84,15 @@ class LateSpec(SpecModel):
     """
 
     minimum: float = Field(default=0.5, ge=0, lt=1)
-    """Lower bound of the threshold, as a fraction of iterations."""
+    """Lower bound of the threshold for how often a slow worker's gradient must also be among the last to
+    arrive, as a fraction of iterations."""
     factor: float = Field(default=1.5, gt=0, le=100)
-    """Threshold as a multiple of the fraction of iterations in which a healthy worker is late."""
+    """Threshold for how often a slow worker's gradient must also be among the last to arrive, as a multiple
+    of how often a healthy worker's is."""
     maximum: float = Field(default=0.9, gt=0, lt=1)
-    """Upper bound of the threshold, as a fraction of iterations. With many backup workers, the threshold
-    would otherwise reach 1 and never be exceeded."""
+    """Upper bound of the threshold for how often a slow worker's gradient must also be among the last to
+    arrive, as a fraction of iterations. With many backup workers, the threshold would otherwise reach 1 and
+    never be exceeded."""
 
     @model_validator(mode="after")
     def _minimum_below_maximum(self) -> Self:
@@ -98,16 +102,14 @@ class LateSpec(SpecModel):
 
 
 class PatienceSpec(SpecModel):
-    """Number of consecutive windows in which a worker must be slow to count as a straggler."""
+    """Number of consecutive metrics windows in which a worker must be slow to count as a straggler."""
 
     with_slack: int = Field(default=6, ge=1, le=1000)
-    """Slow windows in a row that make a straggler while at most b workers are slow, so that the backup
-    workers still cover for them.
-    """
+    """Consecutive metrics windows in which a worker must be slow to count as a straggler while at most b
+    workers are slow, so that the backup workers still cover for them."""
     without_slack: int = Field(default=3, ge=1, le=1000)
-    """Slow windows in a row that make a straggler while more than b workers are slow, so that every iteration
-    waits for one of them.
-    """
+    """Consecutive metrics windows in which a worker must be slow to count as a straggler while more than b
+    workers are slow, so that every iteration waits for one of them."""
 
     @model_validator(mode="after")
     def _without_slack_not_longer(self) -> Self:
@@ -124,22 +126,26 @@ class RecoverySpec(SpecModel):
     """When a straggler counts as recovered."""
 
     ratio: float = Field(default=1.2, gt=1, le=100)
-    """Multiple of the other workers' median below which the busy time must stay. It must be lower than
-    slow.ratio, to prevent flapping. If another threshold in `slow` is higher, it is reduced in the same
-    proportion."""
+    """To recover, a straggler's step time must stay below this multiple of the other workers' median. It must
+    be lower than slow.ratio, to prevent flapping. If another threshold in `slow` is higher, it is reduced in
+    the same proportion."""
     windows: int = Field(default=2, ge=1, le=1000)
-    """Consecutive healthy windows after which a straggler has recovered, or paused remediation resumes."""
+    """Consecutive healthy metrics windows after which a straggler has recovered, or paused restarts and
+    replacements resume."""
 
 
 class CooldownSpec(SpecModel):
-    """The pause after a rank is remediated: seconds × factor^(remediations in the budget period - 1)."""
+    """The pause after a slow rank is restarted or replaced, before that may happen to it again.
+
+    It is seconds × factor^(its restarts and replacements in the budget period - 1), at most maximumSeconds.
+    """
 
     seconds: float = Field(default=600.0, gt=0)
-    """Cooldown in seconds after the first remediation."""
+    """Seconds after a rank's first restart or replacement before it may get another."""
     factor: float = Field(default=2.0, ge=1, le=100)
-    """Factor by which the cooldown grows with each further remediation."""
+    """Factor by which the pause between a rank's restarts or replacements grows with each further one."""
     maximum_seconds: float = Field(default=7200.0, gt=0)
-    """Maximum cooldown in seconds."""
+    """Longest pause in seconds between a rank's restarts or replacements."""
 
     @model_validator(mode="after")
     def _seconds_below_maximum(self) -> Self:
@@ -151,14 +157,15 @@ class CooldownSpec(SpecModel):
 
 
 class BudgetSpec(SpecModel):
-    """Limits the number of remediations within a sliding period, so that false alarms do little harm."""
+    """Limits restarts and replacements of slow workers per period, so that false alarms do little harm."""
 
     per_rank: int = Field(default=3, ge=1, le=100)
-    """Maximum number of remediations of one rank per period."""
+    """Maximum number of restarts and replacements of one slow rank within `periodSeconds`."""
     per_job: int = Field(default=10, ge=1, le=100)
-    """Maximum number of remediations in the whole job per period."""
+    """Maximum number of restarts and replacements of slow workers in the whole job within `periodSeconds`."""
     period_seconds: float = Field(default=21600.0, gt=0)
-    """Length of the sliding period in seconds."""
+    """Length in seconds of the sliding period within which restarts and replacements of slow workers are
+    counted."""
 
     @model_validator(mode="after")
     def _rank_within_job(self) -> Self:
@@ -171,20 +178,18 @@ class BudgetSpec(SpecModel):
 
 
 class BreakerSpec(SpecModel):
-    """The circuit breaker pauses remediation when many workers slow down at once."""
+    """The circuit breaker pauses restarts and replacements when many workers slow down at once."""
 
     share: float = Field(default=0.4, gt=0, lt=0.5)
-    """Remediation pauses while more than this fraction of all workers, and more than b + 1, are slow. It must
-    be below 0.5, at which the median itself would be slow.
-    """
+    """Restarts and replacements of slow workers pause while more than this fraction of all workers, and more
+    than b + 1, are slow. It must be below 0.5, at which the median itself would be slow."""
     slowdown: float = Field(default=1.5, gt=1, le=100)
-    """Remediation pauses when iterations take this many times their usual time and no single worker is
-    slow.
-    """
+    """Restarts and replacements of slow workers pause when iterations take this many times their usual time
+    and no single worker is slow."""
 
 
 class SurgeSpec(SpecModel):
-    """A replacement runs alongside the slow worker until it delivers its first gradient."""
+    """Settings for a slow worker's replacement, which runs alongside it until delivering a first gradient."""
 
     pending_seconds: float = Field(default=300.0, gt=0)
     """Seconds that a replacement may wait for a node before it is withdrawn and the old pod is kept. An
@@ -208,34 +213,35 @@ class StragglerSpec(SpecModel):
     """
     replacement_seconds: float | None = Field(default=None, gt=0)
     """Under the rule BreakEven, the time in seconds that a replacement is taken to cost. If unset, it is the
-    time for which a replacement stops training, and at least 30. Only a DDP job stops.
-    """
+    time for which a replacement stops training, and at least 30. Only a DDP job stops training for a
+    replacement."""
     window: WindowSpec = WindowSpec()
     """The metrics window: the period over which the workers' step times are compared."""
     slow: SlowSpec = SlowSpec()
-    """For the rule Threshold, the limits above which a worker is slow in a window."""
+    """For the rule Threshold, the step times above which a worker is slow in a metrics window."""
     late: LateSpec = LateSpec()
     """How often a slow worker's gradient must also be among the last to arrive."""
     patience: PatienceSpec = PatienceSpec()
-    """Number of consecutive windows in which a worker must be slow to count as a straggler."""
+    """Number of consecutive metrics windows in which a worker must be slow to count as a straggler."""
     recovery: RecoverySpec = RecoverySpec()
     """When a straggler counts as recovered."""
     warm_up_windows: int = Field(default=3, ge=1, le=1000)
-    """Number of windows before a worker is evaluated, the first of which is always partial. The count
-    restarts when the worker starts, restarts or takes over, and for all workers when the aggregator restarts
-    or N or b changes."""
+    """Number of metrics windows before a worker's speed is judged, the first of which is always partial. The
+    count restarts when the worker starts, restarts or takes over from one that it replaces, and for all
+    workers when the aggregator restarts or N or b changes."""
     minimum_peers: int = Field(default=4, ge=2, le=1000)
-    """Minimum number of other workers that a worker must be compared with for the thresholds to apply."""
+    """Minimum number of other workers that a worker must be compared with for the thresholds in `slow` to
+    apply."""
     cooldown: CooldownSpec = CooldownSpec()
     """The pause between two remediations (restarts or replacements) of the same rank."""
     budget: BudgetSpec = BudgetSpec()
-    """Limits the number of remediations within a sliding period."""
+    """Limits the number of restarts and replacements of slow workers within a sliding period."""
     breaker: BreakerSpec = BreakerSpec()
-    """Pauses remediation while the whole job is slow."""
+    """Pauses restarts and replacements of slow workers while the whole job is slow."""
     restart_first: bool = True
-    """Whether to restart a straggler in place before replacing it, while spare backups remain. A restart
-    keeps the node and takes only seconds. The rule BreakEven tries one only if the evidence points to the
-    process."""
+    """Whether to restart a straggler in place before replacing it, while backup workers cover for all slow
+    workers. A restart keeps the node and takes only seconds. The rule BreakEven tries one only if the
+    process, rather than its node, seems to be the cause."""
     surge: SurgeSpec = SurgeSpec()
     """Settings for replacements, which start before the slow worker is stopped."""
     stale_seconds: float = Field(default=60.0, gt=0)
@@ -243,12 +249,12 @@ class StragglerSpec(SpecModel):
     intervals."""
     annotate_nodes: bool = False
     """On a cluster, whether to annotate the nodes on which stragglers were detected, for other tools to read.
-    The annotation is removed when the suspicion has decayed. Requires stragglers.annotateNodes in the Helm
-    chart."""
+    The annotation is removed once the node is no longer suspected of being slow. Requires
+    stragglers.annotateNodes in the Helm chart."""
 
     @property
     def tuned_thresholds(self) -> tuple[str, ...]:
-        """The sections of the rule Threshold that differ from their defaults."""
+        """The names of those of `slow`, `late`, `patience` and `recovery` that are not at their default."""
         sections = ("slow", "late", "patience", "recovery")
         fields = StragglerSpec.model_fields
         return tuple(name for name in sections if getattr(self, name) != fields[name].default)

@@ -17,7 +17,7 @@ _REDISTRIBUTE: Final = {features.REDISTRIBUTE.path: features.REDISTRIBUTE.operan
 
 
 def if_accepted(spec: Spec, changes: Changes) -> dict[str, Any]:
-    """Return the changes if the job accepts all of them together, and otherwise none."""
+    """Return `changes` if all of them together are compatible with the job's features, else an empty dict."""
     return dict(changes) if features.accepts(spec, changes) else {}
 
 
@@ -53,9 +53,11 @@ def allows_adaptive_wait(spec: Spec) -> bool:
 
 
 def adaptive_wait_for_balancing(spec: Spec, backups: int) -> dict[str, Any]:
-    """Recommend `adaptiveWait` to a job with balanced batches and backup workers, even if it is false.
+    """Return the change that turns on `adaptiveWait` for a job whose slower workers get smaller batches.
 
-    Balanced workers finish together, so the job would otherwise drop the gradients of fast workers too.
+    Such workers finish together, so the job would otherwise drop the gradients of fast workers too. It
+    applies even if the field is false. It is empty if `backups`, the number of backup workers, is 0, or if
+    the field is on or not allowed.
     """
     if not backups or is_on(spec, features.ADAPTIVE_WAIT):
         return {}
@@ -63,19 +65,31 @@ def adaptive_wait_for_balancing(spec: Spec, backups: int) -> dict[str, Any]:
 
 
 def adaptive_wait_for_costly_batches(spec: Spec) -> dict[str, Any]:
-    """Recommend waiting for costly mini-batches, and requeuing the late ones, which is then the default."""
+    """Return the manifest changes that turn on `adaptiveWait`, so that slow mini-batches are not dropped.
+
+    They also remove `droppedBatches`, whose default with `adaptiveWait` is Requeue. They are empty if the job
+    cannot use `adaptiveWait`.
+    """
     return if_accepted(spec, _ADAPTIVE_WAIT | {"aggregation.droppedBatches": None})
 
 
 def overlap_forward(spec: Spec) -> dict[str, Any]:
-    """Recommend `overlapForward`, unless the job has set it, or its workers have several processes."""
+    """Return the manifest change that turns on `overlapForward`.
+
+    It is empty if the job has set the field, cannot use it, or has several processes per worker.
+    """
     if value_of(spec, features.OVERLAP_FORWARD.path) is not None or _process_count(spec) > 1:
         return {}
     return if_accepted(spec, {features.OVERLAP_FORWARD.path: True})
 
 
 def balancing(spec: Spec, min_batch_size: int, backups: int) -> dict[str, Any]:
-    """Recommend balanced batches down to `min_batch_size`, which is a multiple of `micro_batches`."""
+    """Return the manifest changes that give slower workers smaller batches, down to `min_batch_size`.
+
+    That size must be a multiple of `micro_batches(spec)`. If `backups`, the number of backup workers, is not
+    0, they also turn on `adaptiveWait` where it is allowed. The result is empty if the job already has
+    `minBatchSize`, or cannot use it.
+    """
     if is_on(spec, features.MIN_BATCH_SIZE):
         return {}
     changes = {features.MIN_BATCH_SIZE.path: min_batch_size} | adaptive_wait_for_balancing(spec, backups)
@@ -89,7 +103,10 @@ def micro_batches(spec: Spec) -> int:
 
 
 def process_per_gpu(spec: Spec) -> dict[str, Any]:
-    """Recommend one process per GPU, with the changes that let the processes share a mini-batch evenly."""
+    """Return the manifest changes that give each GPU of a worker its own process.
+
+    They also round the batch sizes if needed, so that the processes can share a mini-batch evenly.
+    """
     changes: dict[str, Any] = {features.SEVERAL_PROCESSES.path: "Auto"}
     if is_on(spec, features.CHIEF) or is_on(spec, features.DDP):
         return if_accepted(spec, changes)  # the script chooses its device and its batch size
@@ -113,26 +130,33 @@ def idle_gpus_remedy(spec: Spec) -> str:
 
 
 def int8_compression(spec: Spec) -> dict[str, Any]:
-    """Recommend Int8 to a job that does not compress yet."""
+    """Return the manifest change that turns on Int8 compression; empty if the job compresses or cannot."""
     if is_on(spec, features.COMPRESSION):
         return {}
     return if_accepted(spec, {features.COMPRESSION.path: "Int8"})
 
 
 def redistribution(spec: Spec) -> dict[str, Any]:
-    """Recommend the policy Redistribute to a job that waits for missing workers, as it does by default."""
+    """Return the manifest change with which live workers compute the mini-batches of missing ones.
+
+    It sets `belowQuorum.policy: Redistribute`, and is empty unless the job allows that and now has the
+    default policy, Wait.
+    """
     if value_of(spec, features.REDISTRIBUTE.path) not in (None, BelowQuorum.WAIT):
         return {}
     return if_accepted(spec, _REDISTRIBUTE)
 
 
 def full_updates(spec: Spec) -> dict[str, Any]:
-    """Recommend the policy with which a job that has shrunk keeps N mini-batches in every update."""
+    """Return the change of `belowQuorum.policy` that keeps updates at full size while workers are missing.
+
+    That is Redistribute (live workers compute the missing mini-batches) if the job allows it, and else Wait.
+    """
     return if_accepted(spec, _REDISTRIBUTE) or {features.REDISTRIBUTE.path: BelowQuorum.WAIT.value}
 
 
 def backup_worker(spec: Spec) -> dict[str, Any]:
-    """Recommend a backup worker to a job that has none, unless its mode has no use for one."""
+    """Return the manifest change that adds a backup worker; empty if the job has one or cannot use one."""
     has_other_mode = value_of(spec, "aggregation.mode") not in (None, Mode.BACKUP_SYNC)
     if has_other_mode or value_of(spec, "aggregation.backupWorkers"):
         return {}
@@ -145,7 +169,7 @@ def allows_shards(spec: Spec) -> bool:
 
 
 def allows_local_steps(spec: Spec) -> bool:
-    """Return whether local steps may be recommended, together with the removal of what they exclude."""
+    """Whether the job could use `localSteps` if it dropped conflicting settings such as `adaptiveWait`."""
     excluded = (
         features.ADAPTIVE_WAIT,
         features.OVERLAP_FORWARD,
@@ -162,6 +186,10 @@ def _process_count(spec: Spec) -> int:
 
 
 def kept_by_ddp_mode(what: str, *, or_chief: bool = False) -> str:
-    """Return the sentence that ends the refusal of something that a training script can keep."""
+    """Return a hint for an error message, which says that in DDP mode a script can keep its own `what`.
+
+    With `or_chief`, it adds that the same holds with `program.chief`, where an extra copy of the script runs
+    the script's own optimizer.
+    """
     sentence = f"DDP mode (spec.program.ddp) keeps a script's own {what}"
     return f"{sentence}, and so does a chief (spec.program.chief)" if or_chief else sentence

@@ -20,7 +20,8 @@ _NO_TEXT: Final = {
 
 _INVISIBLE: Final = "\u00a0\u00ad\u200b\u200c\u200d\u200e\u200f\u202f\u2060\ufeff"
 _UNSEEN: Final = re.compile(f"[{_INVISIBLE}\x85\u1680\u2000-\u200a\u2028-\u202e\u205f-\u2069\u3000]")
-"""All blank or invisible characters. Those not in `_INVISIBLE` are allowed anywhere in a value."""
+"""Matches any blank or invisible Unicode character other than ASCII whitespace. Those not in `_INVISIBLE` are
+allowed anywhere in a YAML value."""
 _AS_SYNTAX: Final = re.compile(rf"^(?:-|[\w./-]+:){_UNSEEN.pattern}")
 _BEFORE_COMMENT: Final = re.compile(f"{_UNSEEN.pattern}# ")
 _QUOTES: Final = "\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb\u2039\u203a"
@@ -32,7 +33,10 @@ _GROUPED: Final = re.compile(r"[-+]?\d{1,3}([,.' ])\d{3}(\1\d{3})+|[-+]?\d{1,3}(
 
 
 def decode(data: bytes) -> str:
-    """Return the text of a file with Unix line endings. Raises ValueError with cause and remedy."""
+    """Decode a text file's bytes as UTF-8 or UTF-16, and convert its line endings to Unix ones.
+
+    Raises ValueError with the cause and a remedy.
+    """
     if kind := next((kind for begin, kind in _NO_TEXT.items() if data.startswith(begin)), None):
         raise ValueError(f"is {kind}")
     if data.startswith(_UTF32_MARKS):
@@ -64,7 +68,10 @@ def _undecodable(data: bytes, error: UnicodeDecodeError) -> str:
 
 
 def describe_lookalike(text: str) -> str:
-    """Describe the first look-alike character and its remedy; return "" if there is none."""
+    """Describe a character in `text` that only looks like an ASCII space, quote or dash, and its fix.
+
+    Return "" if there is none.
+    """
     unseen = "".join(_UNSEEN.findall(text))
     for kind, wanted in ((unseen, "a plain space, or delete it"), (_QUOTES, "\" or '"), (_DASHES, "-")):
         lookalike = next((character for character in text if character in kind), None)
@@ -80,12 +87,18 @@ def has_invisible(text: str) -> bool:
 
 
 def without_invisible(line: str) -> set[str]:
-    """Return the line with its invisible characters replaced by spaces, and removed; empty if it has none."""
+    """Return two variants of `line`: with its invisible characters replaced by spaces, and removed.
+
+    The set is empty if it has none.
+    """
     return {_UNSEEN.sub(" ", line), _UNSEEN.sub("", line)} - {line}
 
 
 def hides_syntax(text: str, *, begins_line: bool) -> bool:
-    """Whether an unquoted text would be a key, a list item or a comment if it had a plain space."""
+    """Whether unquoted YAML text has a look-alike space that hides a key, a list item or a comment.
+
+    Keys and list items are checked only with `begins_line`, which says that the text is first on its line.
+    """
     return bool(_BEFORE_COMMENT.search(text) or (begins_line and _AS_SYNTAX.match(text)))
 
 

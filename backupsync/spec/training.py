@@ -22,11 +22,12 @@ class Scaling(StrEnum):
 
     NONE = "None"
     LINEAR = "Linear"
-    """lr × k / referenceWorkers (the paper's 0.045·N)."""
+    """lr × k / referenceWorkers for an update of k gradients (0.045·N in Chen et al.)."""
     SQRT = "Sqrt"
-    """lr × sqrt(k / referenceWorkers)."""
+    """lr × sqrt(k / referenceWorkers) for an update of k gradients."""
     ADAPTIVE = "Adaptive"
-    """lr × the gain of k gradients over referenceWorkers, estimated from gradient noise (AdaScale)."""
+    """lr × how many times more progress an update makes with k gradients than with referenceWorkers, as
+    estimated from gradient noise (AdaScale)."""
 
 
 class ParameterGroup(SpecModel):
@@ -67,7 +68,10 @@ class OptimizerSpec(SpecModel):
 
 
 def steps_elementwise(spec: OptimizerSpec) -> bool:
-    """Whether every group can be stepped in slices."""
+    """Whether every parameter group's optimizer updates each element independently, as Adam and SGD do.
+
+    A tensor can then be stepped in separate slices.
+    """
     return {spec.name, *(group.name or spec.name for group in spec.groups)} <= ELEMENTWISE
 
 
@@ -201,8 +205,8 @@ class TrainingSpec(SpecModel):
     accumulate: int = Field(default=1, ge=1)
     """Number of micro-batches per mini-batch (gradient accumulation). It must divide batchSize."""
     seed: int = Field(default=0, ge=0, lt=2**63)
-    """Random seed. Together with the mini-batch's index, it determines every random number in the job.
-    If a job with a chief omits it, `run` and `submit` add the label `backupsync.dev/random-seed: "true"`,
+    """Random seed. Together with the mini-batch's index, it determines every random number in the job. If a
+    job with `program.chief` omits it, `run` and `submit` add the label `backupsync.dev/random-seed: "true"`,
     with which a script that sets no seed gets a new one in each job."""
     optimizer: OptimizerSpec
     """The optimizer. It runs in the aggregator or, with `aggregation.localSteps`, in each worker."""
@@ -212,8 +216,9 @@ class TrainingSpec(SpecModel):
     """Linear warm-up of the learning rate."""
     scaling: Scaling = Scaling.NONE
     """How the learning rate scales with the number of gradients (k) in an update. Linear multiplies it by k /
-    referenceWorkers, and Sqrt by the square root of that. Adaptive uses a gain estimated from gradient noise
-    (the square root for Adam-like optimizers), and advances step-based schedules by the same gain."""
+    referenceWorkers, and Sqrt by the square root of that. Adaptive multiplies it by AdaScale's gain ratio,
+    estimated from gradient noise (the square root for Adam-like optimizers), and advances step-based
+    schedules by the same ratio."""
     reference_workers: int | None = Field(default=None, ge=1)
     """Number of workers that `optimizer.lr` was tuned for; defaults to `aggregation.workers`."""
     clip_norm: float | None = Field(default=None, gt=0)
@@ -265,18 +270,26 @@ class TrainingSpec(SpecModel):
 
 
 def training_errors(kind: ScriptJob) -> dict[str, str]:
-    """Return the error for each attribute of `TrainingSpec` that this kind of job leaves to its script."""
+    """Return, by field of `TrainingSpec`, the error for setting one that the user's script decides.
+
+    `kind` is a kind of job whose script runs its own optimizer: with `program.chief`, or with `program.ddp`.
+    """
     errors = {name: kind.error(f"training.{to_camel(name)}") for name in TrainingSpec.model_fields}
     return {name: error for name, error in errors.items() if error}
 
 
 CHIEF_ERRORS: Final = training_errors(CHIEF_JOB)
 OWNED_BY_SCRIPT: Final = frozenset(CHIEF_ERRORS)
-"""The fields of `training` that a job with a chief takes from its script."""
+"""The fields of `training` that a manifest may not set with `program.chief`, because the user's script then
+runs its own optimizer and decides them."""
 
 
 class ChiefTrainingSpec(TrainingSpec):
-    """`training` in a job with a chief. The fields that the script owns have values that nothing applies."""
+    """The `training` section of a job whose script runs its own optimizer (`program.chief`).
+
+    The script sets the optimizer, batch size etc., so those fields hold placeholder values that are never
+    used.
+    """
 
     batch_size: int = 1
     optimizer: OptimizerSpec = OptimizerSpec(lr=1.0)
@@ -284,7 +297,10 @@ class ChiefTrainingSpec(TrainingSpec):
     @field_validator(*OWNED_BY_SCRIPT)
     @classmethod
     def _left_to_the_script(cls, given: Any, info: ValidationInfo) -> Any:
-        """Accept only a default, which the API server may have filled in."""
+        """Reject a value for a field that the script decides.
+
+        Its default is accepted, because the API server may have filled it in.
+        """
         field = TrainingSpec.model_fields[info.field_name or ""]
         if field.is_required() or given != field.default:
             raise ValueError(CHIEF_ERRORS[info.field_name or ""])

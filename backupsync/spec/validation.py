@@ -28,7 +28,7 @@ _KINDS: Final = {
     "a valid number": "a number",
     "a valid string": "a string",
 }
-"""Replacements for pydantic's type names."""
+"""Maps the type descriptions in pydantic's error messages to the plainer words that users see."""
 LISTED_PROBLEMS: Final = 10
 """How many of a document's problems a message lists, so that it fits on a screen."""
 
@@ -45,11 +45,12 @@ class SpecModel(BaseModel):
         allow_inf_nan=False,
     )
     unit_hints: ClassVar[Mapping[str, str]] = {}
-    """The remedies for fields that users expect in another unit. The most similar name would mislead them."""
+    """Maps a wrong field name that implies another unit, such as `everyMinutes`, to the hint in its error.
+    Merely suggesting the most similar name would mislead."""
 
     @classmethod
     def optional_sections(cls, document: Any) -> tuple[str, ...]:  # noqa: ARG003
-        """Return the required sections that this document may omit or fill in only partly."""
+        """Return the names of required fields that `document` may nevertheless omit; by default, none."""
         return ()
 
     @model_validator(mode="before")
@@ -91,7 +92,10 @@ def number_or_auto(maximum: int) -> WithJsonSchema:
 
 
 class BrokenRules(ValueError):  # noqa: N818
-    """The errors of a validator that checks several rules. Pydantic reports only the first."""
+    """The errors of a validator that checks several rules.
+
+    Pydantic shows only the first as the message; `errors` has all of them.
+    """
 
     def __init__(self, errors: list[str]) -> None:
         super().__init__(errors[0])
@@ -109,7 +113,8 @@ def broken_rules(
 
     Pydantic runs these validators only once every field is valid, so users would find errors one run at a
     time. Here the model is built without its invalid fields, and validators that read one of them are
-    skipped.
+    skipped. If `document` is a section of a larger one, `at` is its path there, with which each location
+    starts.
     """
     values: dict[str, Any] = {}
     for name, field in model.model_fields.items():
@@ -157,7 +162,7 @@ class Problem(NamedTuple):
     field: str
     """Path of the field, such as `spec.aggregation.workers`."""
     value: str
-    """The offending value, shortened; empty when the field is missing."""
+    """The offending value, shortened; empty if the field is missing, or is a list or a mapping."""
     remedy: str
     """What is wrong with the value, and what would be valid."""
 
@@ -181,7 +186,7 @@ class DocumentError(BackupSyncError):
 
 
 class _ErrorLocation(NamedTuple):
-    """The location of an error in the models."""
+    """Where a validation error is: its path in the document, and the model and field that it belongs to."""
 
     path: Location
     owner: type[BaseModel]
@@ -231,7 +236,7 @@ def check(document: Any, source: str, model: type[M], error: type[DocumentError]
 
 
 def _without(document: dict[str, Any], places: set[Location], model: type[M]) -> M | None:
-    """Return the document without these fields, or None if it is invalid without them."""
+    """Validate `document` without the fields at `places`; return the model, or None if still invalid."""
     rest = json.loads(json.dumps(document))
     last_first = sorted(places, key=lambda place: [f"{part!s:0>9}" for part in place], reverse=True)
     for place in last_first:  # so that list indices remain valid
@@ -249,7 +254,10 @@ def _without(document: dict[str, Any], places: set[Location], model: type[M]) ->
 
 
 def _non_json(value: Any, at: Location) -> Iterator[Problem]:
-    """Report values that YAML allows and JSON does not, because workers receive the manifest as JSON."""
+    """Report values that YAML allows and JSON does not, because workers receive the manifest as JSON.
+
+    `at` is the path of `value` in the manifest. Lists and mappings are searched recursively.
+    """
     if isinstance(value, dict):
         for key, item in value.items():
             if isinstance(key, str):
@@ -309,7 +317,7 @@ def _wrong_tag(path: str, detail: ErrorDetails) -> Problem:
 
 
 def remedy_of(message: str) -> str:
-    """Reword a pydantic error message as a remedy."""
+    """Reword a pydantic error message for users, as in "must be a whole number"."""
     message = message.removeprefix("Value error, ").replace("Input should be", "must be")
     for pydantic_name, plain_name in _KINDS.items():
         message = message.replace(pydantic_name, plain_name)
@@ -317,7 +325,7 @@ def remedy_of(message: str) -> str:
 
 
 def _number_hint(given: str) -> str:
-    """Return the remedy for a number or boolean that is quoted or mistyped."""
+    """Return the end of an error message for a quoted or mistyped number or boolean; "" if no hint fits."""
     if given == "None":
         return "; to leave it unset, remove the field"
     if mistyped := mistyped_number(given):
@@ -330,7 +338,7 @@ def _number_hint(given: str) -> str:
 
 
 def _character_hint(given: object) -> str:
-    """Return the remedy for a string with a look-alike character."""
+    """Return the hint for a string with a character that only looks like ASCII; "" if it has none."""
     lookalike = describe_lookalike(given) if isinstance(given, str) else ""
     return f"; it {lookalike}" if lookalike else ""
 
@@ -352,7 +360,10 @@ def _paths_of(name: str, model: type[BaseModel]) -> Iterator[Location]:
 
 
 def _sections_in(annotation: Any) -> list[type[BaseModel]]:
-    """Return the field's model, unless it is in a list or a union of several models."""
+    """Return the model class of a field with this type annotation, as a list of at most one.
+
+    It is empty if the model is inside a list, or in a union of several models.
+    """
     return [model for model in _models_in(annotation) if annotation in (model, model | None)]
 
 

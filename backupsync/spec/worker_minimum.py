@@ -7,7 +7,8 @@ from backupsync.spec.program import ProgramSpec
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec
 
 BREAK_EVEN_WORKERS: Final = 2
-"""The rule BreakEven needs one other worker to compare a worker with."""
+"""The fewest workers with which the straggler rule BreakEven can act, as it needs one other worker to compare
+a slow one with."""
 
 ThresholdCause = Literal["rule", "tuned", "ddp", "async"]
 
@@ -32,7 +33,10 @@ _WORDING: Final[dict[ThresholdCause, _Wording]] = {
 
 
 def too_few_for_threshold(cause: ThresholdCause) -> str:
-    """Return a format for the mode, minimumPeers, the workers that are needed and those of the job."""
+    """Return the %-format of the error for a job with too few workers for the straggler rule Threshold.
+
+    Its arguments are `stragglers.mode`, `minimumPeers`, the workers needed, and the workers that the job has.
+    """
     wording = _WORDING[cause]
     return (
         f"stragglers.mode %s can never act: the rule Threshold applies because {wording.because}, and "
@@ -45,7 +49,11 @@ def too_few_for_threshold(cause: ThresholdCause) -> str:
 def threshold_cause(
     stragglers: StragglerSpec, program: ProgramSpec, aggregation: AggregationSpec
 ) -> ThresholdCause | None:
-    """Return what in a manifest selects the rule Threshold, or None if nothing does."""
+    """Return why a job's slow workers are judged by the rule Threshold, or None if BreakEven applies.
+
+    Threshold compares a worker's step time with its peers'. BreakEven weighs the time lost to it against the
+    cost of replacing it.
+    """
     if aggregation.mode is Mode.ASYNC:  # no worker waits for another, so there is no loss to measure
         return "async"
     if stragglers.rule is not None:
@@ -58,7 +66,7 @@ def threshold_cause(
 
 
 def minimum_workers(stragglers: StragglerSpec, program: ProgramSpec, aggregation: AggregationSpec) -> int:
-    """Return the number of workers, including backups, that the manifest's rule needs."""
+    """Return the fewest workers, including backups, that a job needs to detect and replace a slow one."""
     if threshold_cause(stragglers, program, aggregation) is None:
         return BREAK_EVEN_WORKERS
     return stragglers.minimum_peers + 1

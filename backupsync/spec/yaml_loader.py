@@ -20,7 +20,8 @@ from backupsync.spec.text_encoding import (
 _BLANK = " \t"
 _LINE_END = "\0\r\n\x85\u2028\u2029"
 _KUBECTL_TYPES: Final = ((r"[yY]", "true"), (r"[nN]", "false"), (r"0[\d_]*[89][\d_]*|0o[0-7]+", "a number"))
-"""Unquoted strings that `kubectl` reads as another type."""
+"""Patterns of unquoted YAML values that are strings here but not for `kubectl`, each with what `kubectl`
+reads instead."""
 MAX_BYTES: Final = 4 * 1024 * 1024
 MAX_NODES: Final = 100_000
 """Limit on the number of nodes after expanding aliases, which stops YAML bombs."""
@@ -81,7 +82,10 @@ def ambiguous_texts(node: yaml.Node) -> Iterator[str]:
 
 
 def find_mistake(node: yaml.Node) -> str:
-    """Describe a mistake in a scalar or in the keys of a mapping; return "" if there is none."""
+    """Describe a likely typo in a scalar or a mapping; return "" if there is none.
+
+    It finds look-alike and invisible characters, decimal commas and duplicate keys, but not in nested nodes.
+    """
     if isinstance(node, yaml.ScalarNode):
         return _mistyped(node)
     if isinstance(node, yaml.MappingNode):
@@ -90,7 +94,7 @@ def find_mistake(node: yaml.Node) -> str:
 
 
 def _mistyped(node: yaml.ScalarNode) -> str:
-    """Report an unquoted string with look-alike characters, such as `“data”` or `1e–3`."""
+    """Describe an unquoted string with look-alike characters, such as `“data”` or `1e–3`; else return ""."""
     lookalike = describe_lookalike(node.value) if node.style is None else ""
     if not lookalike:
         return ""
@@ -118,7 +122,10 @@ def _describe_character(node: yaml.ScalarNode, lookalike: str) -> str:
 
 
 def _decimal_comma(node: yaml.MappingNode) -> str:
-    """Report `{lr: 0,05}`, where the comma ends the value and `05` becomes a key."""
+    """Describe a decimal comma in a mapping such as `{lr: 0,05}`; return "" if there is none.
+
+    YAML ends the value at the comma, and reads `05` as another key.
+    """
     for (name, value), (rest, nothing) in pairwise(node.value):
         if not all(isinstance(part, yaml.ScalarNode) for part in (name, value, rest, nothing)):
             continue
@@ -173,7 +180,10 @@ _Loader.add_implicit_resolver(
 
 
 def load_yaml(text: str, source: str) -> Any:
-    """Return the single document in `text` as plain data. Raises YamlProblem, naming `source`."""
+    """Return the single document in `text` as plain data, or None if it is empty. Raises YamlProblem.
+
+    `source` is the name, such as a file's path, by which syntax errors refer to the text.
+    """
     with _reading(text, source) as loader:
         node = loader.get_single_node()
         if node is None:
@@ -183,7 +193,11 @@ def load_yaml(text: str, source: str) -> Any:
 
 
 def load_documents(text: str, source: str) -> list[Any]:
-    """Return all non-empty documents in `text`; the limits apply to their total. Raises YamlProblem."""
+    """Return all non-empty YAML documents in `text`. Raises YamlProblem.
+
+    The limits on length and on the number of nodes apply to their total. `source` is the name, such as a
+    file's path, by which syntax errors refer to the text.
+    """
     documents: list[Any] = []
     total = 0
     with _reading(text, source) as loader:
@@ -203,7 +217,7 @@ def kubectl_warnings(text: str) -> list[str]:
 
 @contextmanager
 def _reading(text: str, source: str) -> Iterator[_Loader]:
-    """Yield a loader for `text`, and convert its errors to YamlProblem."""
+    """Yield a loader for `text`, which syntax errors call `source`, and convert its errors to YamlProblem."""
     if len(text) > MAX_BYTES:
         raise YamlProblem(f"is longer than {MAX_BYTES} characters")
     try:
@@ -224,7 +238,7 @@ def _reading(text: str, source: str) -> Iterator[_Loader]:
 
 
 def _hint(error: yaml.YAMLError, text: str) -> str:
-    """Return a hint about the likely cause of a syntax error."""
+    """Return a line to append to a syntax error, about its likely cause; "" if none is known."""
     if text.lstrip().startswith("```"):
         return "\nremove the lines with ```: they are Markdown, not YAML"
     if _TAB in str(error):
@@ -259,7 +273,7 @@ def _invisible_cause(text: str) -> str:
 
 
 def _syntax_error(text: str) -> tuple[int, str | None] | None:
-    """Return the line of the first syntax error, from 0, and the parser's message."""
+    """Return the line (from 0) and the message of the first YAML syntax error; None if there is none."""
     try:
         for _ in yaml.parse(text, _Loader):
             pass
@@ -274,7 +288,10 @@ def _check_node_count(nodes: int) -> None:
 
 
 def _count_nodes(node: yaml.Node, counts: dict[int, int]) -> int:
-    """Count the nodes under `node` with aliases expanded; 0 in `counts` marks one still being counted."""
+    """Count the YAML nodes under `node` with aliases expanded. Raises YamlProblem for a cycle or a mistake.
+
+    `counts` caches the result by node ID, with 0 for a node that is still being counted.
+    """
     if id(node) in counts:
         if not counts[id(node)]:
             raise YamlProblem(f"contains itself through an alias in line {node.start_mark.line + 1}")

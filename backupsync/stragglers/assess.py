@@ -61,7 +61,8 @@ from backupsync.stragglers.types import (
 )
 
 ASSESSED_PHASES: Final = ("Training", "Evaluating")
-"""Phases in which iterations run. In Evaluating, one worker evaluates while the others train."""
+"""The phases of a job in which its workers are checked for slowness, because iterations run. In Evaluating,
+one worker evaluates while the others train."""
 
 
 def assess(
@@ -115,9 +116,10 @@ def assess(
 def _take_window(
     spec: StragglerSpec, job: JobView, samples: Samples, history: StragglerHistory, now: float
 ) -> tuple[Context, StragglerHistory, str]:
-    """Compare the workers in the latest window, and add it to the history unless it has been counted.
+    """Compare the workers' step times in the latest metrics window, and record the result once.
 
-    The last result says why the window opens the circuit breaker, and is empty if it does not.
+    Returns the context for the straggler rules, the updated history, and why this window shows a job-wide
+    slowdown, which opens the circuit breaker that pauses replacements. The last is empty if there is none.
     """
     is_new_window = is_fresh(samples, history)
     readings = readings_of(spec, job, samples)
@@ -146,7 +148,11 @@ def _take_window(
 def _apply_threshold_rule(
     ctx: Context, stored: StragglerHistory, counted: StragglerHistory, *, is_new_window: bool, may_act: bool
 ) -> RuleResult:
-    """Judge each worker by its busy time. `counted` is the `stored` history with the latest window added."""
+    """Judge each worker by how far its step time exceeds its peers', and choose a remediation.
+
+    `stored` is the job's straggler history from the last assessment, and `counted` is that history with the
+    latest metrics window added.
+    """
     verdicts = {reading.member.rank: diagnose(ctx, reading) for reading in ctx.readings}
     history = with_suspicions(ctx.job, stored, counted, ctx.now, verdicts)
     candidates = threshold_candidates(ctx, verdicts)
@@ -161,7 +167,11 @@ def _apply_threshold_rule(
 def _report(
     ctx: Context, samples: Samples, outcome: Outcome, result: RuleResult, why_breaker_opens: str
 ) -> Assessment:
-    """Add the events, the conditions, and the reason why each straggler that stays is not remediated."""
+    """Build the final `Assessment` from what the job's straggler rule has decided.
+
+    This adds the job's events and conditions, and for each straggler that is neither restarted nor replaced,
+    the reason why.
+    """
     decision = result.decision
     history, one_time_events = _one_time_events(ctx, decision.history)
     events = list(outcome.notices)
@@ -187,7 +197,12 @@ def _report(
 
 
 def _unassessed(job: JobView, outcome: Outcome, guard: str, why: str, samples: Samples) -> Assessment:
-    """Return an assessment without usable metrics: nothing is counted, cleared or started."""
+    """Return the assessment of a job whose workers cannot be checked for slowness at the moment.
+
+    Every worker is `Uncertain`, with `why` as the explanation. No straggler is detected or cleared, and no
+    restart or replacement is started. Known stragglers get `guard` as the name of what blocks that. `outcome`
+    is the result of checking on the restart or replacement in progress, and is passed on.
+    """
     records = _records_by_rank(outcome.history)
     verdicts = {}
     for rank, member in sorted(assessed_members(job).items()):
@@ -211,7 +226,12 @@ def _unassessed(job: JobView, outcome: Outcome, guard: str, why: str, samples: S
 
 
 def _without_break_even(history: StragglerHistory) -> StragglerHistory:
-    """Forget the stragglers that only the break-even rule has found. The thresholds may never clear them."""
+    """Return a straggler history without the break-even rule's state, for a job on the threshold rule.
+
+    The break-even rule judges workers by the time that they have cost, and the threshold rule by their step
+    times. The stragglers that only the former has found are forgotten too, because the latter might never
+    declare them recovered.
+    """
     ranks = tuple(record for record in history.ranks if record.streak or not record.straggler)
     return structs.replace(history, ranks=ranks, break_even=BreakEvenHistory())
 
@@ -221,7 +241,10 @@ def _records_by_rank(history: StragglerHistory) -> dict[int, RankRecord]:
 
 
 def _one_time_events(ctx: Context, history: StragglerHistory) -> tuple[StragglerHistory, list[Event]]:
-    """Return the job's events that have not been emitted yet, and the history that records them."""
+    """Return the updated history, and the once-per-job events that are due and not yet emitted.
+
+    The history records these events, so that they are not emitted again.
+    """
     events = []
     for key, event in job_events(ctx.spec, ctx.job, history, ctx.windows_left):
         if key not in history.told:
@@ -231,7 +254,10 @@ def _one_time_events(ctx: Context, history: StragglerHistory) -> tuple[Straggler
 
 
 def _present_condition(history: StragglerHistory, verdicts: Mapping[int, WorkerHealth]) -> Condition:
-    """Return StragglersPresent, which is true from detection until recovery, even across a restart."""
+    """Return the job's StragglersPresent condition.
+
+    It is true from a straggler's detection until its recovery, even if the worker restarts meanwhile.
+    """
     condition = partial(Condition, type="StragglersPresent")
     if ranks := [record.rank for record in history.ranks if record.straggler and record.rank in verdicts]:
         message = f"stragglers that have not recovered: {name_workers(ranks)}"
@@ -265,7 +291,11 @@ def _metrics_condition(samples: Samples, rule: StragglerRule) -> Condition:
 def rank_events(
     before: StragglerHistory, after: StragglerHistory, verdicts: Mapping[int, WorkerHealth]
 ) -> Iterator[Event]:
-    """Yield events for the ranks that the thresholds have made stragglers, or that have recovered."""
+    """Yield an event for each worker that has become a straggler, or has recovered, since `before`.
+
+    `verdicts` has the workers' health by rank; a worker that it lacks gets no event. This is for the
+    threshold rule, which compares step times. The break-even rule has its own events.
+    """
     earlier_records = _records_by_rank(before)
     for record in after.ranks:
         earlier = earlier_records.get(record.rank, RankRecord(rank=record.rank, attempt=0))
@@ -280,7 +310,10 @@ def rank_events(
 
 
 def follows_rank_events(ctx: Context, before: StragglerHistory, after: StragglerHistory) -> Iterator[Event]:
-    """Yield events for the ranks that have turned out to be slow wherever they run."""
+    """Yield a warning for each worker that has just turned out to be slow on a second node too.
+
+    The cause is then likely to be the worker's own data, volume or code, and not its node.
+    """
     reported_ranks = {record.rank for record in before.ranks if len(record.places) > 1}
     for record in after.ranks:
         if len(record.places) > 1 and record.rank not in reported_ranks:
@@ -298,7 +331,10 @@ def follows_rank_events(ctx: Context, before: StragglerHistory, after: Straggler
 
 
 def breaker_events(before: StragglerHistory, after: StragglerHistory, why: str) -> Iterator[Event]:
-    """Yield an event if the circuit breaker opened or closed."""
+    """Yield an event if a job-wide slowdown has begun or ended between two straggler histories.
+
+    Such a slowdown opens the circuit breaker, which pauses restarts and replacements. `why` describes it.
+    """
     if after.breaker_open and not before.breaker_open:
         message = f"{why}, so no straggler is restarted or replaced until the job-wide slowdown ends"
         yield Event(kind="Warning", reason=reasons.STRAGGLERS_JOB_WIDE, message=message)
@@ -310,7 +346,11 @@ def breaker_events(before: StragglerHistory, after: StragglerHistory, why: str) 
 def job_events(
     spec: StragglerSpec, job: JobView, history: StragglerHistory, windows_left: float | None
 ) -> Iterator[tuple[str, Event]]:
-    """Yield the events that are emitted once per job, each with the key under which it is recorded."""
+    """Yield the once-per-job events that apply now, each with a key for recording that it was emitted.
+
+    They say that the job is too short for straggler detection, or that its workers compete for CPU.
+    `windows_left` is the number of metrics windows until training ends, or None if it is unknown.
+    """
     needed = windows_needed(spec, job.backups)
     is_short = windows_left is not None and history.windows + windows_left < needed
     if is_short and job.rule is StragglerRule.THRESHOLD:

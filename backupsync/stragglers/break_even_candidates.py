@@ -14,7 +14,13 @@ from backupsync.waiting.slow_workers import SlowWorker
 
 
 def break_even_candidates(records: BreakEvenRecords, verdicts: Mapping[int, WorkerHealth]) -> list[Candidate]:
-    """Return the workers that are due: first those over the thresholds, then the costliest."""
+    """Return the slow workers that are due for a restart or replacement under the break-even rule.
+
+    A worker is due once the time lost to it outweighs the cost of replacing it, or once its step times have
+    exceeded the job's straggler thresholds. The latter come first. Limits such as the budget for replacements
+    may still keep a listed worker. `records` has the job's measurements and straggler history, and `verdicts`
+    each rank's health.
+    """
     ctx = records.context
     candidates: dict[int, Candidate] = {}
     for candidate in threshold_candidates(ctx, verdicts):
@@ -39,7 +45,11 @@ def break_even_candidates(records: BreakEvenRecords, verdicts: Mapping[int, Work
 def _companions(
     job: JobView, replaceable: Sequence[SlowWorker], due_ranks: Collection[int]
 ) -> dict[int, tuple[int, ...]]:
-    """Return for each rank that is due the other slow ranks that are replaced with it."""
+    """Map each of `due_ranks` to the other ranks that should be replaced at the same time.
+
+    These are the slow workers in `replaceable` that share its node, or all of them if a replacement restarts
+    the whole job. A job that a queue has admitted replaces one worker at a time, so it has none.
+    """
     if job.is_queued:
         return dict.fromkeys(due_ranks, ())
     domains = job.fault_domains()
@@ -52,7 +62,12 @@ def _companions(
 
 
 def _confirmed_workers(records: BreakEvenRecords) -> tuple[list[SlowWorker], list[SlowWorker]]:
-    """Return those that may be replaced, and those that a guard keeps. The costliest come first."""
+    """Split the workers that have been slow for long enough into two lists: replaceable and blocked.
+
+    A worker is blocked by a limit on how often workers are replaced, or because too many are slow at once.
+    One whose restart or replacement has yet to show its effect is in neither list. Each list begins with the
+    worker that has cost the most time, or with the slowest while replacement pods find no room.
+    """
     ctx = records.context
     history = records.history
     replaceable = []
@@ -73,7 +88,12 @@ def _confirmed_workers(records: BreakEvenRecords) -> tuple[list[SlowWorker], lis
 def _due(
     records: BreakEvenRecords, workers: Sequence[SlowWorker], verdicts: Mapping[int, WorkerHealth]
 ) -> Iterator[Candidate]:
-    """Yield a candidate for each of these workers whose replacement pays now."""
+    """Yield a candidate for each of `workers` whose cost in lost time outweighs that of replacing it.
+
+    Workers that would be replaced together are judged together. A candidate's `guard` says if it must stay
+    after all, for example because training ends soon. `records` has the job's measurements and straggler
+    history, and `verdicts` each rank's health.
+    """
     for group in break_even.due_groups(records.context.job, workers, records.price):
         loss_rate = break_even.loss_rate(group)
         together = ""
@@ -106,7 +126,11 @@ def _guard(records: BreakEvenRecords, rank: int, loss_rate: float) -> GuardRefus
 
 
 def _restarts_first(records: BreakEvenRecords, verdict: WorkerHealth) -> bool:
-    """Whether a restart may help, and backup workers cover for all slow workers meanwhile."""
+    """Whether to try restarting the slow worker of `verdict` in its pod before the pod is replaced.
+
+    That is tried only if the cause seems to lie in its process, its replacement is not urgent, and there are
+    enough backup workers to cover for all slow workers meanwhile.
+    """
     record = records.ranks[verdict.rank]
     slow_count = max(1, len(records.slow_workers))  # only the thresholds may have found this one
     is_covered = not record.urgent and slow_count <= records.context.job.backups

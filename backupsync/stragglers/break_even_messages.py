@@ -17,7 +17,10 @@ def name_worker(member: MemberView) -> str:
 
 
 def describe_cost(worker: SlowWorker, price: float) -> str:
-    """Continue a sentence that begins with the worker."""
+    """Return words such as `is 2 times slower and has cost the job 90 s; a new pod costs 30 s`.
+
+    The caller puts the slow worker's name in front. `price` is the seconds that a new pod costs.
+    """
     return (
         f"is {worker.slowdown:.3g} times slower and has cost the job {worker.lost_seconds:,.0f} s; a new pod "
         f"costs {price:,.0f} s"
@@ -27,7 +30,12 @@ def describe_cost(worker: SlowWorker, price: float) -> str:
 def describe_slow(
     job: JobView, worker: SlowWorker, price: float, *, shared_lost_seconds: float, misses_saving: bool
 ) -> str:
-    """Explain a slow worker. `misses_saving` means that only the mode keeps the job from replacing it."""
+    """Return the text that explains a slow worker: its slowdown, its cost, the cause and the fix.
+
+    `price` is the seconds that a replacement costs. `shared_lost_seconds` is the time that the job has lost
+    to this worker and to those that would be replaced with it. `misses_saving` means that the job would
+    replace the worker if `stragglers.mode` were Enforce.
+    """
     title, remedy = CAUSES[worker.cause]
     text = f"it {describe_cost(worker, price)}"
     if shared_lost_seconds > worker.lost_seconds:
@@ -52,7 +60,11 @@ def _when_replacement_pays(price: float) -> str:
 def describe_not_slow(
     member: MemberView, follow_up: FollowUp | None, *, is_alone: bool, is_compared: bool
 ) -> tuple[State, str]:
-    """Return the state of a worker that is not known to be slow, and its explanation."""
+    """Return the health state of a worker that is not known to be slow, and a sentence that explains it.
+
+    `follow_up` is set if its rank's restart or replacement is still being checked. `is_alone` means that the
+    job has no other worker, and `is_compared` that the aggregator has compared the workers at least once.
+    """
     if is_alone:
         return "Uncertain", "there is no other worker to compare it with"
     if not is_compared:
@@ -65,7 +77,10 @@ def describe_not_slow(
 
 
 def detected_event(member: MemberView, verdict: WorkerHealth, price: float) -> Event:
-    """Report a new straggler."""
+    """Return the warning event for a new straggler.
+
+    `verdict` is the assessment of its health, and `price` the seconds that replacing it would cost.
+    """
     if verdict.lost_seconds is None:  # only the thresholds have found it
         message = f"{name_worker(member)}: {verdict.reason}"
     else:
@@ -78,13 +93,13 @@ def detected_event(member: MemberView, verdict: WorkerHealth, price: float) -> E
 
 
 def recovered_event(member: MemberView) -> Event:
-    """Report a straggler that has recovered by itself."""
+    """Return the event that says that a straggler is no longer slow."""
     message = f"{name_worker(member)} is no longer slow"
     return Event(kind="Normal", reason=reasons.STRAGGLER_RECOVERED, message=message)
 
 
 def too_many_slow_event(slow_count: int, worker_count: int) -> Event:
-    """Report that the rule's circuit breaker has opened."""
+    """Return the warning that too many workers are slow at once for all of them to be replaced."""
     message = (
         f"{slow_count} of {worker_count} workers are slow at the same time, so only "
         "one that is clearly slower than the rest is replaced; if the job runs on two kinds of "

@@ -37,20 +37,30 @@ from backupsync.stragglers.types import (
 from backupsync.waiting.slow_workers import SlowWorker
 
 BREAKER_BLOCKS: Final = 5
-"""The blocks for which nothing is replaced after too many workers were slow. They do not all recover in the
-same block, and the last ones would otherwise be replaced."""
+"""For how many blocks (of up to 20 iterations) replacements stay paused after too many workers were slow at
+once, except for a worker that is clearly slower than the rest. These workers do not all recover in the same
+block, and the last ones would otherwise be replaced."""
 STANDS_OUT: Final = 1.15
-"""While too many workers are slow, one that is this much slower than the typical one of them is still
-replaced. In a small job, one unusually fast machine makes all the others look slow."""
+"""While too many workers are slow at once, a worker is replaced only if its slowdown is at least this
+multiple of the slow workers' median. In a small job, one unusually fast machine makes all the others look
+slow."""
 ANOTHER_FAULT: Final = 1.15
-"""A replacement that is this much slower than the old pod has a fault of its own, so the slowness has not
-followed the rank. Even the old node would then be better."""
+"""If a replacement pod's slowdown exceeds the old pod's by more than this factor, it is taken to have a fault
+of its own, and not a slowness that follows the worker from node to node. Even the old node would then be
+better."""
 COLD_CACHE_SECONDS: Final = 600.0
-"""A new pod that loads its data slowly for less than this may only be filling the caches of its node."""
+"""For how long a replacement pod may load its data slowly before the replacement counts as failed. Until
+then, it may only be filling the caches of its node."""
 
 
 class BreakEvenRecords:
-    """A working copy of a job's history, for one assessment. `history` and `events` are its results."""
+    """Updates a working copy of a job's straggler history during one assessment by the break-even rule.
+
+    That rule replaces a slow pod once the time lost to it outweighs the cost of replacing it.
+    `break_even_assessment.py` creates one per assessment, and calls `update_ranks` before `update_job`. It is
+    pure: it changes none of its inputs, and `history` and `events` are its only results. A later reconcile
+    may assess the same samples again, so each block of iterations must be counted only once.
+    """
 
     def __init__(self, ctx: Context, samples: Samples, history: StragglerHistory) -> None:
         self.events: list[Event] = []
@@ -64,7 +74,8 @@ class BreakEvenRecords:
         """By rank, the current workers that the aggregator finds slow."""
         groups = break_even.replaced_together(ctx.job, list(self.slow_workers.values()))
         self.shared_lost_seconds: dict[int, float] = {}
-        """For each of them, what it has cost together with those that would be replaced with it."""
+        """By rank, the seconds that a slow worker has cost the job, together with the workers that would be
+        replaced with it."""
         for group in groups:
             lost_seconds = sum(worker.lost_seconds for worker in group)
             self.shared_lost_seconds |= {worker.rank: lost_seconds for worker in group}
@@ -84,7 +95,7 @@ class BreakEvenRecords:
 
     @property
     def history(self) -> StragglerHistory:
-        """The history with the updated records."""
+        """The job's record of slow workers and their replacements, with this object's updates so far."""
         follow_ups = tuple(self.follow_ups[rank] for rank in sorted(self.follow_ups))
         return structs.replace(
             self._history,
@@ -94,16 +105,23 @@ class BreakEvenRecords:
 
     @property
     def context(self) -> Context:
-        """The context with the updated records."""
+        """The inputs for choosing which straggler to restart or replace.
+
+        They include each rank's updated record of whether it is a straggler, and the seconds of training time
+        that each slow worker has cost.
+        """
         return structs.replace(self._ctx, records=self.ranks, lost_seconds=self.shared_lost_seconds)
 
     @property
     def price(self) -> float:
-        """The seconds that the next replacement is taken to cost."""
+        """The seconds of training time that the job's next replacement of a slow pod is assumed to cost."""
         return self._state.price
 
     def update_ranks(self) -> None:
-        """Update the price, check the earlier remediations, and note which ranks are stragglers."""
+        """Update which ranks are stragglers, and check whether earlier restarts and replacements helped.
+
+        The assumed cost of the next replacement is recomputed too.
+        """
         self._update_price()
         for follow_up in list(self.follow_ups.values()):
             self._check(follow_up)
@@ -111,7 +129,11 @@ class BreakEvenRecords:
             self._update_record(reading)
 
     def update_job(self, stored: StragglerHistory, verdicts: Mapping[int, WorkerHealth]) -> None:
-        """Announce new stragglers, and update what depends on all ranks. `stored` is the earlier history."""
+        """Add events for new stragglers, and update the straggler state that concerns the whole job.
+
+        That includes the nodes suspected of being slow, and whether too many workers are slow at once.
+        `stored` is the history from before this assessment, and `verdicts` has each worker's health, by rank.
+        """
         earlier_stragglers = {record.rank for record in stored.ranks if record.straggler}
         stragglers = {rank for rank in verdicts if self.ranks[rank].straggler}
         for rank in sorted(stragglers):
@@ -124,7 +146,10 @@ class BreakEvenRecords:
         self._history = with_suspicions(self._ctx.job, stored, self.history, self._ctx.now, verdicts)
 
     def begin_follow_ups(self, remedy: Remediation, history: StragglerHistory) -> None:
-        """Continue from `history`, in which `remedy` is recorded, and watch the ranks that it concerns."""
+        """Start watching the ranks that `remedy` restarts or replaces, to learn whether it helps.
+
+        `history` must already record `remedy`. It becomes the working copy that this object updates.
+        """
         self._history = history
         self.ranks = {record.rank: record for record in history.ranks}
         for rank in (remedy.rank, *remedy.others):
@@ -144,23 +169,32 @@ class BreakEvenRecords:
             )
 
     def exceeds_thresholds(self, rank: int) -> bool:
-        """Whether the threshold rule has found the rank's current process to be a straggler."""
+        """Whether the rank's current process is a straggler by its step times alone.
+
+        They must have been far above its peers' for enough metrics windows in a row.
+        """
         record = self.ranks.get(rank)
         if record is None or not self.readings[rank].is_process_of(record):
             return False
         return record.straggler and record.streak >= required_slow_windows(self._ctx.window, record)
 
     def is_one_of_many(self, rank: int) -> bool:
-        """Whether the circuit breaker is open, and a rank is no slower than the other slow ones."""
+        """Whether too many workers are slow at once, and this one is not clearly slower than the rest.
+
+        Such a worker is not replaced.
+        """
         return bool(self._state.breaker_blocks) and self._slowdown(rank) < STANDS_OUT * self._typical_slowdown
 
     def is_being_measured(self, rank: int) -> bool:
-        """Whether a rank has a new process, of which it is not yet known whether it is faster."""
+        """Whether a slow rank was restarted or replaced, and it is not yet known whether that helped."""
         follow_up = self.follow_ups.get(rank)
         return follow_up is not None and is_new_process(follow_up, self.readings[rank].member)
 
     def misses_saving(self) -> bool:
-        """Whether only the mode keeps the job from replacing its slow workers."""
+        """Whether the job would replace slow workers, and so save time, if only its mode were Enforce.
+
+        That is so if `stragglers.mode` is another one, and nothing else about the job prevents replacements.
+        """
         job = self._ctx.job
         if job.no_restart or job.paused or job.starving or self._state.breaker_blocks:
             return False
@@ -185,14 +219,21 @@ class BreakEvenRecords:
         return max(by_thresholds, self.slow_workers.get(rank, SlowWorker()).slowdown)
 
     def _update_price(self) -> None:
-        """Replacements that did not help raise the price for one budget period."""
+        """Recompute the seconds that the next replacement is assumed to cost.
+
+        Each replacement that did not help raises that cost for the period of `stragglers.budget`.
+        """
         spec = self._ctx.spec
         failures = tuple(at for at in self._state.failures if self._ctx.now - at < spec.budget.period_seconds)
         price = break_even.move_price(spec.replacement_seconds, self._ctx.job.pause_seconds, len(failures))
         self._state = structs.replace(self._state, failures=failures, price=price)
 
     def _check(self, follow_up: FollowUp) -> None:
-        """Find out whether a remediation has helped, and draw the consequences."""
+        """Check whether an earlier restart or replacement has helped, and add an event once that is known.
+
+        If it has, the rank counts as recovered. A replacement that has not raises the assumed cost of the
+        next.
+        """
         rank = follow_up.rank
         reading = self.readings.get(rank)
         if reading is None and rank < self._ctx.job.workers + self._ctx.job.backups:
@@ -230,7 +271,11 @@ class BreakEvenRecords:
         return measure is None or measure.slow
 
     def _successors(self, follow_up: FollowUp) -> list[int]:
-        """Return the ranks that may have the slowness now. If all restart, any may get the slow node."""
+        """Return the ranks whose speed shows whether a restart or replacement has helped.
+
+        That is the remediated rank. If all workers restarted, it is also any rank that now runs on the slow
+        node, except in a queued job.
+        """
         job = self._ctx.job
         # In a queued job, the other workers on that node are only waiting for their turn.
         may_inherit = job.restarts_all and not job.is_queued and bool(follow_up.node)
@@ -257,7 +302,10 @@ class BreakEvenRecords:
         )
 
     def _suspect_again(self, record: RankRecord) -> None:
-        """A rank that seemed slow everywhere is fast now, so its earlier nodes were the cause after all."""
+        """Mark the nodes on which a rank was slow as suspect again, now that it is fast on another node.
+
+        They had been cleared, because the rank seemed to be slow wherever it ran.
+        """
         if len(record.places) < 2 or not self._ctx.job.nodes_known:
             return
         fast_node = self.readings[record.rank].member.node
@@ -287,28 +335,38 @@ class BreakEvenRecords:
         self.ranks[rank] = record
 
     def _count_fast_block(self, record: RankRecord) -> RankRecord:
-        """A former straggler has recovered once it has not been slow for as long as it takes to find one."""
+        """Return a former straggler's record with one more block of iterations at normal speed counted.
+
+        With the last of `FOLLOW_UP_BLOCKS` such blocks, the worker counts as recovered, and an event says so.
+        """
         if record.fast_blocks + 1 < FOLLOW_UP_BLOCKS:
             return structs.replace(record, fast_blocks=record.fast_blocks + 1)
         self.events.append(recovered_event(self.readings[record.rank].member))
         return _recovered(record)
 
     def _announce(self, rank: int, verdict: WorkerHealth) -> None:
-        """Report a straggler, once until it has recovered."""
+        """Add the event that a rank is a straggler, unless it was already emitted for this slowdown."""
         record = self.ranks[rank]
         if reasons.STRAGGLER_DETECTED not in record.told:
             self.ranks[rank] = structs.replace(record, told=(*record.told, reasons.STRAGGLER_DETECTED))
             self.events.append(detected_event(self.readings[rank].member, verdict, self.price))
 
     def _with_place(self, record: RankRecord, member: MemberView) -> RankRecord:
-        """Note where a rank is slow. Only a replacement that did not help gives it a second place."""
+        """Return a slow rank's record with its current node noted as the one on which it is slow.
+
+        A record that already lists several nodes, after a replacement that did not help, is returned
+        unchanged. If the job's nodes are unknown, the worker's attempt number stands for its node.
+        """
         place = place_of(self._ctx.job, member)
         if not place or place in record.places or len(record.places) > 1:
             return record
         return structs.replace(record, places=(place,))
 
     def _update_mark(self, *, is_same: bool, any_slow: bool) -> None:
-        """Keep the mark from which the job's speed with its current stragglers is measured."""
+        """Record the job's progress whenever its set of stragglers changes, or clear it if there are none.
+
+        The job's throughput with these stragglers is later measured from that point.
+        """
         mark = self._state.slow_since
         if not any_slow:
             mark = None
@@ -317,7 +375,10 @@ class BreakEvenRecords:
         self._state = structs.replace(self._state, slow_since=mark)
 
     def _end_needless_wait(self) -> None:
-        """Stop waiting for room once all stragglers have recovered, or the job no longer replaces any."""
+        """Clear the note that replacements wait for room in the cluster, if none is wanted any more.
+
+        That is so once all stragglers have recovered, or the job no longer replaces any.
+        """
         has_stragglers = any(record.told for record in self.ranks.values())
         is_enforcing = self._ctx.spec.mode is StragglerMode.ENFORCE and not self._ctx.job.paused
         if self._history.under_way is None and not (has_stragglers and is_enforcing):

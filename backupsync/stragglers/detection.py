@@ -15,33 +15,47 @@ from backupsync.stragglers.types import JobView, MemberView, RankRecord, Straggl
 MAD_TO_DEVIATION: Final = 1.4826
 """Converts a median absolute deviation (MAD) to the standard deviation of a normal distribution."""
 MAX_PLACES: Final = 2
-"""The nodes that are remembered for a slow rank. Two suffice to show that the slowness follows the rank."""
+"""How many of the nodes on which a worker was slow are remembered, if fixed thresholds decide on replacements
+(`StragglerRule.THRESHOLD`). Two suffice to show that the cause is the worker and not its node."""
 
 
 class Reading(Struct, frozen=True, kw_only=True):
-    """One worker's data in the latest window. A window without data counts neither for nor against it."""
+    """One worker's metrics for the latest metrics window, the period over which workers are compared.
+
+    A window without data counts neither for nor against the worker.
+    """
 
     member: MemberView
     start: int = 0
-    """In-place restarts: the higher of the planner's and the aggregator's counts."""
+    """How often the worker was restarted in its pod. The job's status and the aggregator's metrics both count
+    that, and this is the higher number."""
     sample: WorkerSample | None = None
-    """None if the worker did not take part in the window."""
+    """The worker's metrics; None if it did not take part in the latest metrics window."""
     gap: str = ""
-    """Why the worker's speed is unknown in this window; empty if it is known."""
+    """Why the worker's speed is unknown in this metrics window, in words; empty if it is known."""
 
     def is_process_of(self, record: RankRecord) -> bool:
-        """Whether a record is about this process, and not about an earlier attempt or start."""
+        """Whether a detection record is about the worker's current process.
+
+        It is not if the worker has since been replaced, or restarted in its pod.
+        """
         return (record.attempt, record.start) == (self.member.attempt, self.start)
 
 
 def assessed_members(job: JobView) -> dict[int, MemberView]:
-    """Return each rank's latest attempt that is no surge replica."""
+    """Return by rank the workers that are checked for slowness.
+
+    That is each rank's newest worker, leaving out replacements that have not taken over yet.
+    """
     by_attempt = sorted(job.members, key=lambda member: member.attempt)
     return {member.rank: member for member in by_attempt if not member.candidate}
 
 
 def readings_of(spec: StragglerSpec, job: JobView, samples: Samples) -> tuple[Reading, ...]:
-    """Return a reading for every worker except surge replicas, ordered by rank."""
+    """Return each worker's metrics for the latest metrics window, ordered by rank.
+
+    Replacements that have not taken over yet are left out.
+    """
     by_worker = {(sample.rank, sample.attempt): sample for sample in samples.workers}
     return tuple(
         _reading(spec, member, by_worker.get((rank, member.attempt)), samples.window_id)
@@ -81,29 +95,32 @@ def _gap(spec: StragglerSpec, member: MemberView, sample: WorkerSample) -> str:
 
 
 class BusyTimeLimits(Struct, frozen=True):
-    """One worker's thresholds for busy time, in seconds."""
+    """The step times, in seconds, above which one worker is slow and below which it has recovered."""
 
     median: float
-    """The median of its peers."""
+    """The median step time of the worker's peers, in seconds."""
     slow: float
     recovered: float
-    """A straggler at or below this time is as fast as its peers."""
+    """The step time in seconds at or below which a straggler counts as being as fast as its peers."""
 
 
 class Measurement(Struct, frozen=True, kw_only=True):
-    """One worker's result in one window."""
+    """How one worker's step time compares with its peers' in one metrics window."""
 
     busy: float
     limits: BusyTimeLimits
     slow: bool
     late: float | None
-    """Fraction of iterations in which its gradient was the N-th, dropped or missing."""
+    """The fraction of iterations in which the worker's gradient was late: the last one that the update
+    needed, dropped or missing. None if unknown."""
     slow_and_late: bool | None
-    """Whether it is slow and late often enough to matter; None if its lateness is unknown."""
+    """Whether the worker is slow, and its gradient is late often enough to matter. Being slow suffices if the
+    backup workers cannot cover for all slow workers. None if the answer depends on a lateness that is
+    unknown."""
 
     @property
     def ratio(self) -> float:
-        """Busy time divided by the median of the peers."""
+        """The worker's median step time divided by the median of its peers."""
         return self.busy / self.limits.median
 
     @property
@@ -113,30 +130,37 @@ class Measurement(Struct, frozen=True, kw_only=True):
 
 
 class WindowView(Struct, frozen=True, kw_only=True):
-    """The results of all workers in one window."""
+    """The comparison of all workers' step times in one metrics window."""
 
     measures: Mapping[int, Measurement]
-    """By rank, for every worker that can be assessed."""
+    """The measurement of every worker that can be assessed, by rank."""
     known: int
-    """Number of workers with a known speed, even if they are too few to compare."""
+    """The number of warmed-up workers with a known speed in this metrics window, even if they are too few to
+    compare."""
     slow: int
-    """Number of slow workers, including those that were last seen slow and have no data now."""
+    """The number of workers that are slow in this metrics window, including those that were last seen slow
+    and have no data now."""
     slack: bool
-    """Backup workers that can train cover for all slow workers, so training does not wait for them."""
+    """Whether the backup workers that can train cover for all slow workers, so training does not wait for
+    them."""
     patience: int
-    """Consecutive slow windows that currently make a worker a straggler."""
+    """For how many metrics windows in a row a worker must now be slow to become a straggler. That depends on
+    whether the backup workers cover for all slow workers."""
     urgent_patience: int
-    """The same for stragglers that were detected while more than b workers were slow."""
+    """How many consecutive slow metrics windows make a worker a straggler, if it was detected while more
+    workers were slow than the job has backup workers."""
     late_limit: float
 
 
 def measure_window(
     spec: StragglerSpec, job: JobView, readings: Sequence[Reading], records: Mapping[int, RankRecord]
 ) -> WindowView:
-    """Compare each warmed-up, live worker with the others. Median and MAD exclude the worker itself.
+    """Compare each live, warmed-up worker's step time in one metrics window with the other workers'.
 
-    slow = busy p50 > max(ratio × median, median + deviations × 1.4826 × MAD, median + floor)
-    late = late share > min(maximum, max(minimum, factor × (b + 1) / (N + b)))
+    The median and the median absolute deviation (MAD) are those of the others. With the settings of
+    `spec.slow`, a worker is slow if its median step time exceeds max(ratio × median, median + deviations ×
+    1.4826 × MAD, median + floor). With those of `spec.late`, it is also late if the fraction of its gradients
+    that are late exceeds min(maximum, max(minimum, factor × (b + 1) / (N + b))).
     """
     measured = {
         reading.member.rank: reading
@@ -171,13 +195,17 @@ def measure_window(
 
 
 def _is_excused(job: JobView, reading: Reading) -> bool:
-    """Whether the break-even rule ignores a worker's time, because a new pod would have its busy thread."""
+    """Whether a worker's step time is ignored because its own program runs an extra busy thread.
+
+    A new pod would run that thread too. This applies only if workers are replaced for the time that they have
+    cost the job (`StragglerRule.BREAK_EVEN`).
+    """
     has_busy_thread = reading.sample is not None and reading.sample.extra_busy_threads > 0
     return has_busy_thread and job.rule is StragglerRule.BREAK_EVEN
 
 
 def required_slow_windows(window: WindowView, record: RankRecord) -> int:
-    """Return the number of consecutive slow windows that make this rank a straggler."""
+    """Return the number of consecutive slow metrics windows that make this rank a straggler."""
     return min(window.patience, window.urgent_patience) if record.urgent else window.patience
 
 
@@ -189,7 +217,10 @@ def is_warm(spec: StragglerSpec, reading: Reading, record: RankRecord | None) ->
 
 
 def limits_of(spec: StragglerSpec, busy: Iterable[float]) -> dict[float, BusyTimeLimits]:
-    """Return the thresholds for each busy time (two or more), computed from the other busy times."""
+    """Map each worker's step time to the thresholds at which that worker is slow or has recovered.
+
+    The thresholds are computed from the other workers' times, so `busy` must have at least two.
+    """
     ordered = sorted(busy)
     # The leave-one-out median has at most three values, so sort distances per median, not per worker.
     distances: dict[float, list[float]] = {}
@@ -216,7 +247,11 @@ def _limits(spec: StragglerSpec, median: float, mad: float) -> BusyTimeLimits:
 
 
 def late_limit_of(late: LateSpec, workers: int, backups: int) -> float:
-    """Return the fraction of late iterations above which a slow worker matters."""
+    """Return the fraction of iterations in which a slow worker must be late to become a straggler.
+
+    A gradient is late if it is the last one that the update needs, or is dropped or missing. `workers` does
+    not include the `backups`.
+    """
     # In each iteration, b + 1 gradients are late even if all workers are equally fast.
     ordinary = (backups + 1) / max(1, workers + backups)
     return min(late.maximum, max(late.minimum, late.factor * ordinary))
@@ -225,17 +260,21 @@ def late_limit_of(late: LateSpec, workers: int, backups: int) -> float:
 def _count_slow_without_data(
     readings: Sequence[Reading], records: Mapping[int, RankRecord], limits: Mapping[int, BusyTimeLimits]
 ) -> int:
-    """Count the workers that were last seen slow and have no data now.
+    """Count the workers that were last seen slow, and cannot be measured in this metrics window.
 
-    In short windows some slow workers complete too few mini-batches by chance. Counting them as healthy would
-    close the circuit breaker during a job-wide slowdown.
+    In short windows some slow workers complete too few mini-batches by chance. If they counted as healthy,
+    replacements would resume in the middle of a job-wide slowdown.
     """
     unmeasured = [reading.member.rank for reading in readings if reading.member.rank not in limits]
     return sum(rank in records and records[rank].streak > 0 for rank in unmeasured)
 
 
 def _measure(reading: Reading, limits: BusyTimeLimits, late_limit: float | None) -> Measurement:
-    """Without a `late_limit`, training waits for slow workers, so each of them counts as late."""
+    """Compare a worker's step time with `limits`, and how often its gradient is late with `late_limit`.
+
+    A gradient is late if it is the last one that the update needs, or is dropped or missing. `late_limit` is
+    a fraction of the iterations. Without it, every slow worker counts as late.
+    """
     busy = _busy(reading)
     is_slow = busy > limits.slow
     late_ratio = reading.sample.late_ratio if reading.sample is not None else None
@@ -257,7 +296,7 @@ def _without(ordered: Sequence[float], value: float) -> list[float]:
 
 
 def is_fresh(samples: Samples, history: StragglerHistory) -> bool:
-    """Whether the latest window has not been assessed yet."""
+    """Whether `samples` are from a metrics window that `history` has not counted yet."""
     newest = (samples.epoch, samples.window_id)
     return samples.window_id > 0 and newest != (history.epoch, history.window_id)
 
@@ -269,7 +308,11 @@ def advance_window(
     history: StragglerHistory,
     readings: Sequence[Reading],
 ) -> StragglerHistory:
-    """Advance every rank's record to the latest window, which decides who is warm enough to compare."""
+    """Return the history moved on to the latest metrics window, before the workers are compared.
+
+    This counts each worker's warm-up and the windows that were missed. A resize of the job or a new
+    aggregator resets the counts.
+    """
     is_resized = (history.workers, history.backups) != (job.workers, job.backups)
     # Each aggregator numbers its windows from 1, so a lower number also means a new aggregator.
     must_reset = is_resized or samples.epoch != history.epoch or samples.window_id < history.window_id
@@ -301,7 +344,10 @@ def count_window(
     readings: Sequence[Reading],
     history: StragglerHistory,
 ) -> StragglerHistory:
-    """Return the history with every rank's result in the latest window added."""
+    """Return the history with each rank's count of slow or normal metrics windows brought up to date.
+
+    A rank that has been slow for enough windows in a row is marked as a straggler.
+    """
     members = {reading.member.rank: reading.member for reading in readings}
     are_all_slow = all_slow(job, history)
     ranks = tuple(
@@ -312,24 +358,34 @@ def count_window(
 
 
 def all_slow(job: JobView, history: StragglerHistory) -> bool:
-    """Whether all workers are slow, so that a straggler can match its peers without having recovered."""
+    """Whether the whole job is slow, so that a straggler can match its peers without having recovered.
+
+    That is so during a job-wide slowdown, and while the workers of a local run compete for CPU.
+    """
     return job.starving or history.breaker_open
 
 
 def is_inconclusive(measure: Measurement, record: RankRecord) -> bool:
-    """Whether a straggler only matches its peers because they slowed down since it was last slow."""
+    """Whether a straggler seems to have recovered only because its peers have slowed down too.
+
+    The straggler is as fast as its peers are now, but slower than they were when it was last found slow.
+    """
     if not record.straggler or measure.slow or not measure.recovered:
         return False
     return measure.busy > record.peers * measure.limits.recovered / measure.limits.median
 
 
 def place_of(job: JobView, member: MemberView) -> str:
-    """Return a worker's node (empty until it is scheduled), or its attempt if nodes are unknown."""
+    """Return the name under which to record where a worker was slow.
+
+    That is its node, which is empty until the pod is scheduled. If the job's nodes are unknown, it is
+    `attempt <n>`, which changes with each replacement.
+    """
     return member.node if job.nodes_known else f"attempt {member.attempt}"
 
 
 def windows_ahead(spec: StragglerSpec, job: JobView, samples: Samples) -> float | None:
-    """Return the number of windows until training ends, or None if it is unknown."""
+    """Return the number of metrics windows until training ends, or None if it is unknown."""
     if job.iterations_left is None or samples.iteration_mean <= 0:
         return None
     length = max(spec.window.iterations, spec.window.seconds / samples.iteration_mean)
@@ -337,18 +393,24 @@ def windows_ahead(spec: StragglerSpec, job: JobView, samples: Samples) -> float 
 
 
 def windows_needed(spec: StragglerSpec, backups: int) -> int:
-    """Return the number of windows needed to detect a worker that is slow from the start."""
+    """Return how many metrics windows it takes to detect a worker that is slow from its start.
+
+    These are the windows of its warm-up, and the slow ones in a row that make it a straggler.
+    """
     patience = spec.patience.with_slack if backups else spec.patience.without_slack
     return spec.warm_up_windows + patience
 
 
 def max_gap(spec: StragglerSpec) -> int:
-    """Return the number of consecutive windows without data after which a worker's counts are reset."""
+    """Return how many metrics windows in a row a worker may lack data and keep its slow-window count."""
     return spec.patience.without_slack
 
 
 def _current_record(reading: Reading, record: RankRecord | None) -> RankRecord:
-    """Return the record for this attempt and start, keeping the rank's straggler state."""
+    """Return the rank's detection record for the worker's current process.
+
+    After a restart or replacement, the counts of windows begin again, but a straggler stays marked as one.
+    """
     member = reading.member
     if record is None:
         return RankRecord(rank=member.rank, attempt=member.attempt, start=reading.start)
@@ -418,7 +480,10 @@ def _mark_straggler(record: RankRecord, place: str, *, urgent: bool) -> RankReco
 
 
 def window_length(spec: StragglerSpec, iteration_seconds: float) -> float:
-    """Return a window's duration in seconds. Raises ValueError unless `iteration_seconds` is positive."""
+    """Return the seconds that a metrics window lasts, the period over which workers are compared.
+
+    Raises ValueError unless `iteration_seconds` is positive.
+    """
     if not (math.isfinite(iteration_seconds) and iteration_seconds > 0):
         raise ValueError(f"iteration_seconds = {iteration_seconds!r}: must be a positive number of seconds")
     iterations = max(spec.window.iterations, math.ceil(spec.window.seconds / iteration_seconds))
@@ -426,10 +491,12 @@ def window_length(spec: StragglerSpec, iteration_seconds: float) -> float:
 
 
 def detection_latency(spec: StragglerSpec, iteration_seconds: float, slack: bool) -> float:
-    """Return the longest time in seconds from a warmed-up worker's slowdown to its detection.
+    """Return the longest time in seconds from a worker's slowdown to its detection by `spec.slow`.
 
-    This is patience + 1 windows, plus the interval at which metrics are read. `slack` means that at most b
-    workers are slow. Raises ValueError unless `iteration_seconds` (during the slowdown) is positive.
+    This is one metrics window more than the slow windows in a row that `spec.patience` requires. It leaves
+    out the worker's warm-up, and the delay with which the metrics are read. `slack` means that the backup
+    workers cover for all slow workers. Raises ValueError unless `iteration_seconds` (during the slowdown) is
+    positive.
     """
     patience = spec.patience.with_slack if slack else spec.patience.without_slack
     return (patience + 1) * window_length(spec, iteration_seconds)

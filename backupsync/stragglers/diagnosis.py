@@ -22,8 +22,9 @@ from backupsync.stragglers.types import Cause, JobView, RankRecord, WorkerHealth
 from backupsync.waiting.causes import CAUSES
 
 CAUSE_THRESHOLD: Final = 0.1
-"""Throttling or contention is the cause if its share of busy time exceeds the peers' by this much.
-A smaller difference explains too little of a slowdown, so the phase that is furthest behind is named."""
+"""CPU throttling or contention is named as the cause of a slow worker if its fraction of the step time
+exceeds the peers' median by more than this. A smaller difference explains too little, so the phase (loading,
+computing or transfer) that is furthest behind is named instead."""
 _PHASE_NAMES: Final[dict[Cause, str]] = {
     "data": "loading a mini-batch",
     "compute": "computing",
@@ -32,7 +33,10 @@ _PHASE_NAMES: Final[dict[Cause, str]] = {
 
 
 class Context(Struct, frozen=True, kw_only=True):
-    """The latest window of a job, with every rank's record advanced to it."""
+    """The inputs for diagnosing and remediating a job's workers in the latest metrics window.
+
+    `records` has each rank's stored detection state, already updated for that window.
+    """
 
     spec: StragglerSpec
     job: JobView
@@ -40,7 +44,8 @@ class Context(Struct, frozen=True, kw_only=True):
     readings: Sequence[Reading]
     records: Mapping[int, RankRecord]
     windows_left: float | None
-    """Windows until training ends; None if unknown."""
+    """The number of metrics windows, the periods over which step times are compared, until training ends;
+    None if unknown."""
     all_slow: bool
     """Whether the whole job is slow, so that a straggler can match its peers without having recovered.
 
@@ -49,17 +54,20 @@ class Context(Struct, frozen=True, kw_only=True):
     """
     now: float
     fault_domains: Mapping[int, str]
-    """The result of `JobView.fault_domains`."""
+    """By rank, what a worker's slowness is blamed on: its node, or `worker <rank>` if the node is unknown or
+    the only one."""
     lost_seconds: Mapping[int, float] = {}
-    """Under the break-even rule, what each slow rank has cost with those that would be replaced with it."""
+    """By rank, the seconds that a slow worker has cost the job, together with the workers that would be
+    replaced with it. Only the rule BreakEven, which weighs this time against the cost of a replacement, sets
+    this."""
 
     @property
     def ends_soon(self) -> bool:
-        """Whether training ends before a new process would have warmed up."""
+        """Whether training ends before a restarted or replaced worker would have warmed up."""
         return self.windows_left is not None and self.windows_left < self.spec.warm_up_windows
 
     def measure(self, rank: int) -> Measurement | None:
-        """Return a rank's measurement, or None if it cannot be assessed."""
+        """Return how a rank's step time compares with its peers', or None if it cannot be compared."""
         return self.window.measures.get(rank)
 
     def is_straggler(self, rank: int) -> bool:
@@ -75,7 +83,10 @@ class Context(Struct, frozen=True, kw_only=True):
 
 
 def diagnose(ctx: Context, reading: Reading) -> WorkerHealth:
-    """Return one worker's diagnosis, without the remediation decision."""
+    """Return whether one worker is healthy or slow, and why, from its step times and its peers'.
+
+    This does not decide whether to restart or replace it.
+    """
     record = ctx.records.get(reading.member.rank)
     measure = ctx.measure(reading.member.rank)
     if measure is None or record is None:
@@ -143,7 +154,11 @@ def _diagnose_unmeasured(ctx: Context, reading: Reading, record: RankRecord | No
 def _diagnose_straggler(
     ctx: Context, reading: Reading, record: RankRecord, measure: Measurement, base: WorkerHealth
 ) -> WorkerHealth:
-    """Diagnose a worker that was detected as a straggler, now or earlier, and has not yet recovered."""
+    """Diagnose a worker that was detected as a straggler, now or earlier, and has not yet recovered.
+
+    `measure` compares its step time with its peers'. The result is `base`, the diagnosis that it would get if
+    it were healthy, with the state, the reason and any cause replaced.
+    """
     if ctx.all_slow and is_inconclusive(measure, record):
         text = (
             f"{base.reason}; it stays a straggler because all workers are slow now (its peers took "
@@ -237,7 +252,11 @@ def cause_of(sample: WorkerSample, peers: Sequence[WorkerSample]) -> tuple[Cause
 
 
 def _contention_ratio(sample: WorkerSample) -> float | None:
-    """Return the share of busy time spent waiting for a CPU. Run-queue delay includes throttling."""
+    """Return the fraction of a worker's step time spent waiting for a CPU that others use.
+
+    The kernel's run-queue delay includes CPU throttling, so that is subtracted. Returns None if the delay is
+    unknown.
+    """
     run_queue_ratio = sample.run_queue_ratio
     throttled_ratio = sample.throttled_ratio
     if run_queue_ratio is None or throttled_ratio is None or not math.isfinite(throttled_ratio):
@@ -246,7 +265,11 @@ def _contention_ratio(sample: WorkerSample) -> float | None:
 
 
 def _phase_furthest_behind(sample: WorkerSample, peers: Sequence[WorkerSample]) -> tuple[Cause, str]:
-    """Return the phase that exceeds the peers' median by the most seconds, which need not be the longest."""
+    """Return the phase of a step in which a worker loses the most time, and a description.
+
+    The phases are loading, computing and transfer, each compared with the peers' median in seconds. Both
+    results are empty if the worker is behind in none.
+    """
     parts: tuple[tuple[Cause, float | None, list[float]], ...] = (
         ("compute", sample.compute_p50, _finite(peer.compute_p50 for peer in peers)),
         ("data", sample.data_p50, _finite(peer.data_p50 for peer in peers)),

@@ -9,28 +9,37 @@ from backupsync.stragglers.samples import Samples
 from backupsync.stragglers.types import Event, FollowUp, MemberView, ProgressMark, StragglerHistory
 
 FOLLOW_UP_BLOCKS: Final = 5
-"""The blocks for which a new process is watched. That is enough to find it slow even if its gradients are
-dropped, so that only one of its mini-batches in four is timed."""
+"""For how many blocks (of up to 20 iterations) a restarted or replaced worker is watched to see whether it is
+faster. That is enough to find it slow even if its gradients are dropped, so that only one of its mini-batches
+in four is timed."""
 _WARM_UP_BLOCKS: Final = 2
-"""The blocks that do not count for the gain: the one in which the process arrives, and its warm-up."""
+"""How many blocks (of up to 20 iterations) are left out when the job's speed is measured after a slow
+worker's restart or replacement: the one in which the new process arrives, and one for its warm-up."""
 
 
 class Result(NamedTuple):
-    """What is known about a remediation. Both are None if it never took place."""
+    """Whether a slow worker's restart or replacement has helped, as far as that is known.
+
+    `pending` is set while the new process is still being watched, and `helped` once the answer is known. Both
+    are None if the restart or replacement never took place.
+    """
 
     pending: FollowUp | None = None
     helped: bool | None = None
 
 
 def mark_of(samples: Samples) -> ProgressMark:
-    """Return how far the job had trained at the latest scrape."""
+    """Return how far the job had trained at the latest Prometheus scrape, to measure its speed from there."""
     return ProgressMark(
         epoch=samples.epoch, at=samples.at, blocks=samples.blocks or 0, examples=samples.examples
     )
 
 
 def examples_per_second(since: ProgressMark | None, samples: Samples) -> float:
-    """Return the job's speed since a mark, or 0 if it is unknown. Each aggregator counts from 0."""
+    """Return the job's throughput between the progress recorded in `since` and the latest scrape.
+
+    Returns 0 if it is unknown, as after a restart of the aggregator, which counts examples from 0 again.
+    """
     if since is None or since.epoch != samples.epoch or samples.at <= since.at:
         return 0.0
     return max(0.0, samples.examples - since.examples) / (samples.at - since.at)
@@ -45,7 +54,11 @@ def check_follow_up(
     is_slow: bool,
     stays_slow: bool,
 ) -> Result:
-    """Advance a follow-up. `is_slow` and `stays_slow` are about the rank's current process."""
+    """Check whether a slow worker's restart or replacement has helped, or must be watched for longer.
+
+    `is_slow` says that the rank's current process may be slow, and `stays_slow` that it has been slow for
+    long enough to be sure.
+    """
     if member is None:
         return Result()
     if not is_new_process(follow_up, member):
@@ -67,12 +80,15 @@ def check_follow_up(
 
 
 def is_new_process(follow_up: FollowUp, member: MemberView) -> bool:
-    """Whether the rank has another process than the slow one."""
+    """Whether `member` is a later process than the slow one that was to be restarted or replaced."""
     return (member.attempt, member.start) > (follow_up.attempt, follow_up.start)
 
 
 def gain_event(follow_up: FollowUp, samples: Samples) -> Event:
-    """Report a remediation that has helped, with the job's speed before and after it."""
+    """Return the event that a slow worker's restart or replacement has helped.
+
+    It gives the job's speed before and after, if both are known.
+    """
     action = "restart" if follow_up.kind == "Restart" else "replacement"
     message = f"worker {follow_up.rank} is as fast as the others since its {action}"
     before = follow_up.examples_per_second
@@ -88,7 +104,10 @@ def gain_event(follow_up: FollowUp, samples: Samples) -> Event:
 
 
 def failure_event(follow_up: FollowUp, price: float) -> Event:
-    """Report a remediation that has not helped. `price` is that of the next replacement."""
+    """Return the event that a worker is still slow after its restart or replacement.
+
+    `price` is the seconds that the job's next replacement is assumed to cost.
+    """
     if follow_up.kind == "Restart":
         message = f"worker {follow_up.rank} is still slow after its restart, so its pod will be replaced"
     else:

@@ -36,43 +36,53 @@ from backupsync.stragglers.types import (
 )
 
 MIN_BASELINE_WINDOWS: Final = 3
-"""Windows needed before the baseline iteration time is used, so that no single window sets it."""
+"""How many metrics windows must have contributed to the job's usual iteration time before a job-wide slowdown
+is judged against it, so that no single window sets it."""
 BASELINE_WINDOWS: Final = 8
-"""The baseline is a moving average over this many windows, so it follows a drift but not one odd window."""
+"""The length, in metrics windows, of the moving average that gives the job's usual iteration time. It follows
+a drift, but not one odd window."""
 SLOW_WINDOW_WEIGHT: Final = 0.02
-"""Baseline weight of a window that is slow for all: a lasting slowdown is normal after about 50 windows."""
+"""The weight that a metrics window with a job-wide slowdown has in the moving average of the job's usual
+iteration time. A lasting slowdown thus counts as normal after about 50 windows."""
 NODES_LISTED: Final = 3
-"""Maximum number of avoided nodes that a message lists."""
+"""The most nodes that a message names when it says which nodes a straggler's replacement pod avoids."""
 _UNLUCKY_WORKERS: Final = 2
-"""Under the break-even rule, this many slow workers are no job-wide slowdown, unless they are the majority.
-Two bad machines among four may be bad luck."""
+"""Up to this many slow workers, or nodes, never count as a job-wide slowdown, unless they are the majority.
+Two bad machines among four may be bad luck. This applies under the break-even rule, which judges workers by
+the time that they have cost."""
 _BUDGET: Final = reasons.STRAGGLER_BUDGET_EXHAUSTED
 _DRY: Final = reasons.STRAGGLER_DRY_RUN
 _OBSERVED: Final = reasons.STRAGGLER_NOT_REPLACED
 
 
 class GuardRefusal(Struct, frozen=True):
-    """The guard (CamelCase) that blocks a remediation, and why."""
+    """Why a straggler is not restarted or replaced now.
+
+    `guard` is the CamelCase name of the check that blocks it, such as `Cooldown`, and `reason` is a sentence.
+    """
 
     guard: str
     reason: str
 
 
 class Candidate(Struct, frozen=True, kw_only=True):
-    """A straggler that its rule would remediate now, unless a guard blocks that."""
+    """A straggler that is due to be restarted or replaced, unless a check such as a budget blocks it."""
 
     reading: Reading
     because: str
     restart_first: bool
-    """Whether the rule would try a restart in place, if the settings allow one."""
+    """Whether to restart the straggler in its pod before trying a new pod, if the job's settings allow
+    that."""
     facts: str = ""
-    """Under the break-even rule, a sentence with the worker's cost and the price."""
+    """A sentence that says how much time the worker has cost the job, and what a new pod costs. It is empty
+    unless the worker was chosen by the break-even rule, which compares these two."""
     others: tuple[int, ...] = ()
-    """The other slow ranks that are replaced with it."""
+    """The other slow ranks that would be replaced together with this straggler, such as those on its node."""
     loss_rate: float = 0.0
-    """The share of the job's time that the remediation would save; 0 if unknown."""
+    """The fraction of the job's time that restarting or replacing the straggler would save; 0 if unknown."""
     guard: GuardRefusal | None = None
-    """A guard that only this rule has, if it blocks the remediation."""
+    """Why the rule that chose this straggler blocks its restart or replacement after all, for example because
+    training ends soon; None if it does not. Checks that all rules share are made later."""
 
     @property
     def rank(self) -> int:
@@ -81,12 +91,15 @@ class Candidate(Struct, frozen=True, kw_only=True):
 
 
 def rank_guard(ctx: Context, history: StragglerHistory, rank: int) -> GuardRefusal | None:
-    """Return the first guard that depends on a rank's earlier remediations, or None."""
+    """Return why earlier restarts and replacements rule out another for this rank now, or None.
+
+    The reason is a used-up budget, a cooldown, or a replacement that did not help.
+    """
     return next(_rank_guards(ctx, history, rank), None)
 
 
 def first_guard(ctx: Context, history: StragglerHistory, rank: int) -> GuardRefusal | None:
-    """Return the first guard that blocks the remediation of a straggler, or None."""
+    """Return the first reason why a straggler may not be restarted or replaced now, or None."""
     refusals = chain(
         _job_guards(ctx, history),
         _room_guards(history, ctx.now),
@@ -188,7 +201,9 @@ def _rank_guards(ctx: Context, history: StragglerHistory, rank: int) -> Iterator
 def update_breaker(
     spec: StragglerSpec, job: JobView, samples: Samples, window: WindowView, history: StragglerHistory
 ) -> tuple[StragglerHistory, str]:
-    """Update the circuit breaker and the baseline; also return why the breaker trips, if it does.
+    """Update the circuit breaker that pauses replacements, and the job's usual iteration time.
+
+    Returns the new history, and a description of the job-wide slowdown, which is empty if there is none.
 
     Replacing one worker does not fix a job-wide slowdown. The breaker opens when too many workers are slow,
     or when iterations are slow and no worker stands out. It closes after `recovery.windows` normal windows.
@@ -221,7 +236,10 @@ def most_slow_workers(spec: StragglerSpec, job: JobView) -> float:
 
 
 def has_many_slow_nodes(spec: StragglerSpec, job: JobView, slow_ranks: Collection[int]) -> bool:
-    """Whether these slow workers are spread over too many of the job's nodes to blame the nodes."""
+    """Whether these slow workers are on so many of the job's nodes that the slowdown is job-wide.
+
+    Replacing them would then not help as it does for a few bad nodes.
+    """
     domains = job.fault_domains()
     total = len(set(domains.values()))
     slow = len({domains[rank] for rank in slow_ranks if rank in domains})
@@ -264,7 +282,10 @@ def _job_wide_slowdown(
 def _update_baseline(
     samples: Samples, window: WindowView, history: StragglerHistory, *, slowed: bool
 ) -> StragglerHistory:
-    """Update the baseline iteration time from a window in which no measured worker was slow."""
+    """Return the history with the latest metrics window averaged into the job's usual iteration time.
+
+    A window with a slow worker is ignored. One with a job-wide slowdown (`slowed`) gets little weight.
+    """
     if window.slow or not window.measures or not _is_time(samples.iteration_p50):
         return history
     if slowed:
@@ -282,34 +303,41 @@ def _is_time(seconds: float) -> bool:
 
 
 class Decision(Outcome, frozen=True, kw_only=True):
-    """The remediation decision for one window."""
+    """The restart or replacement that one assessment has chosen, if any, and why other stragglers stay."""
 
     refusals: Mapping[int, GuardRefusal]
-    """By rank, why a straggler is not remediated."""
+    """By rank, why a straggler is not restarted or replaced now."""
 
 
 class RuleResult(Struct, frozen=True, kw_only=True):
-    """What the threshold rule or the break-even rule has found and decided."""
+    """The workers' health and the chosen restart or replacement, by the job's rule for stragglers."""
 
     verdicts: Mapping[int, WorkerHealth]
     events: Sequence[Event]
-    """The events about the workers. Those about a remediation are in `decision`."""
+    """The events about the workers' health, such as a new straggler. Events about a restart or replacement
+    are in `decision`."""
     decision: Decision
     is_fresh: bool
-    """Whether the rule had measurements that it had not assessed before."""
+    """Whether the straggler rule had new measurements, which no earlier assessment had seen."""
 
 
 def decide(
     ctx: Context, candidates: Sequence[Candidate], history: StragglerHistory, *, may_act: bool
 ) -> Decision:
-    """Choose a remediation if `may_act`. Otherwise, only find the guards that block the candidates."""
+    """Choose which of these stragglers to restart or replace, and say why the others stay.
+
+    Unless `may_act` is set, none is chosen, and the result only says what blocks each of them.
+    """
     if may_act:
         return choose_remediation(ctx, candidates, history)
     return Decision(history=history, refusals=blocked_ranks(ctx, candidates, history))
 
 
 def choose_remediation(ctx: Context, candidates: Sequence[Candidate], history: StragglerHistory) -> Decision:
-    """Choose a remediation for the first candidate that no guard blocks."""
+    """Choose a restart or replacement for the first of these stragglers that nothing blocks.
+
+    The result also has the updated history, the events, and the reason why each other straggler stays.
+    """
     refusals: dict[int, GuardRefusal] = {}
     notices: list[Event] = []
     remedy: Remediation | None = None
@@ -338,7 +366,11 @@ def choose_remediation(ctx: Context, candidates: Sequence[Candidate], history: S
 def _refusal_event(
     ctx: Context, history: StragglerHistory, candidate: Candidate, refusal: GuardRefusal
 ) -> Event | None:
-    """Report once per straggler that a budget is used up, or that only mode Observe keeps it."""
+    """Return the event that says why a straggler is not replaced, or None if none is due.
+
+    There is one for a used-up budget, and one if only mode Observe prevents the replacement of a worker that
+    has cost the job enough time. Each is emitted once per straggler.
+    """
     rank = candidate.rank
     if refusal.guard.endswith("Budget") and not _was_reported(history, rank, _BUDGET):
         return Event(kind="Warning", reason=_BUDGET, message=f"worker {rank}: {refusal.reason}")
@@ -351,13 +383,20 @@ def _refusal_event(
 def blocked_ranks(
     ctx: Context, candidates: Sequence[Candidate], history: StragglerHistory
 ) -> Mapping[int, GuardRefusal]:
-    """Return why each candidate is not remediated now, without choosing a remediation."""
+    """Return by rank what keeps each of these stragglers from being restarted or replaced now.
+
+    Those that nothing blocks are left out, and none of them is chosen.
+    """
     guards = ((candidate.rank, _blocking_guard(ctx, history, candidate)) for candidate in candidates)
     return {rank: refusal for rank, refusal in guards if refusal is not None}
 
 
 def threshold_candidates(ctx: Context, verdicts: Mapping[int, WorkerHealth]) -> list[Candidate]:
-    """Return the workers that have exceeded the thresholds for long enough, the slowest first."""
+    """Return the stragglers to restart or replace under the threshold rule, slowest first.
+
+    These workers' step times have exceeded their peers' by the configured threshold for long enough.
+    `verdicts` has each worker's health by rank, from which the explanations are taken.
+    """
     stragglers = [reading for reading in ctx.readings if ctx.is_straggler(reading.member.rank)]
     stragglers.sort(
         key=lambda reading: (-ctx.window.measures[reading.member.rank].ratio, reading.member.rank)
@@ -374,7 +413,7 @@ def threshold_candidates(ctx: Context, verdicts: Mapping[int, WorkerHealth]) -> 
 
 
 def _warm_up_guard(ctx: Context) -> GuardRefusal | None:
-    """Block a remediation if training ends before the thresholds could assess the new process."""
+    """Return a refusal to restart or replace if training ends before a new process would have warmed up."""
     if not ctx.ends_soon:
         return None
     return GuardRefusal(
@@ -462,7 +501,10 @@ def _observed_event(candidate: Candidate) -> Event:
 
 
 def _describe_avoided(nodes: Sequence[str]) -> str:
-    """List the first few nodes. Only the first is ruled out; a pod uses the others if no other has room."""
+    """Return the clause of a message that names the nodes that a replacement pod avoids.
+
+    Only the first node is ruled out. The pod uses the rest if no other node has room.
+    """
     if not nodes:
         return ""
     text = f", avoiding {nodes[0]}"

@@ -16,13 +16,15 @@ from backupsync.waiting.causes import CURABLE
 from backupsync.waiting.slow_workers import SlowWorker
 
 HEARTBEAT: Final = "backupsync_iteration"
-"""Exported from the start. If it is the only series, no window has ended yet."""
+"""The name of a metric that the aggregator exports from its start. If Prometheus has only this one, scraping
+works, but the first metrics window has not ended yet."""
 WINDOW_ID: Final = "backupsync_window_id"
 WINDOW_ITERATIONS: Final = "backupsync_window_iterations"
 WINDOW_SECONDS: Final = "backupsync_window_seconds"
 ITERATION_SECONDS: Final = "backupsync_window_iteration_seconds"
 BLOCKS: Final = "backupsync_analyzed_blocks_total"
-"""Exported from the start by every aggregator that measures losses."""
+"""The name of the metric that counts the blocks (of up to 20 iterations) that the aggregator has analyzed for
+slow workers. Every aggregator that measures lost time exports it from its start."""
 EXAMPLES: Final = "backupsync_examples_applied_total"
 WORKER: Final = "backupsync_worker_"
 LOSSES: Final = ("slow", "slowdown_ratio", "slow_seconds", "lost_seconds")
@@ -44,46 +46,52 @@ OWN_LABELS: Final = frozenset({"rank", "attempt", "cause", "quantile", "place", 
 _KNOWN: Final = frozenset({HEARTBEAT, *METRICS})
 _NUMBER: Final = re.compile(r"[0-9]{1,9}", re.ASCII)
 _MAX_COUNT: Final = 2.0**53
-"""Prometheus stores floats, which hold whole numbers exactly up to this one."""
+"""The largest whole number up to which Prometheus's floats hold every count exactly."""
 
 Target = frozenset[tuple[str, str]]
 Pair = tuple[int, int]
-"""A worker's rank and attempt."""
+"""Identifies a worker: its rank, and its attempt number, which rises with each replacement."""
 
 
 class WorkerSample(Struct, frozen=True, kw_only=True):
-    """One worker's metrics in the latest window in which it took part."""
+    """One worker's metrics from the latest metrics window in which it took part."""
 
     rank: int
     attempt: int
     start: int = 0
-    """Number of in-place restarts before this window."""
+    """How often the worker had been restarted in its pod before this metrics window."""
     window_id: int
     samples: int
-    """Completed mini-batches; 0 if the times are unknown."""
+    """How many mini-batches the worker completed in this metrics window; 0 if their times are unknown."""
     busy_p50: float
-    """Median seconds from receiving the parameters to COMMIT; 0 without samples."""
+    """The worker's median step time in seconds, from receiving the parameters to finishing the upload of its
+    gradient; 0 without samples."""
     compute_p50: float | None = None
     data_p50: float | None = None
     push_p50: float | None = None
     late_ratio: float | None = None
-    """Fraction of the window's iterations in which its gradient was the N-th, dropped or missing."""
+    """The fraction of the metrics window's iterations in which the worker's gradient was late: the last one
+    that the update needed, dropped or missing."""
     accepted_ratio: float | None = None
     cpu_ratio: float | None = None
-    """CPU time, run-queue delay and CFS throttling as shares of busy time; above 1 with threads."""
+    """The worker's CPU time as a fraction of its step time, which can exceed 1 with several threads.
+    `run_queue_ratio` and `throttled_ratio` give its run-queue delay and CFS throttling in the same way."""
     run_queue_ratio: float | None = None
     throttled_ratio: float | None = None
     extra_busy_threads: int = 0
-    """The busy threads that its program has and a typical worker's lacks."""
+    """How many busy threads this worker's program runs that a typical worker's does not."""
 
 
 class Samples(Struct, frozen=True, kw_only=True):
-    """A job's latest completed metrics window, or the reason why it is unavailable."""
+    """A job's latest metrics on its workers' speed, or the reason why they are unavailable.
+
+    They cover the last completed metrics window, the period over which workers are compared.
+    """
 
     at: float
     """Unix time of the latest scrape, by the clock of the metrics source."""
     window_id: int = 0
-    """0 until the first window ends."""
+    """The number of the latest metrics window; 0 until the first window ends."""
     window_iterations: int = 0
     window_seconds: float = 0.0
     iteration_p50: float = 0.0
@@ -91,15 +99,17 @@ class Samples(Struct, frozen=True, kw_only=True):
     epoch: int = 0
     workers: tuple[WorkerSample, ...] = ()
     blocks: int | None = None
-    """The blocks of iterations that were analyzed for losses; None if the aggregator is too old for that."""
+    """How many blocks (of up to 20 iterations) the aggregator has analyzed for time lost to slow workers;
+    None if its version does not measure that."""
     slow_workers: tuple[SlowWorker, ...] = ()
-    """The workers that were slow in the latest block."""
+    """The workers that the aggregator found slow in the latest block of iterations that it analyzed."""
     examples: float = 0.0
-    """The examples that this aggregator has applied."""
+    """The number of training examples in the updates that the current aggregator process has applied."""
     problem: str = ""
-    """Why the samples are unusable; empty if they are usable."""
+    """A message that says why these metrics are unusable; empty if they are usable."""
     reason: reasons.Reason = reasons.NONE
-    """CamelCase reason for the problem."""
+    """The CamelCase reason why these metrics are unusable, for the job's condition; empty if they are
+    usable."""
 
     @property
     def iteration_mean(self) -> float:
@@ -114,7 +124,11 @@ class Samples(Struct, frozen=True, kw_only=True):
 
     @property
     def version(self) -> tuple[object, ...]:
-        """What changes when the planner has something new to decide. Blocks without slow workers do not."""
+        """A value that changes whenever these metrics call for a new decision about the job's slow workers.
+
+        It changes with each metrics window, the period over which workers are compared. The aggregator's
+        analysis of another block of iterations changes it only if it is the first, or finds slow workers.
+        """
         return (
             self.reason,
             self.epoch,
@@ -124,22 +138,30 @@ class Samples(Struct, frozen=True, kw_only=True):
 
 
 def unusable_samples(reason: reasons.Reason, problem: str, *, epoch: int = 0, at: float = 0.0) -> Samples:
-    """Return samples that only carry a problem, such as a metrics source that did not respond."""
+    """Return job metrics that only carry a problem, such as a metrics source that did not respond.
+
+    `epoch` is the aggregator's attempt number, and `at` is the Unix time of the latest scrape, if any.
+    """
     return Samples(at=at, epoch=epoch, problem=problem, reason=reason)
 
 
 class Series(Struct, frozen=True, kw_only=True):
-    """The latest value of one time series."""
+    """The latest value of one Prometheus time series, with its name and labels."""
 
     name: str
     labels: Mapping[str, str]
     value: float
     at: float
-    """Unix time of the value."""
+    """The Unix time of the Prometheus series' latest value."""
 
 
 def samples_of(series: Iterable[Series], *, epoch: int, now: float, stale_after: float) -> Samples:
-    """Build a job's samples from its aggregator's series, unless they are stale or from the future."""
+    """Parse the Prometheus series of a job's aggregator into the job's and its workers' metrics.
+
+    If the series are missing, invalid, from several scrape targets, or more than `stale_after` seconds before
+    or after the Unix time `now`, the result only has a `problem` that says so. `epoch` is the aggregator's
+    attempt number, which is copied into the result.
+    """
     targets = _by_target(series)
     if not targets:
         message = "no metrics were found for this job's aggregator; check that Prometheus scrapes it"
@@ -176,7 +198,7 @@ def _by_target(series: Iterable[Series]) -> dict[Target, list[Series]]:
 
 
 def _differing_labels(targets: Collection[Target]) -> list[str]:
-    """Return the names of the labels in which the targets differ."""
+    """Return the names of the labels in which these Prometheus scrape targets differ."""
     differing = frozenset.union(*targets) - frozenset.intersection(*targets)
     return sorted({name for name, _ in differing})
 
@@ -199,7 +221,11 @@ def _age_problem(newest: float, now: float, stale_after: float) -> tuple[reasons
 
 
 def _read(scraped: list[Series], epoch: int, newest: float) -> Samples:
-    """Read the series of one target. If two have the same labels, the newer one wins."""
+    """Parse the series of one Prometheus scrape target into a job's samples.
+
+    `epoch` is the aggregator's attempt number, and `newest` is the Unix time of the latest scrape. If two
+    series have the same name and labels, the newer one wins.
+    """
     job_values: dict[str, float] = {}
     workers: dict[Pair, dict[str, float]] = {}
     losses: dict[Pair, dict[str, float]] = {}
@@ -229,7 +255,10 @@ def _read(scraped: list[Series], epoch: int, newest: float) -> Samples:
 
 
 def _slow_worker(pair: Pair, cause: str, values: Mapping[str, float]) -> SlowWorker | None:
-    """Return a slow worker, or None if its metrics are incomplete or invalid."""
+    """Build the record of a slow worker from its metrics; None if they are incomplete or invalid.
+
+    `pair` is the worker's rank and its attempt number, which rises with each replacement.
+    """
     slowdown = _positive(values.get("slowdown_ratio"))
     seconds = _amount(values.get("slow_seconds"))
     lost_seconds = _amount(values.get("lost_seconds"))
@@ -273,7 +302,10 @@ def _read_window(
 
 
 def _worker(pair: Pair, values: Mapping[str, float]) -> WorkerSample | None:
-    """Return one worker's sample, or None if its window or start is unknown."""
+    """Parse one worker's metrics, or return None if they lack the window number or the restart count.
+
+    `pair` is the worker's rank and its attempt number, which rises with each replacement.
+    """
     window = _count(values.get("window_id", math.nan))
     start = _count(values.get("start", math.nan))
     if not window or start is None:

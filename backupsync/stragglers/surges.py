@@ -28,7 +28,10 @@ UNTRIED_NODE: Final = "room on a node that has not been slow; free one, or add a
 
 
 class Outcome(Struct, frozen=True, kw_only=True):
-    """The outcome of the remediation in progress."""
+    """The result of checking on a slow worker's restart or replacement that is in progress.
+
+    It has the updated history, the events to emit, and in `remedy` the action to take now, if any.
+    """
 
     history: StragglerHistory
     notices: tuple[Event, ...] = ()
@@ -36,7 +39,10 @@ class Outcome(Struct, frozen=True, kw_only=True):
 
 
 class _NewPods(NamedTuple):
-    """The new pods of one replacement. Those that have failed or were scaled away are in neither list."""
+    """The new pods of one replacement of slow workers, split by whether they have taken over yet.
+
+    Pods that have failed or were scaled away are in neither list.
+    """
 
     training: list[MemberView]
     starting: list[MemberView]
@@ -51,7 +57,11 @@ def check_surge(
     *,
     slow_nodes: Collection[str],
 ) -> Outcome:
-    """Report the new pods that have taken over, and withdraw those that are overdue or on `slow_nodes`."""
+    """Follow the new pods that are replacing slow workers, and return the updated history and events.
+
+    `surge` is the record of that replacement. Pods that have taken over are reported. Those that are overdue,
+    or were scheduled on `slow_nodes`, are cancelled by the result's `remedy`.
+    """
     pods = _new_pods(job, surge)
     notices = [replaced_event(history, surge, pod) for pod in pods.training]
     if job.rule is StragglerRule.BREAK_EVEN:
@@ -76,12 +86,19 @@ def check_surge(
 
 
 def cause_of(rule: StragglerRule) -> Cause:
-    """Return the cause of a slow worker's move under this rule."""
+    """Return the cause under which a slow worker is replaced if this `rule` has decided to replace it.
+
+    The cause selects the replacement's time limits in `moves.POLICIES`.
+    """
     return Cause.SLOW if rule is StragglerRule.BREAK_EVEN else Cause.SLOW_BY_THRESHOLD
 
 
 def with_retry(history: StragglerHistory, ranks: Collection[int], now: float) -> StragglerHistory:
-    """Take these ranks' replacement in progress out of the budgets, and begin the next backoff."""
+    """Return the history after the replacement of these ranks was cancelled, to be tried again later.
+
+    The cancelled try no longer counts against the job's limits on replacing slow workers, and the next one
+    waits for a growing backoff.
+    """
     under_way = history.under_way
     if under_way is None:
         return history
@@ -94,42 +111,57 @@ def with_retry(history: StragglerHistory, ranks: Collection[int], now: float) ->
 
 
 def follow_ups_in_progress(history: StragglerHistory) -> list[FollowUp]:
-    """Return those of the remediation in progress, which has one for each rank under the break-even rule."""
+    """Return the records that track whether a straggler's restart or replacement in progress helps.
+
+    There is one for each rank concerned if the job's straggler rule is `BreakEven`, and none with
+    `Threshold`.
+    """
     under_way = history.under_way
     return [f for f in history.break_even.follow_ups if under_way is not None and f.at == under_way.at]
 
 
 def without_follow_ups(history: StragglerHistory, ranks: Collection[int]) -> StragglerHistory:
-    """Stop watching ranks that were not replaced. Their next attempt would count as a useless replacement."""
+    """Return the history without the records that track whether replacing these ranks has helped.
+
+    This is for ranks that were not replaced after all. Their next process would otherwise be mistaken for a
+    useless replacement.
+    """
     follow_ups = tuple(f for f in history.break_even.follow_ups if f.rank not in ranks)
     return structs.replace(history, break_even=structs.replace(history.break_even, follow_ups=follow_ups))
 
 
 def abandon(history: StragglerHistory, now: float) -> StragglerHistory:
-    """End a remediation that a restart or a suspension has interrupted. The break-even rule tries again."""
+    """Return the history without the straggler's restart or replacement that was in progress.
+
+    This is for one that a restart or suspension of the job has interrupted. If the job's straggler rule is
+    `BreakEven`, it is tried again after a backoff.
+    """
     if ranks := [f.rank for f in follow_ups_in_progress(history) if f.arrived is None]:
         history = with_retry(history, ranks, now)
     return structs.replace(history, under_way=None)
 
 
 def with_room_wait(history: StragglerHistory, wait: RoomWait) -> StragglerHistory:
-    """Return the history with this state of the wait for room."""
+    """Return the history with `wait` as its record of replacement pods that find no room in the cluster."""
     return structs.replace(history, break_even=structs.replace(history.break_even, room_wait=wait))
 
 
 def waiting_for(history: StragglerHistory, waits_for: str) -> StragglerHistory:
-    """Return the history with what the job's replacements wait for."""
+    """Return the history with `waits_for` as the reason why replacement pods cannot be scheduled."""
     return with_room_wait(history, structs.replace(history.break_even.room_wait, waits_for=waits_for))
 
 
 def describe_retry(wait: RoomWait, now: float) -> str:
-    """Say when a withdrawn replacement is tried again, and what it waits for."""
+    """Return a sentence on when a cancelled replacement of a slow pod is tried again.
+
+    If known, it also says what the new pod needs in order to be scheduled.
+    """
     retry = f"the replacement is tried again in {wait.seconds_left(now):.0f} s"
     return f"{retry}, and waits for {wait.waits_for}" if wait.waits_for else retry
 
 
 def replaced_event(history: StragglerHistory, surge: RemediationRecord, member: MemberView) -> Event:
-    """Report that a new pod has taken over."""
+    """Return the event that says that the new pod `member` has taken over from a slow worker."""
     where = f" on node {member.node}" if member.node else ""
     message = (
         f"the slow worker {member.rank} has been replaced: attempt {member.attempt}{where} has taken over "
@@ -158,7 +190,10 @@ def _new_pods(job: JobView, surge: RemediationRecord) -> _NewPods:
 
 
 def _with_progress(surge: RemediationRecord, starting: Sequence[MemberView], now: float) -> RemediationRecord:
-    """Start the time limits again whenever a pod has begun to run, or has taken over."""
+    """Return a replacement's record, with its timeouts restarted if one of its new pods has progressed.
+
+    A pod progresses when it begins to run, and when it takes over from the slow worker.
+    """
     stages_left = sum(1 if pod.ready else 2 for pod in starting)
     if stages_left < surge.stages_left:
         surge = structs.replace(surge, progressed_after=now - surge.at)
@@ -166,7 +201,11 @@ def _with_progress(surge: RemediationRecord, starting: Sequence[MemberView], now
 
 
 def _note_wait(history: StragglerHistory, pods: _NewPods) -> tuple[StragglerHistory, list[Event]]:
-    """Keep what the pods wait for in the status, and report it once for all tries."""
+    """Record what keeps the replacement pods from being scheduled, and return the history and events.
+
+    The only event says that a pod is pending. It is emitted once per wait, however often the replacement is
+    retried.
+    """
     wait = RoomWait() if pods.training else history.break_even.room_wait
     waiting = next((pod for pod in pods.starting if pod.waits_for), None)
     notices = []
@@ -193,7 +232,11 @@ def _withdrawals(
     *,
     is_useless: bool,
 ) -> dict[MemberView, Withdraw]:
-    """Return the pods that are given up. Each takes over by itself, so each is followed by itself."""
+    """Return the replacement pods that are to be cancelled, each with the reason.
+
+    Each pod takes over from its slow worker independently, so each is judged separately. `is_useless` says
+    that the pods were scheduled on nodes that are known to be slow.
+    """
     is_break_even = job.rule is StragglerRule.BREAK_EVEN
     # The threshold rule's limits do not depend on the measured start.
     timing = Timing(spec.surge.pending_seconds, job.start_seconds if is_break_even else 0.0)

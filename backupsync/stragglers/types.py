@@ -19,24 +19,29 @@ RemediationKind = Literal["Restart", "Surge", "CancelSurge"]
 
 
 class MemberView(Struct, frozen=True, kw_only=True):
-    """One worker as the planner sees it."""
+    """The state of one worker and its pod, as an input to straggler detection."""
 
     rank: int
     attempt: int
     start: int = 0
-    """In-place restarts of this attempt."""
+    """How often the worker has been restarted in place, without getting a new pod."""
     node: str = ""
-    """Empty for a process, and for a pod that is not scheduled yet."""
+    """The name of the worker's node; empty in a local run, and for a pod that is not scheduled yet."""
     ready: bool = True
-    """The aggregator reports it as live. A surge replica is ready once it runs."""
+    """Whether the aggregator reports the worker as connected and able to train. A replacement that has not
+    taken over yet is ready once it runs."""
     is_catching_up: bool = False
-    """It is live, but not ready, because it is still reading its stream up to the job's position."""
+    """Whether the worker is connected, but not ready, because it is still reading past the examples of its
+    streamed dataset that the job has already used."""
     candidate: bool = False
-    """A surge replica, which runs beside the worker that it replaces and is never assessed."""
+    """Whether this is a replacement that runs beside the old worker, and has not taken over yet. It is not
+    checked for slowness."""
     waits_for: str = ""
-    """What keeps a surge replica from getting a node, with the remedy; empty if nothing does."""
+    """For a replacement pod, what keeps it from getting a node, with the suggested fix; empty if nothing
+    does."""
     yields_to: str = ""
-    """For a surge replica, which more important pod finds no room; empty if there is none."""
+    """For a replacement pod, a description of a more important pod that cannot be scheduled, and for which
+    this one must be deleted; empty if there is none."""
 
     @property
     def why_not_ready(self) -> str:
@@ -51,39 +56,52 @@ class JobView(Struct, frozen=True, kw_only=True):
 
     workers: int
     backups: int
-    """The effective N and b."""
+    """The number of backup workers with which the job trains now, which may differ from that in its spec."""
     members: tuple[MemberView, ...] = ()
     paused: bool = False
-    """The job has the annotation backupsync.dev/pause-stragglers: "true"."""
+    """Whether restarts and replacements of slow workers are paused, by the job's annotation
+    backupsync.dev/pause-stragglers: "true"."""
     progress_phase: str = "Training"
-    """The aggregator's phase. Detection runs in Training and Evaluating, remediation only in Training."""
+    """The aggregator's phase. Stragglers are detected in Training and Evaluating, and restarted or replaced
+    only in Training."""
     silent: bool = False
-    """The aggregator is not responding, so a surge replica may have taken over unnoticed."""
+    """Whether the aggregator is not responding, or training waits for the chief, the process that runs the
+    script's optimizer. It is then unknown whether a running replacement worker is able to take over, so its
+    time limit does not apply."""
     iterations_left: int | None = None
     starving: bool = False
-    """The workers on this machine compete for CPU (local backend only)."""
+    """Whether the workers of a local run compete for this machine's CPU; always False on Kubernetes."""
     nodes_known: bool = True
-    """False for processes, and if the operator may not read nodes."""
+    """Whether the workers are pods, whose nodes are known; False in a local run."""
     suspect_nodes: tuple[str, ...] = ()
-    """Nodes from which stragglers of other jobs were recently moved."""
+    """The nodes that any of the operator's jobs has recently found slow, which replacement pods should
+    avoid."""
     single_node: bool = False
-    """The cluster has only one node for jobs, so a replacement cannot avoid it."""
+    """Whether the cluster has only one node for jobs, so a replacement cannot avoid it."""
     is_queued: bool = False
-    """A queue has admitted the job, which may therefore run only one surge replica at a time."""
+    """Whether Kueue has admitted the job, which may therefore run only one extra pod for a replacement at a
+    time."""
     starts_fail: bool = False
-    """New workers fail before they can train, so a worker that restarts in place might never return."""
+    """Whether new workers fail before they can train, so a worker that restarts in place might never
+    return."""
     restarts_all: bool = False
-    """Replacing a worker restarts all of them, so there is no surge replica and no restart in place."""
+    """Whether replacing one worker restarts all of them, as in a DDP job. A single worker can then neither
+    restart in its pod nor hand over to a replacement that runs beside it."""
     no_restart: str = ""
-    """Why that restart is not allowed; empty if it is."""
+    """For a job in which replacing one worker restarts all of them, why such a restart is not allowed; empty
+    if nothing forbids it."""
     rule: StragglerRule = StragglerRule.THRESHOLD
     start_seconds: float = 0.0
     """How long the job's pods take to start; 0 if unknown."""
     pull_seconds: float = 0.0
-    """The part of that in which training continues even if all workers must restart."""
+    """The part of a pod's start time (`start_seconds`) that goes to pulling images and running init
+    containers beforehand. Training continues during it, even if all workers must restart."""
 
     def fault_domains(self) -> dict[int, str]:
-        """Return by rank what its slowness is blamed on: its node, if a worker can leave that."""
+        """Return by rank what a worker's slowness is blamed on.
+
+        That is its node's name, or `worker <rank>` if the node is unknown or the cluster has no other.
+        """
         can_leave = self.nodes_known and not self.single_node
         return {
             member.rank: member.node if can_leave and member.node else f"worker {member.rank}"
@@ -93,7 +111,7 @@ class JobView(Struct, frozen=True, kw_only=True):
 
     @property
     def pause_seconds(self) -> float:
-        """How long a replacement stops training."""
+        """How long training stops while a worker is replaced; 0 unless that restarts all workers."""
         return max(0.0, self.start_seconds - self.pull_seconds) if self.restarts_all else 0.0
 
     @property
@@ -103,7 +121,7 @@ class JobView(Struct, frozen=True, kw_only=True):
 
 
 DECISION: Final = "; decision: "
-"""In a worker's `reason`, this precedes why it is not restarted or replaced now."""
+"""The words in a worker's `reason` that precede why it is not restarted or replaced now."""
 
 
 class WorkerHealth(Struct, frozen=True, kw_only=True):
@@ -113,43 +131,54 @@ class WorkerHealth(Struct, frozen=True, kw_only=True):
     attempt: int
     state: State
     ratio: float | None = None
-    """Median busy time divided by the median of its peers; None if either is unknown."""
+    """The factor by which the worker is slower than its peers: the slowdown that the aggregator measured, or
+    else its median step time divided by theirs. None if it could not be compared."""
     streak: int = 0
-    """Consecutive windows in which it was slow."""
+    """For how many metrics windows (periods over which step times are compared) in a row the worker has been
+    slow."""
     patience: int = 0
-    """Consecutive slow windows that currently make it a straggler."""
+    """For how many metrics windows (periods over which step times are compared) in a row the worker must now
+    be slow to count as a straggler."""
     cause: Cause = ""
-    """Where a slow worker loses its time."""
+    """Why the worker is slow, such as `data` or `throttling`; empty if it is not, or the cause is unknown."""
     reason: str
-    """The explanation, including why no action is taken."""
+    """The explanation of the worker's state in words, including why a straggler is not restarted or
+    replaced."""
     guard: str = ""
-    """CamelCase name of the guard that blocked a remediation."""
+    """The CamelCase name of the check that keeps this straggler from being restarted or replaced, such as
+    `Cooldown`; empty if none does."""
     decision: str = ""
-    """The part of `reason` that says why that guard applies."""
+    """Why this straggler is not restarted or replaced now, in words; empty if nothing blocks that. The same
+    text ends `reason`."""
     lost_seconds: float | None = None
-    """Under the break-even rule, what a slow worker has cost the job since it became slow."""
+    """The seconds that a slow worker has cost the job since it became slow. None unless the job uses the
+    straggler rule BreakEven and that time has been measured."""
 
 
 class Remediation(Struct, frozen=True, kw_only=True):
-    """The remediation to apply now."""
+    """The action to take now on a slow worker: restart it, replace it, or cancel its replacement."""
 
     kind: RemediationKind
     rank: int
     attempt: int
-    """The slow attempt; for CancelSurge, the attempt of the surge replica."""
+    """Which of the rank's successive workers (its attempt number, from 1) the action applies to: the slow one
+    or, for the kind `CancelSurge`, the replacement to cancel."""
     avoid: tuple[str, ...] = ()
-    """Nodes that the replacement should avoid: the straggler's first, then the most suspected."""
+    """The nodes that the new pod should avoid: first the straggler's own, then those most suspected of being
+    slow."""
     reason: str
     dry: bool = False
-    """Report the remediation without applying it (DryRun)."""
+    """Whether the action is only reported and not carried out, as in mode DryRun."""
     others: tuple[int, ...] = ()
-    """The other ranks that it applies to: those on the same node, or any if all workers restart."""
+    """The other slow ranks that are replaced together with `rank`: those on its node, or on any node if all
+    workers restart. For the kind `CancelSurge`, the other ranks whose replacements are cancelled."""
     facts: str = ""
-    """Under the break-even rule, a sentence with the worker's cost and the price."""
+    """A sentence that says how much time the worker has cost the job, and what a new pod costs. It is empty
+    unless the action was chosen by weighing the two (the straggler rule BreakEven)."""
 
 
 class Event(Struct, frozen=True, kw_only=True):
-    """An event to emit for the job."""
+    """A Kubernetes event that straggler detection emits for the job."""
 
     kind: Literal["Normal", "Warning"]
     reason: reasons.Reason
@@ -157,7 +186,7 @@ class Event(Struct, frozen=True, kw_only=True):
 
 
 class Condition(Struct, frozen=True, kw_only=True):
-    """A job condition without its transition time."""
+    """A condition that straggler detection sets in the job's status, without its transition time."""
 
     type: Literal["StragglersPresent", "MetricsAvailable"]
     status: Literal["True", "False", "Unknown"]
@@ -166,64 +195,82 @@ class Condition(Struct, frozen=True, kw_only=True):
 
 
 class RankRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The stored detection state of one rank."""
+    """What straggler detection remembers about one rank between assessments."""
 
     rank: int
     attempt: int
     start: int = 0
     warm: int = 0
-    """Windows since this attempt started, capped just above warmUpWindows."""
+    """How many metrics windows (periods over which step times are compared) the worker has taken part in
+    since it started. The count stops at one above `warmUpWindows`."""
     missed: int = 0
-    """Consecutive windows without data, up to the latest."""
+    """For how many of the latest windows (periods over which step times are compared) in a row the worker has
+    had no usable metrics."""
     streak: int = 0
-    """Consecutive slow windows, ignoring those without data."""
+    """For how many metrics windows (periods over which step times are compared) in a row the worker has been
+    slow, ignoring windows without data."""
     calm: int = 0
-    """Consecutive windows in which a straggler was as fast as its peers."""
+    """For how many metrics windows (periods over which step times are compared) in a row a straggler has been
+    as fast as its peers again."""
     peers: float = 0.0
-    """Median busy seconds of its peers when it was last slow."""
+    """The median step time of the other workers, in seconds, when this one was last slow."""
     straggler: bool = False
-    """Detected and not yet recovered. Under the rule Threshold, this survives a restart or a replacement."""
+    """Whether the rank was found to be a straggler, and has not yet recovered. If the job's straggler rule is
+    Threshold, which only compares step times, this stays set after a restart or a replacement."""
     fast_blocks: int = 0
-    """Under the break-even rule, the blocks since it was last slow, until it counts as recovered."""
+    """For how many blocks (of up to 20 iterations) a former straggler has not been slow. After
+    `FOLLOW_UP_BLOCKS`, it counts as recovered. Only the straggler rule BreakEven sets this."""
     was_fast: bool = False
-    """Under the break-even rule, its current process has been as fast as its peers after warming up."""
+    """Whether the rank's current process has been as fast as its peers after warming up. Only the straggler
+    rule BreakEven sets this."""
     urgent: bool = False
-    """Detected while more than b workers were slow. It stays urgent after another straggler is replaced."""
+    """Whether the rank became a straggler while more workers were slow than the job has backup workers. It is
+    then replaced sooner, even after another straggler has been replaced."""
     restarted: bool = False
-    """An in-place restart was tried since it was detected."""
+    """Whether the worker was already restarted in its current pod since it became a straggler."""
     places: tuple[str, ...] = ()
-    """The latest nodes (attempts, if nodes are unknown) on which it has been a straggler."""
+    """The latest nodes on which the rank has been a straggler. If the nodes are unknown, each entry is
+    `attempt <n>` instead, which stands for the rank's nth worker."""
     useless_moves: int = 0
-    """Under the break-even rule, the replacements in a row after which it was slow in the same way."""
+    """How many replacements in a row have left the rank about as slow as before. Only the straggler rule
+    BreakEven counts them."""
     told: tuple[str, ...] = ()
-    """Reasons of the one-time events already emitted for this straggler."""
+    """The reasons of the Kubernetes events that were already emitted for this straggler, and are not
+    repeated."""
 
 
 class RemediationRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A past remediation, which counts against the budgets for one budget period."""
+    """A restart or replacement of a slow worker, kept while it counts against `stragglers.budget`."""
 
     kind: Literal["Restart", "Surge"]
     rank: int
     attempt: int
     start: int = 0
-    """The worker's in-place restarts at that time."""
+    """How often the slow worker had been restarted in its pod when this remediation was decided."""
     at: Timestamp
     others: tuple[tuple[int, int], ...] = ()
-    """Rank and attempt of the other slow workers that get a surge replica at the same time."""
+    """For each other slow worker that is replaced at the same time, its rank and its attempt number, which
+    rises with each replacement."""
     fault_domain: str = ""
-    """Under the break-even rule, the node that they leave, as `JobView.fault_domains` names it."""
+    """The node that the slow workers leave, or `worker <rank>` if the node is unknown or the cluster has no
+    other. Only the straggler rule BreakEven sets this."""
     stages_left: int = 0
-    """While it is in progress, 2 for each new pod that has yet to run, and 1 for each that runs."""
+    """A count that falls as a replacement progresses: 2 for each new pod that does not run yet, and 1 for
+    each that runs but has not taken over."""
     progressed_after: float = 0.0
-    """The seconds after `at` at which that number last fell."""
+    """The seconds from the start of a replacement (`at`) until one of its new pods last began to run or took
+    over. Its timeouts count from then."""
 
     @property
     def attempts(self) -> dict[int, int]:
-        """The slow attempt of each rank that it concerns."""
+        """By rank, the attempt number of each slow worker that is restarted or replaced.
+
+        That number counts a rank's successive workers from 1, and so tells the slow one from its replacement.
+        """
         return {self.rank: self.attempt, **dict(self.others)}
 
     def without(self, ranks: Collection[int]) -> Self | None:
-        """Return the record for its remaining ranks, or None if there are none."""
+        """Return a copy of this record without the given ranks, or None if no rank remains."""
         remaining = [(rank, attempt) for rank, attempt in self.attempts.items() if rank not in ranks]
         if not remaining:
             return None
@@ -232,15 +279,15 @@ class RemediationRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RoomWait(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The state of a job whose replacements find no room."""
+    """Why a job's replacement pods cannot be scheduled, and when they are tried again."""
 
     waits_for: str = ""
-    """What is missing, with the remedy."""
+    """What the replacement pods lack, such as a node or quota, with the suggested fix."""
     backoff_seconds: float = 0.0
     retry_at: Timestamp | None = None
 
     def seconds_left(self, now: float) -> float:
-        """Return the seconds until the backoff ends."""
+        """Return the seconds until an unschedulable replacement pod may be tried again; 0 if it may now."""
         return 0.0 if self.retry_at is None else max(0.0, self.retry_at - now)
 
 
@@ -250,11 +297,13 @@ class NodeSuspicion(Struct, frozen=True, kw_only=True):
     node: str
     weight: float
     at: Timestamp
-    """Unix time of the latest evidence, from which `weight` decays."""
+    """The Unix time at which a worker was last found slow on the node. The suspicion's `weight` decays from
+    then."""
     evidence: str = ""
-    """A sentence that names the worker, its slowdown and the cause."""
+    """Why the node is suspected: a sentence that names the worker that was slow on it, its slowdown and the
+    cause."""
     slowdown: float = 1.0
-    """That worker's slowdown; 1 if it is unknown."""
+    """The factor by which the last slow worker on this node was slower than its peers; 1 if it is unknown."""
 
 
 class ProgressMark(Struct, frozen=True, kw_only=True):
@@ -262,65 +311,82 @@ class ProgressMark(Struct, frozen=True, kw_only=True):
 
     epoch: int
     at: float
-    """By the clock of the metrics source."""
+    """The Unix time of the scrape at which this progress was read, by the clock of the metrics source."""
     blocks: int
     examples: float
 
 
 class FollowUp(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A restart or replacement of which it is not yet known whether it has helped."""
+    """A slow worker's restart or replacement, which is tracked until it is known whether it has helped."""
 
     kind: Literal["Restart", "Surge"]
     rank: int
     attempt: int
     start: int = 0
-    """With `attempt`, the slow process."""
+    """How often the slow worker had been restarted in its pod. This tells the slow process from a later one
+    in the same pod."""
     node: str = ""
     at: Timestamp = 0.0
-    """When it was decided."""
+    """The Unix time at which the slow worker's restart or replacement was decided."""
     by_thresholds: bool = False
-    """Only the thresholds found it slow, so only they can tell whether the new process is."""
+    """Whether the worker was found slow only by comparing its step time with its peers', and not by the
+    aggregator's analysis of the time that it cost the job. That comparison is then needed to tell whether its
+    new process is slow too."""
     cause: str = ""
-    """Empty if it is unknown."""
+    """Why the worker was slow before its restart or replacement; empty if that is unknown."""
     slowdown: float = 1.0
     examples_per_second: float = 0.0
-    """The job's speed with the slow process; 0 if unknown."""
+    """The job's throughput before the slow worker was restarted or replaced; 0 if unknown."""
     arrived: ProgressMark | None = None
-    """When the new process was first seen to be ready."""
+    """The job's progress when the restarted or replaced worker was first seen to be ready; None until
+    then."""
     warm: ProgressMark | None = None
-    """When it had warmed up."""
+    """The job's progress when the restarted or replaced worker had warmed up; None until then."""
 
 
 class BreakEvenHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The stored state of the break-even rule. The aggregator keeps the losses themselves."""
+    """The stored state of the break-even rule, which replaces a slow worker once that pays.
+
+    The time that each slow worker has cost is not stored here, but kept by the aggregator.
+    """
 
     block: tuple[int, int] = (0, 0)
-    """The aggregator's epoch and its count of blocks at the last assessment."""
+    """The aggregator's attempt number (which rises each time it is replaced), and how many blocks (of up to
+    20 iterations) it had analyzed, at the last check for slow workers. This keeps a block from being counted
+    twice."""
     price: float = 0.0
-    """The seconds that the next replacement is taken to cost; 0 before the first assessment."""
+    """The seconds of training time that the job's next replacement of a slow pod is assumed to cost; 0 before
+    the first assessment."""
     failures: tuple[Timestamp, ...] = ()
     """The Unix times at which replacements turned out not to have helped."""
     follow_ups: tuple[FollowUp, ...] = ()
     slow_since: ProgressMark | None = None
-    """When the set of stragglers last changed; None without stragglers."""
+    """The job's progress when its set of stragglers last changed; None without stragglers."""
     breaker_blocks: int = 0
-    """The blocks for which nothing is replaced, because too many workers were slow."""
+    """For how many more blocks (of up to 20 iterations) replacements are paused, because too many workers
+    were slow at once. A worker that is clearly slower than the rest is still replaced."""
     missed_saving: float = 0.0
-    """In modes Observe and DryRun, the most seconds that Enforce would have saved on one slowdown."""
+    """In modes Observe and DryRun, which replace no slow worker, the most seconds that mode Enforce would
+    have saved on any one slowdown."""
     room_wait: RoomWait = RoomWait()
 
 
 class StragglerHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The stored detection state of one job: N + b ranks, the remediations within its budgets, 16 nodes."""
+    """What straggler detection remembers about one job between assessments.
+
+    Its size is bounded: a record per worker, the restarts and replacements that still count against the
+    budgets, and at most 16 suspected nodes.
+    """
 
     epoch: int = 0
-    """The aggregator attempt whose windows were counted."""
+    """Which of the job's successive aggregators (its attempt number, from 1) supplied the metrics that were
+    last checked for slow workers."""
     window_id: int = 0
     windows: int = 0
-    """Total number of assessed windows."""
+    """How many metrics windows, the periods over which workers are compared, have been assessed in total."""
     workers: int = 0
     backups: int = 0
-    """N and b at the last assessment."""
+    """The number of backup workers at the last assessment."""
     ranks: tuple[RankRecord, ...] = ()
     steps: tuple[RemediationRecord, ...] = ()
     under_way: RemediationRecord | None = None
@@ -328,23 +394,26 @@ class StragglerHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):
     baseline: float = 0.0
     """The job's usual median iteration time in seconds; 0 while unknown."""
     baseline_windows: int = 0
-    """Number of windows in the baseline, up to 8."""
+    """How many metrics windows (periods over which step times are compared) the job's usual iteration time,
+    `baseline`, is averaged over; at most 8."""
     breaker_open: bool = False
     breaker_calm: int = 0
-    """Consecutive normal windows while the circuit breaker is open."""
+    """How many metrics windows (periods over which step times are compared) in a row have been normal since a
+    job-wide slowdown paused replacements. Replacements resume after `recovery.windows` of them."""
     told: tuple[str, ...] = ()
-    """Reasons of the one-time events already emitted for this job."""
+    """The reasons of the once-per-job Kubernetes events that were already emitted, and are not repeated."""
     break_even: BreakEvenHistory = BreakEvenHistory()
 
 
 class Assessment(Struct, frozen=True, kw_only=True):
-    """The result of `assess`."""
+    """The result of checking a job for stragglers: each worker's health, and the action to take, if any."""
 
     verdicts: tuple[WorkerHealth, ...]
-    """One per worker, ordered by rank, excluding surge replicas."""
+    """The health of each worker, ordered by rank, without replacements that have not taken over yet."""
     history: StragglerHistory
     remedy: Remediation | None = None
     notices: tuple[Event, ...] = ()
     conditions: tuple[Condition, ...] = ()
     fresh: bool = False
-    """Whether this call assessed a new window, or under the break-even rule a new block of iterations."""
+    """Whether the assessment had new measurements: step times for a new period or, under the straggler rule
+    BreakEven, the aggregator's analysis of further iterations."""

@@ -44,7 +44,7 @@ class TraceWriter:
         self._file.flush()
 
     def close(self) -> None:
-        """Flush and close."""
+        """Flush and close the trace file."""
         self._file.close()
 
     def __enter__(self) -> Self:
@@ -55,7 +55,10 @@ class TraceWriter:
 
 
 class TraceReader(Iterator[Line]):
-    """Iterates over the lines of a trace. It opens the file once, since the aggregator may replace it."""
+    """Iterates over the lines of a trace.
+
+    It keeps the file open while it reads, since the aggregator may replace it with a compacted one.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -68,7 +71,10 @@ class TraceReader(Iterator[Line]):
         return next(self._lines)
 
     def twice(self) -> tuple[Iterator[Line], list[int]]:
-        """Return the lines, and the iterations at which aggregators resumed. Raises TraceError."""
+        """Return an iterator over the trace's lines, and the iterations at which aggregators resumed.
+
+        The file is scanned once for the resumes, and then read again. Raises TraceError.
+        """
         try:
             file = self._path.open("rb")
             resumed = [number for raw in file if (number := resumed_in(raw)) is not None]
@@ -78,7 +84,10 @@ class TraceReader(Iterator[Line]):
         return chain.from_iterable(self._blocks(file)), resumed
 
     def _blocks(self, file: IO[bytes] | None = None) -> Iterator[list[Line]]:
-        """Yield lines in blocks, which is several times faster than one by one. Raises TraceError."""
+        """Yield the trace's parsed lines in blocks, which is several times faster than one by one.
+
+        `file` is the trace file if it is already open; it is closed at the end. Raises TraceError.
+        """
         try:
             with file or self._path.open("rb") as opened:
                 number = 1
@@ -111,7 +120,7 @@ def read_trace(path: Path) -> TraceReader:
 
 
 def resumed_in(raw: bytes) -> int | None:
-    """Return the iteration of an encoded Resumed line; None for any other line."""
+    """Return the iteration at which a job resumed, if the trace line `raw` records a resume; else None."""
     if b'"resumed"' in raw:
         with suppress(msgspec.MsgspecError, UnicodeDecodeError, TraceError):  # reported when it is read
             line = decode(raw)
@@ -120,12 +129,12 @@ def resumed_in(raw: bytes) -> int | None:
 
 
 def encode(line: Line) -> bytes:
-    """Encode a line, including its newline."""
+    """Encode a trace line as JSON, including its newline."""
     return _encoder.encode(line) + b"\n"
 
 
 def decode(raw: bytes) -> Line:
-    """Decode a line. Raises MsgspecError, UnicodeDecodeError or TraceError."""
+    """Parse one JSON line of a trace. Raises MsgspecError, UnicodeDecodeError or TraceError."""
     line = _decoder.decode(raw)
     if isinstance(line, Header) and line.trace_version not in READABLE:
         readable = f"{', '.join(map(str, READABLE[:-1]))} and {READABLE[-1]}"
@@ -136,7 +145,7 @@ def decode(raw: bytes) -> Line:
 
 
 def _decoded(block: bytes, path: Path, number: int) -> list[Line]:
-    """Decode a block of lines that starts at line `number`. Raises TraceError."""
+    """Parse a block of the trace file `path` that starts at line `number`. Raises TraceError."""
     if b'"header"' not in block:
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):
             lines = _decoder.decode_lines(block)

@@ -10,34 +10,39 @@ from backupsync.busy_threads import ThreadLoad
 from backupsync.gradient_noise import NoiseSample
 
 TRACE_VERSION = 2
-"""The version of a new trace."""
+"""The format version with which a new trace is written."""
 SUMMED_VERSION = 3
-"""The version of a trace that has a summary."""
+"""The format version of a trace whose older lines were replaced by a `summary` line to limit its size."""
 REDISTRIBUTED_NOTE = "Redistributed"
-"""The `note` of an update whose N mini-batches were computed by fewer workers."""
+"""The `note` of an update that has its usual number of mini-batches, although workers were missing: the
+remaining workers computed the rest."""
 HANDOVER_EVENT = "took-over-data-shard"
-"""The `event` of a worker that continues a data shard which another rank has read."""
+"""The `event` of the membership line that is written when a worker continues to read a part of a streaming
+dataset (a data shard) where another rank has stopped."""
 INEXACT_HANDOVER_EVENT = "inexact-data-shard"
-"""The `event` that follows if the data shard's state has left something out, such as a shuffle buffer."""
+"""The `event` of the membership line that is added when a worker takes over a data shard whose saved state
+has left something out, such as a shuffle buffer."""
 
 
 class _Line(Struct, frozen=True, kw_only=True, tag_field="kind", forbid_unknown_fields=True):
-    """Base class of all lines, which are tagged by `kind`."""
+    """Base class of all JSON lines in a trace, whose field `kind` tells their type."""
 
 
 class Pace(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How the learning-rate schedule advances, starting at the line that carries it."""
+    """How the learning-rate schedule advances, from the trace line that has this value onward."""
 
     steps: int | None = None
     """Total number of scheduler steps in the job; None if unknown."""
     gradients: int | None = None
-    """Gradients that each update counts as, if the job ends by iterations; None: those applied."""
+    """In a job with `training.iterations`, the number of gradients that each update counts as for the
+    learning-rate schedule. If None, the schedule advances by the gradients actually applied."""
     by_examples: bool | UnsetType = UNSET
-    """True if a short mini-batch counts as its fraction of a full one, as in a job that ends by examples."""
+    """True if a short mini-batch advances the learning-rate schedule only by its fraction of a full one, as
+    in a job with `training.examples`."""
 
 
 class Header(_Line, tag="header", frozen=True, kw_only=True):
-    """The first line: the settings that a replay must match."""
+    """The first line of a trace: the job's settings, which a replay must match."""
 
     trace_version: int = TRACE_VERSION
     """Format version. Readers reject versions that they do not know."""
@@ -48,7 +53,7 @@ class Header(_Line, tag="header", frozen=True, kw_only=True):
     manifest: dict[str, Any]
     """The complete manifest, with defaults filled in."""
     started: float
-    """Unix time of the first start."""
+    """Unix time at which the job first started."""
     initial_digest: str
     """SHA-256 (hex) of the initial parameters and buffers, including frozen ones."""
     batches_per_epoch: int | None = None
@@ -72,26 +77,28 @@ class Header(_Line, tag="header", frozen=True, kw_only=True):
 
 
 class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
-    """The outcome of one gradient."""
+    """What became of one worker's gradient (accepted, dropped or refused), and how long it took."""
 
     at: float
-    """When the outcome was decided."""
+    """When the gradient's outcome was decided, in seconds since the job first started."""
     iteration: int
-    """Iteration whose parameters it was computed on."""
+    """Iteration whose parameters the gradient was computed on."""
     rank: int
     attempt: int
     ticket: int
-    """Index of the mini-batch. It also determines all random numbers in the computation. With
-    `minBatchSize`, 2³² × (offset × batchSize + batchSize - size) is added for `size` examples that start
-    `offset` examples into that mini-batch."""
+    """Index of the mini-batch. It also determines all random numbers in the computation. With `minBatchSize`,
+    a slow worker may get only `size` examples, starting `offset` examples into that mini-batch; the value is
+    then index + 2³² × (offset × batchSize + batchSize - size)."""
     outcome: str
-    """accepted | dropped | refused."""
+    """accepted (used in an update), dropped (too late) or refused (invalid)."""
     place: int | None = None
-    """Position among its iteration's accepted gradients, from 0. They are summed in this order."""
+    """Position among its iteration's accepted gradients, from 0; None if it was not accepted. They are summed
+    in this order."""
     reason: str | None = None
-    """Why it was dropped or refused (late, abandoned, not-finite, ...)."""
+    """Why the gradient was dropped or refused (late, abandoned, not-finite, ...); None if it was accepted."""
     applied_at: int | None = None
-    """Iteration in which it was applied. In mode Async, the difference from `iteration` is its staleness."""
+    """Iteration in which the gradient was applied; None if it was not. In mode Async, the difference from
+    `iteration` is its staleness."""
     examples: int = 0
     """Number of examples in the mini-batch, which is its default weight in the mean."""
     weight: float | UnsetType = UNSET
@@ -129,81 +136,91 @@ class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
     compute_seconds: float | None = None
     """Time in forward and backward, on the worker's clock, including injected slowness."""
     data_seconds: float | None = None
-    """Time spent waiting for the mini-batch."""
+    """Time that the worker waited for its mini-batch to load."""
     push_seconds: float | None = None
     """Time spent passing the gradient to ZeroMQ."""
     cpu_seconds: float | None = None
     """CPU time of the worker process during the step."""
     run_queue_seconds: float | None = None
-    """Time that its threads were runnable but waited for a CPU; 0 if the kernel does not report it."""
+    """Time that the worker's threads were runnable but waited for a CPU; 0 if the kernel does not report
+    it."""
     throttled_seconds: float | None = None
-    """Time that its container was throttled by the CFS quota; 0 without a quota."""
+    """Time that the worker's container was throttled by the CFS quota; 0 without a quota."""
     injected_seconds: float | None = None
-    """Step time that the injection profile requested."""
+    """Step time that an artificial slowdown (`injection` in the header) prescribed, if any."""
     to_the_end: bool = False
-    """Whether it was selected in advance to run to completion, so that its compute time is uncensored."""
+    """Whether the mini-batch was selected in advance to be finished even if late, so that its compute time is
+    an unbiased sample."""
     passes: int | UnsetType = UNSET
     """In a DDP job, the worker's backward passes in this iteration: its micro-batches times its processes."""
     skipped: int | UnsetType = UNSET
-    """How many of `passes` it skipped. If it skipped all, the outcome is dropped. The times include an
-    estimate for the skipped passes."""
+    """In a DDP job, how many backward passes the worker skipped in this iteration because it was late. If it
+    skipped all, the outcome is dropped. This line's times include an estimate for the skipped passes."""
     can_balance: bool | UnsetType = UNSET
-    """In a DDP job, whether `backupsync.ddp.balance` accepts the `DataLoader` of its training data."""
+    """In a DDP job, whether the training `DataLoader` is one that `backupsync.ddp.balance` accepts, which
+    gives slower ranks smaller batches."""
     threads: tuple[ThreadLoad, ...] | UnsetType = UNSET
-    """The program's other threads that were not idle, the busiest first. Each has the `share` of the time for
-    which it was busy, and its `line`."""
+    """The program's background threads that were not idle, the busiest first. Each has the `share` of the
+    time for which it was busy, and the source `line` at which it was seen."""
 
 
 class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
-    """One update."""
+    """One update of the parameters."""
 
     at: float
-    """When it was applied."""
+    """When the update was applied, in seconds since the job first started."""
     iteration: int
     """Number of the update, from 0."""
     required: int
-    """The current N."""
+    """N at this update: the number of gradients that an update needs."""
     accepted: int
-    """Number of gradients averaged: N, unless `note` explains why there was another number. In a DDP job
-    and with `adaptiveWait`, up to N + b."""
+    """Number of gradients averaged: `required` (N), unless `note` explains why there was another number. In a
+    DDP job, or with `adaptiveWait`, those of backup workers may be included too, up to N + b."""
     live: int
-    """Number of live workers."""
+    """Number of workers that had joined the job and were not lost or dismissed at this update."""
     seconds: float
-    """Time since the previous update: the wait for the N-th gradient plus this update."""
+    """Time since the previous update: the wait for enough gradients, plus applying this update."""
     apply_seconds: float = 0.0
-    """The part of `seconds` that the aggregator spent on averaging and the optimizer step. Shards do both
-    while the workers wait for the parameters, so their time is part of the next gradients' `busy_seconds`."""
+    """The part of `seconds` that the aggregator spent on averaging and the optimizer step. Parameter server
+    shards, if any, do both while the workers wait for the parameters, so their time is part of the next
+    gradients' `busy_seconds`."""
     chief_seconds: float | UnsetType = UNSET
-    """The part of `seconds` in which the workers waited for the chief's previous step, and for any evaluation
-    or checkpoint after it; omitted in a job without a chief."""
+    """The part of `seconds` in which the workers waited for the chief, which runs the script's optimizer: for
+    its previous step, and any evaluation or checkpoint after that. Omitted in a job without a chief."""
     examples: int
-    """Examples applied so far, including this update."""
+    """Number of examples that the job has trained on so far, including this update."""
     loss: float | None = None
-    """Mean loss of the accepted gradients, weighted by examples."""
+    """Mean of the accepted gradients' finite losses, weighted by their `weight`, or else their `examples`."""
     learning_rate: float | None = None
     """Learning rate of the first parameter group."""
     note: str | None = None
-    """EndOfData | Redistributed | Shrunk | Resized | None."""
+    """Why the update did not simply average `required` gradients: EndOfData (the data ran out), Redistributed
+    (workers also computed for missing ones), Shrunk (the job continued without missing workers) or Resized
+    (it was being scaled down). None for a usual update."""
     left_out: float | UnsetType = UNSET
-    """In a job with `epochs` and a schedule, the full mini-batches that were left out since the last update.
-    They advance a schedule that ends with the job. Omitted if there were none."""
+    """In a job with `epochs`, the mini-batches that were left out of training since the last update, in units
+    of full ones. They still advance a learning-rate schedule that ends with the job. Omitted if there were
+    none, or no schedule."""
     scale: float | UnsetType = UNSET
     """Factor by which the mean gradient was clipped; omitted if it was not."""
     logged: dict[str, float] | UnsetType = UNSET
     """The program's logged metrics, averaged over the accepted gradients; omitted if there are none."""
     noise: NoiseSample | UnsetType = UNSET
-    """Estimate of the gradient noise, which is sampled in some updates."""
+    """Estimates of the variance of one mini-batch's gradient and of the true gradient's squared norm, for the
+    gradient noise scale. Only some updates have them."""
     gradient_norm: float | UnsetType = UNSET
-    """Mean norm of its gradients, before clipping."""
+    """Mean norm of the update's gradients, before clipping."""
     normalized: bool | UnsetType = UNSET
     """True if averaged buffers, such as the vectors of `spectral_norm`, were scaled back to length 1."""
     saved_seconds: float | UnsetType = UNSET
-    """In a DDP job, the estimated time that skipping saved; with b = 0, that one backup worker would have."""
+    """In a DDP job, the estimated time that skipping backward passes saved; without backup workers, the time
+    that one would have saved."""
     work_seconds: float | UnsetType = UNSET
     """In a DDP job, the estimated time of all ranks' forward and backward passes on machines that are not
     slow, including the skipped passes."""
     skipped_work_seconds: float | UnsetType = UNSET
-    """The part of `work_seconds` that was skipped; with b = 0, that one backup worker would have skipped."""
+    """In a DDP job, the part of `work_seconds` (forward and backward time) that belongs to skipped passes;
+    without backup workers, what would have been skipped with one."""
 
     @property
     def figures(self) -> dict[str, float]:
@@ -216,51 +233,57 @@ class Excess(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unkno
     """By how much a late rank's times and counts exceeded those of the faster ranks."""
 
     iterations: int = 0
-    """The number of iterations in which it was late. The times are sums over these."""
+    """The number of iterations in which the rank was late. The other fields' times are sums over these."""
     compute_seconds: float = 0.0
-    """In forward and backward."""
+    """How much longer the late rank spent in forward and backward than the faster ranks."""
     forward_seconds: float = 0.0
-    """In forward alone; 0 in a parameter server job."""
+    """How much longer the late rank spent in forward than the faster ranks; 0 in a parameter server job."""
     backward_seconds: float = 0.0
-    """In backward alone; 0 in a parameter server job."""
+    """How much longer the late rank spent in backward than the faster ranks; 0 in a parameter server job."""
     other_seconds: float = 0.0
-    """Outside forward and backward."""
+    """How much longer the late rank spent outside forward and backward than the faster ranks."""
     cpu_wait_seconds: float = 0.0
-    """Waiting for a CPU, during any of these."""
+    """How much longer the late rank waited for a CPU than the faster ranks, in any part of its step."""
     loader_start_seconds: float = 0.0
-    """Starting its data loader, up to the first batch."""
+    """How much longer the late rank took than the faster ranks from starting its data loader to the first
+    batch."""
     worker_start_seconds: float = 0.0
-    """The part of that in which it started the loader's processes."""
+    """The part of `loader_start_seconds` that the late rank spent starting the data loader's processes."""
     compilations: int = 0
-    """Graphs that `torch.compile` compiled."""
+    """How many more graphs `torch.compile` compiled in the late rank than in the faster ranks."""
     hooks: int = 0
-    """Hooks on the modules and parameters of its model."""
+    """How many more hooks the late rank has on its model's modules and parameters than the faster ranks."""
     modules: int = 0
-    """Modules in its model."""
+    """How many more modules the late rank's model has than those of the faster ranks."""
     threads: int = 0
-    """Busy threads in its script."""
+    """How many more busy threads the script runs in the late rank than in the faster ranks."""
     thread_line: str = ""
-    """The script's line at which one of these was seen."""
+    """The script's line at which one of the late rank's extra busy threads was seen."""
 
 
 class Delay(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The waiting that one rank has caused for one reason."""
+    """The time that the other ranks have waited for one late rank, for one cause."""
 
     cause: str
-    """compute | contention | throttling | push | data | batches | gc | extra | unknown."""
+    """Why the rank was late: compute (a slow machine), contention (for CPUs), throttling (by its CPU limit),
+    push (network), data (loading), batches (of uneven size), gc, extra (work of only that rank) or
+    unknown."""
     seconds: float
-    """How long the other ranks waited, on average."""
+    """How long the other ranks waited for the late rank, averaged over those ranks."""
     rank: int | None = None
-    """In a DDP job, its rank in the script's process group. Omitted if no rank stands out."""
+    """The rank that was waited for; in a DDP job, its rank in the script's process group. Omitted if no rank
+    stands out."""
     node: str = ""
     slowdown: float = 1.0
-    """For a slow machine, its time over that of the others on equal inputs."""
+    """If the cause is a slow machine, the late rank's time divided by that of the other ranks on equal
+    inputs."""
     line: str = ""
-    """The line of the script at which it spent the time, if known."""
+    """The line of the script at which the late rank spent its extra time, if known."""
     excess: Excess | UnsetType = UNSET
-    """What was different in that rank; only for a slow machine, data loading and unexplained waiting."""
+    """What was different in the late rank; only for a slow machine, data loading and unexplained waiting."""
     hidden_seconds: float = 0.0
-    """The capacity that it has cost without making anyone wait, as seconds of the whole job."""
+    """The work lost to the slow rank without making others wait, as when a backup worker covered for it. It
+    is the rank's lost time divided by the number of ranks."""
 
 
 class Loss(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -270,72 +293,83 @@ class Loss(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown
     """The worker's rank, also in a DDP job with several processes per worker."""
     attempt: int = 1
     cause: str
-    """compute | contention | throttling | push | data."""
+    """Why the worker is slow: compute, contention (for CPUs), throttling (by its CPU limit), push (network)
+    or data (loading)."""
     slowdown: float
-    """Its time over that of the faster workers: that of computing for a slow machine, else the whole step."""
+    """The slow worker's time divided by that of the faster workers. If the cause is a slow machine, compute
+    times are compared, and otherwise whole steps."""
     seconds: float
-    """Its part of the time by which the iterations would have been shorter without slow workers."""
+    """The worker's part of the time by which the iterations would have been shorter without slow workers."""
     hidden_seconds: float = 0.0
-    """The further capacity that it has cost behind a backup worker, a skipped pass or a smaller batch."""
+    """The work lost to the slow worker without delaying the job, thanks to a backup worker, a skipped
+    backward pass or a smaller batch. It is the worker's lost time divided by the number of ranks."""
     is_absent: bool = False
-    """It was evaluating or disconnected in all of these iterations, so they do not count."""
+    """Whether the worker was evaluating or disconnected in all iterations that this record covers, so that
+    they say nothing about its speed."""
 
 
 class Waiting(_Line, tag="waiting", frozen=True, kw_only=True):
-    """Where the time of the last 20 iterations or fewer went."""
+    """A trace line that divides the time of the last 20 iterations or fewer by what the ranks waited for."""
 
     at: float
     iteration: int
-    """Number of updates applied."""
+    """Number of updates that the job had applied when this line was written."""
     seconds: float
-    """The duration of these iterations."""
+    """The total duration of the iterations that this line analyzes."""
     communication_seconds: float
-    """The part of it that communication took after the last rank was ready."""
+    """The part of `seconds` that communication took after the last rank was ready."""
     loading_seconds: float
-    """The part for which a typical rank waited for its own data."""
+    """The part of `seconds` for which a typical rank waited for its own data."""
     delays: tuple[Delay, ...] = ()
-    """The part for which ranks waited for other ranks, by `cause`, `rank` and `node`."""
+    """The part of `seconds` for which ranks waited for other ranks, by `cause`, `rank` and `node`."""
     loader_start_seconds: float = 0.0
     """The part of `loading_seconds` from the start of a data loader to its first batch."""
     worker_start_seconds: float = 0.0
-    """The part of that in which the loader's processes started."""
+    """The part of `loader_start_seconds` spent starting the DataLoader's worker processes."""
     losses: tuple[Loss, ...] = ()
-    """What each worker that is slow now has cost in these iterations."""
+    """The time that the job has lost to each currently slow worker, in the iterations that this line
+    analyzes."""
     elapsed_seconds: float | UnsetType = UNSET
-    """The duration of all iterations since the last such line, if some of them were not analyzed."""
+    """The duration of all iterations since the previous `waiting` line, if `seconds` covers only some of
+    them."""
     gc_seconds: float | UnsetType = UNSET
     """The part of `seconds` in which even the faster ranks collected garbage; omitted if there is none."""
     checkpoint_seconds: float | UnsetType = UNSET
-    """The part in which the workers waited for the aggregator's checkpoints; omitted if there is none."""
+    """The part of `seconds` in which the workers waited for the aggregator's checkpoints; omitted if there is
+    none."""
     evaluation_seconds: float | UnsetType = UNSET
-    """The part in which training paused for an evaluation; omitted if there is none."""
+    """The part of `seconds` in which training paused for an evaluation; omitted if there is none."""
     missing_workers_seconds: float | UnsetType = UNSET
-    """The part in which the live workers computed the mini-batches of missing ones; omitted if none did."""
+    """The part of `seconds` in which the live workers computed the mini-batches of missing ones; omitted if
+    none did."""
 
 
 class LeftOut(_Line, tag="left-out", frozen=True, kw_only=True):
-    """A mini-batch was skipped because no worker could finish it."""
+    """A mini-batch was skipped: no worker could finish it, it was too short, or its loss was None."""
 
     at: float
     iteration: int
     ticket: int
     examples: int = 0
-    """Examples per mini-batch; the last one of an epoch may have fewer."""
+    """The nominal number of examples in the skipped mini-batch; the last one of an epoch may have fewer."""
     error: str = ""
-    """The error of the last worker that tried it."""
+    """Why the mini-batch was skipped, such as the error of the last worker that tried it."""
 
 
 class Noticed(_Line, tag="noticed", frozen=True, kw_only=True):
-    """A warning. It is recorded once per reason; a DDP job repeats it at the end if its totals have grown."""
+    """A warning that the job reported while training continued.
+
+    It is recorded once per reason; a DDP job repeats it at the end if its totals have grown.
+    """
 
     at: float
     iteration: int
     reason: reasons.Reason
-    """A CamelCase identifier."""
+    """The warning's reason, in CamelCase."""
     fact: str
-    """What happened, with numbers."""
+    """The warning's message: what happened, with numbers."""
     remedy: str
-    """What to do about it."""
+    """What the user can do about the warning."""
 
 
 class Unsaved(_Line, tag="unsaved", frozen=True, kw_only=True):
@@ -347,28 +381,32 @@ class Unsaved(_Line, tag="unsaved", frozen=True, kw_only=True):
 
 
 class Resized(_Line, tag="resized", frozen=True, kw_only=True):
-    """N or b changed between iterations."""
+    """The number of workers (N) or of backup workers (b) changed between iterations."""
 
     at: float
     iteration: int
-    """First iteration with the new sizes."""
+    """First iteration with the new numbers of workers and backup workers."""
     required: int
-    """The new N."""
+    """The new N, the number of gradients that an update needs."""
     backups: int
-    """The new b."""
+    """The new b, the number of backup workers."""
 
 
 class Membership(_Line, tag="membership", frozen=True, kw_only=True):
-    """A worker joined, took over a data shard, or was lost, promoted, fenced or released."""
+    """A change in the job's set of workers.
+
+    A worker joined, took over a data shard or a rank, was lost, was locked out after being replaced (fenced),
+    or was no longer needed (released).
+    """
 
     at: float
     iteration: int
     rank: int
     attempt: int
     start: int = 0
-    """Number of earlier in-place restarts of this attempt."""
+    """How often the worker had been restarted in place, which keeps its pod and is not a replacement."""
     event: str
-    """What happened to the worker."""
+    """What happened to the worker, such as `joined` or `lost`."""
     detail: str = ""
 
 
@@ -377,17 +415,17 @@ class Resumed(_Line, tag="resumed", frozen=True, kw_only=True):
 
     at: float
     epoch: int
-    """Attempt number of the new aggregator."""
+    """Attempt number of the new aggregator: 1 for the job's first, and higher with each replacement."""
     iteration: int
     """The checkpoint's iteration, which is the next update."""
     next_ticket: int
-    """The next mini-batch to be assigned."""
+    """Index of the next mini-batch to be assigned."""
     pace: Pace | None = None
-    """How the schedule advances from now on, since the length of the job may have changed."""
+    """How the learning-rate schedule advances from now on, since the length of the job may have changed."""
 
 
 class Regrouped(_Line, tag="regrouped", frozen=True, kw_only=True):
-    """A job resumed with other batch sizes or data, and cut its remaining examples into new tickets."""
+    """A job resumed with other batch sizes or data, and cut its remaining examples into new mini-batches."""
 
     at: float
     iteration: int
@@ -395,15 +433,19 @@ class Regrouped(_Line, tag="regrouped", frozen=True, kw_only=True):
     """The `batchSize` from now on."""
     batch_size_before: int
     finished: float
-    """The job's position, in the new mini-batches."""
+    """How far the job has got through its data, counted in mini-batches of the size that it has resumed
+    with."""
     finished_before: float
-    """The same position in the previous ones."""
+    """How far the job has got through its data, counted in mini-batches of the previous size."""
     batches_per_epoch: int | None = None
     """The new mini-batches per epoch; None if the dataset has no length or has changed."""
 
 
 class Traffic(_Line, tag="traffic", frozen=True, kw_only=True):
-    """What workers exchange in an iteration. Each aggregator records it when it starts to train."""
+    """The bytes that each worker exchanges per iteration.
+
+    Each aggregator records them when it starts to train.
+    """
 
     at: float
     iteration: int
@@ -412,9 +454,10 @@ class Traffic(_Line, tag="traffic", frozen=True, kw_only=True):
     parameter_bytes: int
     """Size of one copy of the trainable parameters and the buffers as it is sent."""
     shards: int = 1
-    """The current S."""
+    """The current number of parameter server shards (S)."""
     one_host: bool = False
-    """Whether all processes run on one host, so that the times say nothing about a network."""
+    """Whether all of the job's processes run on one host, so that the trace's communication times say nothing
+    about a network."""
 
     @property
     def worker_bytes(self) -> int:
@@ -423,16 +466,17 @@ class Traffic(_Line, tag="traffic", frozen=True, kw_only=True):
 
 
 class Summary(_Line, tag="summary", frozen=True, kw_only=True):
-    """A summary that replaces all earlier lines, to keep the trace small."""
+    """A summary that replaces the trace's older lines, to keep the file small."""
 
     at: float
-    """Time of the last summarized line."""
+    """Time of the last trace line that this summary replaces, in seconds since the job first started."""
     iteration: int
     """Number of summarized updates, which is the first iteration still recorded in full."""
     accepted: int
-    """Number of gradients in the summarized updates."""
+    """Number of accepted gradients in the updates that this summary replaces."""
     sums: dict[str, Any]
-    """The counts, distributions and curves needed for a report of the whole run."""
+    """The counts, distributions and curves of the replaced trace lines, from which a report of the whole run
+    can still be built."""
 
 
 class Evaluation(_Line, tag="evaluation", frozen=True, kw_only=True):
@@ -442,14 +486,14 @@ class Evaluation(_Line, tag="evaluation", frozen=True, kw_only=True):
     iteration: int
     """Number of updates applied to the evaluated parameters."""
     rank: int
-    """Rank of the worker that evaluated; 0 for a chief."""
+    """Rank of the worker that evaluated; 0 if the chief did, which runs the script's optimizer."""
     metrics: dict[str, float] = {}
-    """The metrics that the program returned."""
+    """The metrics that the program's evaluation returned, by name."""
     averaged: bool = False
-    """Whether the parameters were the moving average."""
+    """Whether the moving average (EMA) of the parameters was evaluated, instead of the parameters."""
     seconds: float = 0.0
     error: str | None = None
-    """Why there is no result."""
+    """Why the evaluation has no result; None if it has one."""
 
 
 class Ended(_Line, tag="ended", frozen=True, kw_only=True):
@@ -457,11 +501,11 @@ class Ended(_Line, tag="ended", frozen=True, kw_only=True):
 
     at: float
     iteration: int
-    """Number of updates applied."""
+    """Number of updates that the job had applied when it ended."""
     outcome: str
-    """Succeeded | Failed | Suspended."""
+    """How the job ended: Succeeded, Failed or Suspended."""
     reason: str
-    """A CamelCase reason, such as Completed or Diverged."""
+    """Why the job ended, in CamelCase, such as Completed or Diverged."""
     message: str = ""
     parameter_digest: str | None = None
     """SHA-256 (hex) of the final trainable parameters and buffers."""

@@ -18,20 +18,23 @@ from backupsync.errors import BackupSyncError
 from backupsync.wire.auth import derive_key
 
 ROUTE: Final = "/project"
-"""Where the aggregator serves the archive."""
+"""The HTTP path at which the aggregator serves the archive of the user's uploaded project."""
 IDLE_SECONDS: Final = 600.0
-"""An upload that sends nothing for this long has failed."""
+"""The seconds without any new data after which the upload of a project counts as failed."""
 _CHUNK_BYTES: Final = 1 << 20
 _REMEDY: Final = "submit the job again, with --resume to continue from its latest checkpoint"
 
 
 def project_token(key: bytes) -> str:
-    """Return the bearer token for downloading the archive, derived from the job's key."""
+    """Return the bearer token for downloading the uploaded project, derived from the job's secret `key`."""
     return derive_key(key, "project").hex()
 
 
 def receive(stream: IO[bytes], file: Path, sha256: str, size: int) -> None:
-    """Store `size` bytes as `file`, which appears only if they are the archive. Raises BackupSyncError."""
+    """Read a project's archive of `size` bytes from `stream`, and store it as `file`.
+
+    The file appears only if its SHA-256 is `sha256`. Raises BackupSyncError if it is not.
+    """
     file.parent.mkdir(exist_ok=True)
     for earlier in set(file.parent.iterdir()) - {file}:  # of earlier jobs and interrupted uploads
         earlier.unlink(missing_ok=True)
@@ -48,7 +51,10 @@ def receive(stream: IO[bytes], file: Path, sha256: str, size: int) -> None:
 
 
 def wait_for(file: Path, idle_seconds: float = IDLE_SECONDS) -> None:
-    """Wait until `receive` has stored the file. Raises BackupSyncError if no more data arrives."""
+    """Wait until an upload in another process has stored `file` completely.
+
+    Raises BackupSyncError if no data arrives for `idle_seconds`.
+    """
     received_bytes = 0
     grown_at = time.monotonic()
     while not file.exists():
@@ -63,7 +69,12 @@ def wait_for(file: Path, idle_seconds: float = IDLE_SECONDS) -> None:
 
 
 def fetch(address: str, key: bytes, sha256: str, directory: Path) -> None:
-    """Unpack the archive of the aggregator at HOST:PORT. The job's pending deadline limits the wait."""
+    """Download the uploaded project from the aggregator at `address` (HOST:PORT) into `directory`.
+
+    `key` is the job's secret, which authorizes the request. This retries until the aggregator answers, and
+    only the job's `pendingDeadlineSeconds` limits that wait. Raises BackupSyncError if the aggregator does
+    not have the project, or its archive does not match `sha256` or cannot be unpacked safely.
+    """
     reported = ""
     while True:
         with tempfile.TemporaryFile(dir=directory) as file:
@@ -78,7 +89,11 @@ def fetch(address: str, key: bytes, sha256: str, directory: Path) -> None:
 
 
 def _download(address: str, key: bytes, file: IO[bytes]) -> str:
-    """Write the archive to `file`, or return why to try again. Raises BackupSyncError."""
+    """Download the project's archive from the aggregator at `address` into `file`, using the job's secret.
+
+    Return an empty string on success, or else the problem, after which the caller should try again. Raises
+    BackupSyncError if the aggregator does not have the project.
+    """
     with closing(HTTPConnection(address, timeout=30)) as connection:
         try:
             connection.request("GET", ROUTE, headers={"Authorization": f"Bearer {project_token(key)}"})
@@ -99,7 +114,11 @@ def _download(address: str, key: bytes, file: IO[bytes]) -> str:
 
 
 def unpack(file: IO[bytes], sha256: str, directory: Path) -> None:
-    """Unpack an archive of files and directories. Raises BackupSyncError."""
+    """Check the SHA-256 of a project's archive, and unpack it into `directory`.
+
+    Raises BackupSyncError if the hash differs, or if an entry is not a plain file or directory inside the
+    project.
+    """
     _verify(file, sha256)
     with tarfile.open(fileobj=file, mode="r:gz") as archive:
         for member in archive:

@@ -24,16 +24,20 @@ from backupsync.waiting.steps import Step, Steps, excess_of, lower_quartile, ran
 from backupsync.waiting.totals import MIN_UNEXPLAINED, merged
 
 _LATE_DIVISOR: Final = 2
-"""A rank is late if it is behind the fast ranks by at least half as much as the last rank. One that is less
-late has hardly made anybody wait, because the last rank hides it."""
+"""A rank shares the blame for an iteration's waiting if it is behind the fast ranks by at least the last
+rank's delay divided by this. One that is less late has hardly made anybody wait, because the last rank hides
+it."""
 _MET_EARLIER: Final = 1.05
-"""If the last rank was ready only after this multiple of the longest step, the ranks have also waited for
-each other in earlier collectives. A smaller difference may be an error of measurement."""
+"""If an iteration's last rank had its gradient only after this multiple of the longest step time, the ranks
+are taken to have also waited for each other in collectives earlier in the iteration. A smaller difference may
+be an error of measurement."""
 _LATE_DIVISOR_IF_MET_EARLIER: Final = 10
-"""Then a tenth of the last rank's delay suffices, because another rank may have been last in one of them."""
+"""If the ranks waited for each other in several collectives of an iteration, a rank shares the blame once it
+is behind the fast ranks by the last rank's delay divided by this. The bar is low, because another rank may
+have been last in an earlier collective."""
 _CLEARLY_LATE: Final = 0.1
-"""The facts about a rank that is sometimes late leave out delays below this share of its longest one. In
-those iterations, it was last by chance."""
+"""An unexplained delay below this fraction of the same rank's longest one counts as waiting, but is left out
+of the details that the report gives on that rank. In such an iteration, the rank was last by chance."""
 
 
 class _Iteration(NamedTuple):
@@ -41,18 +45,23 @@ class _Iteration(NamedTuple):
     usual: Step
     seconds: float
     ready: float
-    """The seconds after which its last rank was ready."""
+    """The seconds from the iteration's start until its last rank had its gradient ready. That is the longest
+    step time, or more if the ranks also waited for each other in earlier collectives."""
     late_start: Delay | None
 
 
 class WaitAnalyzer:
-    """Turns the iterations of a job into `Waiting` lines."""
+    """Works out which ranks a job has waited for, and why, from each iteration's step times.
+
+    The result for each block of up to 20 iterations is a `Waiting` record for the job's trace.
+    """
 
     def __init__(self) -> None:
         self.nodes: dict[int, str] = {}
-        """By rank."""
+        """By rank, the name of the node on which it runs, for the report."""
         self._largest: int | None = None
-        """The rank that always has the largest input. Otherwise, the next costly batch may go to any rank."""
+        """The rank that had the largest input in every recent iteration, and can thus be blamed for uneven
+        batches. None if there is no such rank, so that the next costly batch may go to any."""
         self._meter = LossMeter()
         self._open: list[_Iteration] = []
 
@@ -66,11 +75,12 @@ class WaitAnalyzer:
         arrivals: Arrivals | None = None,
         late_start: Delay | None = None,
     ) -> bool:
-        """Note an iteration that took `seconds`, and return whether it is time to `flush`.
+        """Record each rank's step in an iteration of `seconds`, for the analysis of whom the job waits for.
 
-        `ready` is when its last rank was ready, if collectives made that later than the longest step.
-        `dropped` has the late steps that ran to their end during it, for which nobody has waited.
-        `arrivals` is given if it had a backup worker, and `late_start` if its last rank had other work first.
+        Returns whether enough iterations are recorded to analyze them with `flush`. `ready` is when the last
+        rank had its gradient, if collectives made that later than the longest step. `dropped` has the late
+        steps that ran to their end during the iteration, for which nobody has waited. `arrivals` is given if
+        the iteration had a backup worker, and `late_start` if its last rank had other work first.
         """
         if steps and len(steps.keys() | dropped.keys()) > 1:
             self._meter.add(steps, seconds, dropped, arrivals)
@@ -79,11 +89,15 @@ class WaitAnalyzer:
         return ends_block(len(self._open), sum(entry.seconds for entry in self._open))
 
     def forget(self, rank: int) -> None:
-        """Stop judging a rank by its earlier steps, because their process has ended."""
+        """Discard a rank's earlier step times, because the process that had them has ended."""
         self._meter.forget(rank)
 
     def flush(self, at: float, iteration: int) -> Waiting | None:
-        """Return the line for the iterations since the last call, if there were any."""
+        """Analyze the iterations added since the last call, and return their `Waiting` trace record.
+
+        The record is stamped with the time `at`, in seconds, and with `iteration`, the number of updates
+        applied so far. Returns None if no iterations were added.
+        """
         block = self._open
         self._open = []
         if not block:
@@ -113,7 +127,12 @@ class WaitAnalyzer:
         )
 
     def _divide(self, block: Sequence[_Iteration]) -> tuple[list[Delay], list[Delay]]:
-        """Return the delays within steps and the late starts, less what a free backup would have hidden."""
+        """Attribute the waiting in these iterations to ranks and causes, and return two lists of delays.
+
+        The first has the steps that took too long, and the second those that began late. Both leave out the
+        waiting that a backup worker would have prevented if it had not been standing in for a persistently
+        slow worker.
+        """
         delays: list[Delay] = []
         late_starts = []
         for entry, waits in zip(block, self._meter.avoidable_waits, strict=True):
@@ -125,7 +144,11 @@ class WaitAnalyzer:
         return delays, late_starts
 
     def _indirect_delay(self, loss: Loss) -> Delay:
-        """Return what a slow rank has cost while nobody waited for its own steps."""
+        """Return the time that a slow rank has cost the job apart from the waiting for its own steps.
+
+        That is the work that it did not do, and other ranks' pauses that no backup worker was free to hide.
+        `loss` is the record of the time lost to that rank, and not a training loss.
+        """
         return Delay(
             cause=loss.cause,
             seconds=sum(waits.get(loss.rank, 0.0) for waits in self._meter.avoidable_waits),
@@ -136,7 +159,10 @@ class WaitAnalyzer:
         )
 
     def _delays(self, iteration: _Iteration, explained_seconds: float) -> Iterator[Delay]:
-        """Divide the rest of an iteration's waiting among the causes of the latest ranks."""
+        """Yield an iteration's waiting time, divided among the late ranks and their causes.
+
+        `explained_seconds` of it have already been attributed, and are left out.
+        """
         if len(iteration.steps) == 1:
             return
         busy_seconds = sorted(step.busy for step in iteration.steps.values())
@@ -155,7 +181,10 @@ class WaitAnalyzer:
             yield self._delay(iteration, cause, rank, waiting_seconds * seconds / total_excess)
 
     def _delay(self, iteration: _Iteration, cause: str, rank: int, seconds: float) -> Delay:
-        """Return a delay with the facts that the report gives for its cause."""
+        """Build the record of `seconds` of waiting for a rank, with the details that suit its cause.
+
+        These can be the rank's node, its slowdown and the line of its script.
+        """
         if cause == "batches" and rank != self._largest:
             return Delay(cause=cause, seconds=seconds)
         delay = Delay(cause=cause, seconds=seconds, rank=rank, node=self.nodes.get(rank, ""))
@@ -173,7 +202,10 @@ class WaitAnalyzer:
 
 
 def _rank_with_largest_inputs(iterations: Iterable[Steps]) -> int | None:
-    """Return the rank that had the largest input in all iterations, if they are too many for chance."""
+    """Return the rank whose input batch was the largest in every one of these iterations.
+
+    Returns None if there is no such rank, or the iterations are too few to rule out chance.
+    """
     ranks = [max(steps, key=lambda rank: steps[rank].size) for steps in iterations if steps]
     if len(ranks) >= BLOCK and len(set(ranks)) == 1:
         return ranks[0]
@@ -181,7 +213,10 @@ def _rank_with_largest_inputs(iterations: Iterable[Steps]) -> int | None:
 
 
 def _late_from(busy_seconds: Sequence[float], ready: float) -> float:
-    """Return the step time from which a rank shares the blame for an iteration's waiting."""
+    """Return the step time in seconds from which a rank shares the blame for an iteration's waiting.
+
+    `busy_seconds` has all ranks' step times, and `ready` is the seconds after which the last rank was ready.
+    """
     fast = lower_quartile(busy_seconds)
     longest = max(busy_seconds)
     met_earlier = ready >= _MET_EARLIER * longest
@@ -190,7 +225,11 @@ def _late_from(busy_seconds: Sequence[float], ready: float) -> float:
 
 
 def _line(own: Step, excess: Excess) -> str:
-    """Return the script's line in the phase in which a rank has lost the most time."""
+    """Return the source line of the user's script at which a late rank has lost the most time.
+
+    `own` is the rank's step, with a line sampled in forward, one in backward and one outside them. `excess`
+    says how much longer each of those phases took than on the faster ranks, and the largest selects the line.
+    """
     phases = (
         (excess.forward_seconds, own.forward_line),
         (excess.backward_seconds, own.backward_line),
@@ -200,7 +239,10 @@ def _line(own: Step, excess: Excess) -> str:
 
 
 def _added(delays: Iterable[Delay]) -> list[Delay]:
-    """Add up the delays of each cause and rank. The longest one that has a line gives the sum its line."""
+    """Return one summed delay for each pair of cause and rank.
+
+    A sum names the script's line from the longest of its delays that has one.
+    """
     totals: dict[tuple[str, int | None], Delay] = {}
     longest: dict[tuple[str, int | None], float] = {}
     for delay in sorted(delays, key=lambda delay: -delay.seconds):
@@ -217,7 +259,12 @@ def _added(delays: Iterable[Delay]) -> list[Delay]:
 def _with_unknown_causes(
     delays: Sequence[Delay], block: Sequence[_Iteration], seconds: float
 ) -> tuple[Delay, ...]:
-    """Give the unexplained delays the cause `unknown`, and keep their rank only if it stands out."""
+    """Return the delays, with the cause `unknown` given to those that nothing explains.
+
+    Such a delay names its rank only if that rank is slow, or its delay is far longer than a typical rank's
+    and at least `MIN_UNEXPLAINED` of `seconds`, the total duration of the iterations in `block`. The rest are
+    merged into one delay without a rank.
+    """
     result = [delay for delay in delays if delay.cause != UNEXPLAINED]
     unexplained = {
         delay.rank: delay for delay in delays if delay.cause == UNEXPLAINED and delay.rank is not None
@@ -237,7 +284,10 @@ def _with_unknown_causes(
 
 
 def _allocator_seconds(rank: int, block: Sequence[_Iteration]) -> float:
-    """Return the extra time in the kernel that `malloc` may have cost a healthy rank."""
+    """Return how much of a rank's delay in these iterations may be harmless overhead of `malloc`.
+
+    That is its kernel time beyond a healthy rank's, up to `ALLOCATOR_SHARE` of the healthy compute time.
+    """
     pairs = [(entry.steps[rank], entry.usual) for entry in block if rank in entry.steps]
     extra = sum(own.system - usual.system for own, usual in pairs)
     return min(max(0.0, extra), ALLOCATOR_SHARE * sum(usual.compute for _, usual in pairs))

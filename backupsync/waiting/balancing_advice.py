@@ -16,48 +16,54 @@ from backupsync.waiting.causes import SLOW_MACHINE
 from backupsync.waiting.totals import MIN_SHARE, Finding, TimeBreakdown
 
 _KEPT_ITERATIONS: Final = 9
-"""The advice rests on the medians of this many iterations, so it ends soon after a worker has recovered."""
+"""How many recent iterations the advice to balance batch sizes takes its median times from. They are few, so
+that the advice ends soon after a slow worker has recovered."""
 _MIN_GAIN: Final = 0.05
-"""The share of the time per example that balancing must save to be recommended."""
+"""The fraction of the time per example that smaller batches for slow workers must save to be recommended."""
 _MIN_EXAMPLES: Final = 2
 """The smallest micro-batch to recommend. Batch normalization cannot train on a single example."""
 _MAX_REDUCTION: Final = 4
-"""The recommended `minBatchSize` is this many times smaller than `batchSize`, which balances machines that
-are up to this many times slower."""
+"""The recommended `minBatchSize` is `batchSize` divided by this, but at least 2 examples per micro-batch.
+That evens out the step times of machines that are up to this many times slower."""
 _DDP_MAX_GROWTH: Final = 1.5
-"""The recommended `max_batch_size` over the batch size. A DDP job keeps its global batch size, so the fast
-ranks must have room for the examples of the slow ones."""
+"""The `max_batch_size` that is recommended for balancing a DDP job, as a multiple of its batch size. A DDP
+job keeps its global batch size, so the fast ranks must have room for the examples of the slow ones."""
 _STILL_LATE: Final = 1.25
-"""The few distinct batch sizes leave smaller differences than this between balanced steps."""
+"""In a job that already balances its batch sizes, a rank is reported as still late if all its recent steps
+take more than this multiple of the fastest rank's median. Balancing chooses among only a few batch sizes, so
+smaller differences are normal."""
 _TOO_NOISY: Final = "the step times vary too much for balancing to measure the workers' speeds"
 
 
 class Option(NamedTuple):
-    """How a job could balance its batches."""
+    """A way for a job to give slower workers smaller batches: the size limits, and how to turn it on."""
 
     limits: Limits
     instruction: str
 
 
 class Estimate(NamedTuple):
-    """What balanced batches would do for a job. Its report and `backupsync plan` both show this."""
+    """The expected gain from giving a job's slower workers smaller batches.
+
+    The job's report and `backupsync plan` both show it.
+    """
 
     option: Option
     gain: float
-    """The share of the job's time per example that they would save."""
+    """The fraction of the job's time per example that smaller batches for slower workers would save."""
     step_seconds: dict[int, float]
-    """By worker, its time for a whole batch."""
+    """By rank, each worker's median seconds for loading and computing a full-size batch."""
 
     @property
     def shares(self) -> dict[int, float]:
-        """By worker, its balanced batch as a fraction of a whole one."""
+        """By rank, the batch size that balancing would give each worker, as a fraction of the full size."""
         limits = self.option.limits
         sizes = expected_sizes(list(self.step_seconds.values()), limits)
         return {rank: size / limits.batch_size for rank, size in zip(self.step_seconds, sizes, strict=True)}
 
     @property
     def advice(self) -> str:
-        """The gain, and how to get it."""
+        """A sentence that says how much time balanced batch sizes would save, and how to turn them on."""
         return (
             f"Smaller batches for the slower workers would save an estimated {self.gain:.0%} of this job's "
             f"time per example: {self.option.instruction}"
@@ -65,7 +71,11 @@ class Estimate(NamedTuple):
 
 
 def server_option(manifest: Mapping[str, Any], batches_per_epoch: int | None) -> Option | None:
-    """Return how a parameter server job could balance, or None if it cannot or already does."""
+    """Return the settings with which a parameter server job could give slower workers smaller batches.
+
+    Returns None if the job already does that or cannot, as when its dataset has no length
+    (`batches_per_epoch` is None).
+    """
     spec = manifest.get("spec", {})
     micro_batches = suggestions.micro_batches(spec)
     batch_size = value_of(spec, "training.batchSize") or 0  # a chief's manifest has none
@@ -79,28 +89,38 @@ def server_option(manifest: Mapping[str, Any], batches_per_epoch: int | None) ->
 
 
 class RecentSteps(Struct, kw_only=True, omit_defaults=True):
-    """The times of a job's last few iterations."""
+    """The times of a job's last few iterations, from which the gain of balanced batches is estimated."""
 
     steps: dict[int, list[float]] = {}
-    """By worker, loading and computing, for as many steps as balancing compares."""
+    """By rank, the seconds for loading and computing in each of the worker's latest steps. As many are kept
+    as batch balancing uses to compare workers."""
     updates: list[tuple[float, float]] = []
-    """The time in which each worker could have trained one batch, and the time after the longest step."""
+    """Two times in seconds for each recent iteration. The first is its duration times the live workers,
+    divided by the batches that it trained on. The second is its duration minus its longest worker step, which
+    counts as communication."""
     longest: float = 0.0
     trained: float = 0.0
-    """The longest step and the number of batches in the current iteration."""
+    """How many batches have been trained on so far in the current iteration, over all workers. The field
+    `longest` has the seconds of that iteration's longest step so far."""
     ddp_batch_size: int = 0
-    """0 unless it is a DDP job with equal batches."""
+    """The batch size per rank of a DDP job in which all ranks have the same one; 0 for any other job."""
     can_balance: dict[int, bool] = {}
-    """By worker, whether its training loader can be balanced. Older ranks do not say."""
+    """By rank, whether `backupsync.ddp.balance` could change the batch size of the worker's DataLoader. Ranks
+    of older versions do not report this, and are missing."""
     ddp: bool = False
     backups: bool = False
     not_awaited: int = 0
-    """How many workers an update does not wait for. DDP also waits for the ranks that skip."""
+    """How many of the live workers an update does not wait for. It is 0 in a DDP job, whose all-reduce also
+    waits for the slow ranks that leave out their backward pass."""
     smaller: dict[int, bool] = {}
-    """By worker, whether balancing has made its latest batch smaller."""
+    """By rank, whether the worker's latest batch was made smaller because it is slow. Empty if the job does
+    not balance its batch sizes."""
 
     def add_gradient(self, line: Gradient) -> None:
-        """Note a step, unless it was cut short, or included the work of a missing worker."""
+        """Record a worker's step time from a gradient's trace record.
+
+        A step that was cut short, or included the work of a missing worker, is ignored.
+        """
         seconds = (line.compute_seconds or 0.0) + (line.data_seconds or 0.0)
         if line.batches or line.reason not in (None, "late") or not 0 < seconds < math.inf:
             return
@@ -118,7 +138,7 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
             self.ddp_batch_size = 0 if line.share else max(self.ddp_batch_size, line.examples // line.passes)
 
     def add_update(self, line: Iteration) -> None:
-        """Note the end of an iteration."""
+        """Record the duration of an iteration that has ended, and begin counting for the next one."""
         if self.trained and line.seconds > 0 and line.live:
             seconds_per_batch = line.seconds * line.live / self.trained
             communication = max(0.0, line.seconds - self.longest)
@@ -129,7 +149,11 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
         self.not_awaited = 0 if self.ddp else max(0, line.live - line.required)
 
     def advise(self, breakdown: TimeBreakdown, option: Option | None) -> TimeBreakdown:
-        """Extend the remedy of the largest finding that balancing would help. A DDP job needs no `option`."""
+        """Return `breakdown` with advice on balanced batch sizes, if there is any to give.
+
+        The advice is appended to the remedy of the largest cause of waiting that balancing would help.
+        `option` says how the job could balance; a DDP job needs none.
+        """
         balanceable = _balanceable_findings(breakdown)
         if not balanceable:
             return breakdown
@@ -145,7 +169,12 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
         return structs.replace(breakdown, findings=tuple(findings))
 
     def estimate(self, breakdown: TimeBreakdown | None, option: Option | None) -> Estimate | None:
-        """Return what `option` would gain, or None if it is not worth recommending."""
+        """Estimate the gain from giving slower workers smaller batches, within the limits of `option`.
+
+        The gain is at most the waiting for slow machines and loaders in `breakdown`, the analysis of the
+        job's time. Returns None if either argument is None, if the job already balances its batch sizes, or
+        if the gain is too small or uncertain.
+        """
         if self.smaller or not (option and self.updates and breakdown):
             return None
         waiting_ratio = sum(finding.ratio for finding in _balanceable_findings(breakdown))
@@ -202,7 +231,10 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
         return {rank: median(times[-_KEPT_ITERATIONS:]) for rank, times in self.steps.items()}
 
     def _typical_gain(self, limits: Limits) -> float:
-        """Return the gain if every step took its worker's median time."""
+        """Estimate the fraction of the time per example that balanced batch sizes would save.
+
+        `limits` has the allowed batch sizes. This assumes that every step takes its worker's median time.
+        """
         steps = list(self._typical_steps().values())
         current_seconds, communication = map(median, zip(*self.updates, strict=True))
         if (gain := expected_gain(steps, limits)) < _MIN_GAIN:
@@ -213,7 +245,11 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
         return float(1 - (computing + iterations * communication) / current_seconds)
 
     def _replayed_gain(self, shares: Mapping[int, float]) -> float:
-        """Return the gain in the recent steps, whose pauses and costly batches would still be waited for."""
+        """Return the fraction of the time per example that balanced batches would have saved recently.
+
+        `shares` has each rank's batch as a fraction of the full size. The actual step times are used, because
+        the job would still have waited for their pauses and costly batches.
+        """
         count = max(map(len, self.steps.values()))
         # A worker whose steps are often cut short has fewer times, so they are repeated.
         iterations = [
@@ -231,7 +267,10 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
 
 
 def _balanceable_findings(breakdown: TimeBreakdown) -> list[Finding]:
-    """Return the findings that balancing would help, the largest first. The job must wait for their ranks."""
+    """Return the causes of waiting that smaller batches for slow ranks would help, the largest first.
+
+    These are slow machines and slow data loading on ranks that the job really waits for.
+    """
     causes = {*SLOW_MACHINE, "data"}
     findings = []
     for finding in breakdown.findings:

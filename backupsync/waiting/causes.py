@@ -4,11 +4,12 @@ from typing import Final, NamedTuple
 
 
 class Wording(NamedTuple):
-    """How a cause is presented."""
+    """The words with which reports name a cause of waiting, and suggest a fix for it."""
 
     title: str
     remedy: str = ""
-    """Empty if the measurements fit several causes, which need different remedies."""
+    """What to do about the cause; empty if the measurements fit several causes, which need different
+    remedies."""
 
 
 CAUSES: Final = {
@@ -37,13 +38,15 @@ CAUSES: Final = {
     "extra": Wording("work that only one rank does"),
     "unknown": Wording("unknown cause"),
 }
-"""By the name that the trace, the status and the metrics use."""
+"""The title and the suggested fix of each cause of waiting, by its name in the trace, the status and the
+metrics."""
 SLOW_MACHINE: Final = frozenset({"compute", "contention", "throttling"})
 CURABLE: Final = SLOW_MACHINE | {"push", "data"}
-"""The causes that a new pod can cure, if only one worker has them."""
+"""The reasons for a worker's slowness that replacing its pod can fix, provided that the other workers are not
+affected too."""
 PERSISTENT_WORKERS: Final = (
     "if the dataset stays the same between epochs, create the DataLoader once, with persistent_workers=True"
 )
-"""The remedy for time in which a loader's processes start."""
+"""The advice for a job that loses time by starting its DataLoader's processes again and again."""
 FREEZE_OBJECTS: Final = "call gc.freeze() before training"
-"""The remedy for ranks that already collect garbage in the same step."""
+"""The advice for a job that loses time to garbage collection although all ranks collect in the same step."""

@@ -12,7 +12,8 @@ from backupsync.waiting.causes import SLOW_MACHINE
 from backupsync.waiting.totals import Finding, TimeBreakdown
 
 LARGE_SHARE: Final = 0.2
-"""A part of a job's time above this share is worth a change of its settings."""
+"""The fraction of a job's time that an overhead, such as communication or checkpoints, must exceed before a
+change of settings is recommended."""
 CAUSE_OF_PART: Final = {
     "data_loading": "data",
     "garbage_collection": "gc",
@@ -40,18 +41,19 @@ _OWN_LOADER: Final = "raise num_workers of the script's DataLoader"
 
 
 class JobFacts(NamedTuple):
-    """What decides which settings can help a job."""
+    """The facts about a job that decide which changes of its settings are recommended to speed it up."""
 
     spec: Spec | None
-    """None for a DDP job, whose script has the settings."""
+    """The job's spec; None for a DDP job, whose script has the settings."""
     iteration_seconds: float
     has_length: bool = True
-    """False for a stream."""
+    """Whether the dataset has a length; False for a stream."""
     is_on_one_host: bool = False
     has_current_values: bool = True
-    """False if the job may have resumed with other settings than `spec`. Remedies then name no value."""
+    """Whether `spec` has the job's current settings; False if the job may have resumed with others. The
+    suggested fixes then name the setting to change, but no value for it."""
     exchanged_bytes: int | None = None
-    """What all workers together send and receive in an iteration, if that is known."""
+    """The bytes that all workers together send and receive in an iteration; None if unknown."""
 
 
 def with_common_delays(breakdown: TimeBreakdown, job: JobFacts, recent: TimeBreakdown) -> TimeBreakdown:
@@ -166,7 +168,11 @@ def _checkpoint_remedy(job: JobFacts, ratio: float) -> str:
 
 
 def _longer_interval(job: JobFacts, ratio: float, *paths: str) -> str:
-    """Say how to lengthen those of these intervals that the job has, so that its pauses take little time."""
+    """Return advice to lengthen the evaluation or checkpoint intervals at these paths of the spec.
+
+    `ratio` is the fraction of the time that their pauses take now. Paths that the job does not set are left
+    out.
+    """
     factor = ratio / max(1 - ratio, _TARGET_SHARE) / _TARGET_SHARE
     intervals = {path: value for path in paths if (value := value_of(job.spec or {}, path))}
     if intervals and not job.has_current_values:
@@ -175,13 +181,17 @@ def _longer_interval(job: JobFacts, ratio: float, *paths: str) -> str:
 
 
 def _round_up(number: float) -> int:
-    """Keep one significant digit, so that the advice does not change with every update of the status."""
+    """Round up to one significant digit, so that a recommended value does not change with every update."""
     unit = 10 ** max(0, math.floor(math.log10(max(1.0, number))))
     return int(math.ceil(number / unit) * unit)
 
 
 def _with_backup_advice(finding: Finding, job: JobFacts) -> Finding:
-    """A job without a backup worker that waits for one slow machine would not wait with one."""
+    """Return a diagnosed cause of waiting, with the advice to add a backup worker if that would help.
+
+    That is so if a parameter server job has none, and loses over `LARGE_SHARE` of its time to one slow
+    machine. Otherwise `finding` is returned unchanged.
+    """
     is_one_slow_machine = finding.cause in SLOW_MACHINE and len(finding.ranks) == 1
     if job.spec is None or not is_one_slow_machine or finding.ratio <= LARGE_SHARE:
         return finding

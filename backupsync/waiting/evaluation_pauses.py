@@ -9,11 +9,12 @@ from backupsync.trace import Evaluation, Gradient, Iteration
 from backupsync.waiting.steps import NOISE_SECONDS
 
 _USUAL_CHIEF_STEPS: Final = 9
-"""The chief's usual step is the median of so many, which a few evaluations among them do not change."""
+"""How many recent steps of the chief (the process that runs the script's optimizer) give its median step
+time, against which an evaluation's pause is measured. A few evaluations among them do not change it."""
 
 
 class EvaluationPauses:
-    """Follows the evaluations that end between two updates."""
+    """Measures how long evaluations hold up each update of a parameter server job."""
 
     def __init__(self) -> None:
         self._ended: Evaluation | None = None
@@ -25,11 +26,14 @@ class EvaluationPauses:
         return self._ended is not None
 
     def take(self, line: Evaluation) -> None:
-        """Note the end of an evaluation."""
+        """Record that an evaluation has ended in the current iteration, from its trace record."""
         self._ended = line
 
     def end_iteration(self, update: Iteration, accepted: Sequence[Gradient]) -> float:
-        """Return the seconds by which an evaluation has delayed this update."""
+        """Return the seconds by which an evaluation has delayed this update, and start the next iteration.
+
+        `accepted` holds the trace records of the update's gradients, in the order of their arrival.
+        """
         evaluation = self._ended
         self._ended = None
         if update.chief_seconds:

@@ -13,24 +13,31 @@ from backupsync.waiting.slow_ranks import UNEXPLAINED, Slowness
 from backupsync.waiting.steps import MAX_SIZE_EXPONENT, NOISE_SECONDS, SLICE_SECONDS, Step
 
 _NOISE_SHARE: Final = 0.03
-"""A difference below this share of a healthy step is noise, because longer steps vary by more."""
+"""A difference between two ranks' times counts as noise below this fraction of the step time of a rank that
+is not slow, and always below `NOISE_SECONDS`. The limit is relative, because longer steps vary by more."""
 _MIN_SIZE_EXPONENT: Final = 0.2
-"""If the time of a pass grows with a lower power of its input's size, a larger input explains no delay."""
+"""A larger input can explain a rank's delay only if compute time grows faster than the input's size to this
+power."""
 _LARGER_INPUT: Final = 1.02
-"""An input must exceed the usual one by this factor to explain a delay. The late rank of a job with nearly
-equal batches often has a slightly larger one by chance."""
+"""The factor by which a late rank's input must exceed a healthy rank's in size to explain the delay. The late
+rank of a job with nearly equal batches often has a slightly larger one by chance."""
 _MAX_CPU_WAIT_SHARE: Final = 0.5
-"""Waiting for a CPU excuses at most this share of a healthy step. The waits of all threads add up, so they
-could otherwise hide a loader that really stalls."""
+"""The most CPU waiting time that can excuse a late rank's slow data loading, transfer or other work, as a
+fraction of the step time of a rank that is not slow. The waits of all threads add up, so without a limit they
+could hide a data loader that really stalls."""
 _OTHER_WORK_NOISE: Final = 0.1
-"""The share by which the work between passes may differ among ranks that run the same code."""
+"""A late rank's time outside forward and backward may exceed a healthy rank's by this fraction of the latter,
+before it is reported as extra work. Ranks that run the same code differ by that much."""
 _OTHER_WORK_GROWTH: Final = 1.5
-"""The work between passes, such as the loss or a frozen model, grows with whatever has lengthened the passes.
-It may grow this many times as fast as they do before it counts as work that only one rank does."""
+"""If a rank's forward and backward are longer by some fraction, its time outside them may be longer by this
+multiple of that fraction before it counts as work that only this rank does. Such work, as for the loss or a
+frozen model, grows with whatever has lengthened the passes."""
 
 
 def causes_of(own: Step, usual: Step, slowness: Slowness, exponent: float) -> Iterator[tuple[str, float]]:
-    """Yield each cause with the seconds by which it has lengthened a step, which may be 0 or negative.
+    """Yield each cause's name, such as "gc" or "data", with the seconds that it has added to a step.
+
+    The seconds may be 0 or negative, and `UNEXPLAINED` may occur several times.
 
     Args:
         own: The step of a late rank.
@@ -71,7 +78,10 @@ def causes_of(own: Step, usual: Step, slowness: Slowness, exponent: float) -> It
 
 
 def _max_input_seconds(own: Step, usual: Step, exponent: float, noise_seconds: float) -> float:
-    """Return the most computing time that a larger input can explain."""
+    """Return the most seconds of a late rank's extra compute time that its larger input can explain.
+
+    `own` is its step, and `usual` a healthy rank's. The result is 0 if the size of the input is not a cause.
+    """
     size = own.size / own.batch_size  # a larger batch that balancing has assigned is not uneven
     is_larger = usual.size > 0 and size > _LARGER_INPUT * usual.size
     has_compiled = own.compilations > usual.compilations  # compiling for a new shape is no cost of the size
@@ -82,5 +92,8 @@ def _max_input_seconds(own: Step, usual: Step, exponent: float, noise_seconds: f
 
 
 def _named_above(min_seconds: float, cause: str, seconds: float) -> tuple[str, float]:
-    """Return a delay with its cause, or as unexplained if it is too short to prove that cause."""
+    """Return (`cause`, `seconds`) for a delay above `min_seconds`, and else (`UNEXPLAINED`, `seconds`).
+
+    A shorter delay does not prove its cause.
+    """
     return (cause if seconds > min_seconds else UNEXPLAINED), seconds

@@ -8,11 +8,13 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 _MIN_WAIT_STEP_FRACTION: Final = 0.5
-"""A shorter wait is the usual spread of step times, which the slow worker's replacement would have too."""
+"""The fraction of a step that a wait for healthy workers must exceed to be blamed on a slow worker, without
+which a backup worker would have hidden it. A shorter wait is the usual spread of step times, which the slow
+worker's replacement would have too."""
 
 
 class Arrivals(NamedTuple):
-    """The accepted gradients of an iteration that had more workers than it needed."""
+    """When the accepted gradients arrived, in an iteration that had at least one backup worker."""
 
     required: int
     seconds: Mapping[int, float]
@@ -22,10 +24,12 @@ class Arrivals(NamedTuple):
 def avoidable_waits(
     arrivals: Arrivals, cured_seconds: Mapping[int, float], counted_seconds: float
 ) -> dict[int, float]:
-    """Return by slow rank how much longer an iteration has waited because that rank was no backup.
+    """Return by slow rank the seconds that an iteration lost because no backup worker was free.
+
+    A slow rank uses up a backup worker, so that the job waits for every pause of the healthy ranks.
 
     Args:
-        arrivals: What happened.
+        arrivals: When the iteration's accepted gradients arrived, in seconds from its start.
         cured_seconds: When each slow rank's gradient would have arrived if it were healthy.
         counted_seconds: The wait for the slow ranks' own steps, which is left out.
     """
@@ -43,7 +47,12 @@ def avoidable_waits(
 
 
 def _shortest_duration(arrivals: Arrivals, arrival_seconds: Iterable[float]) -> float:
-    """Return the time for as many gradients as were accepted, which `adaptiveWait` may raise above N."""
+    """Return the seconds that an iteration would take if its gradients arrived at `arrival_seconds`.
+
+    That is normally the N-th arrival time. With `adaptiveWait`, an iteration may wait for more than N
+    gradients. The result is then the least time per gradient for any count from N to the number accepted,
+    multiplied by the number accepted.
+    """
     ordered = sorted(arrival_seconds)
     accepted = len(arrivals.seconds)
     counts = range(min(arrivals.required, accepted), accepted + 1)

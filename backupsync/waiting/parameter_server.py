@@ -33,64 +33,87 @@ from backupsync.waiting.totals import Finding, TimeBreakdown, waiting_for
 from backupsync.wire.messages import Reason
 
 _SECONDS_PER_WORKER: Final = 0.05
-"""The least time between two lines. Faster jobs are sampled, so that the analysis does not slow them down."""
+"""The least time, per worker of the job, between two analyses of waiting that are written to the trace. In a
+faster job, some iterations are left out, so that the analysis does not slow it down."""
 _SLOW_TRANSFERS: Final = 8
-"""How many slow transfers in a row point to a worker's own link. All workers share the server's link."""
+"""How many of a worker's tensor transfers in a row must be slow before its own network link is blamed. Fewer
+may be queueing on the parameter server's link, which all workers share."""
 _SLOW_TRANSFER_FACTOR: Final = 2
-"""A transfer is slow if it takes this many times the median. Less may be its turn on the server's link."""
+"""A worker's tensor transfer counts as slow if it takes more than this multiple of the workers' median. A
+smaller delay may only be queueing on the parameter server's link, which all workers share."""
 _ENDS_PROCESS: Final = frozenset({"fenced", "released", "restart", "exhausted"})
-"""The membership events after which a worker's process computes nothing more."""
+"""The events in the trace's `Membership` records after which a worker's process computes no more gradients,
+as when it was replaced or restarted."""
 
 
 class GradientWaits:
-    """Feeds a `WaitAnalyzer` with the gradients of each update."""
+    """Turns the trace lines of a parameter server job into `Waiting` lines, which say whom it waited for.
+
+    The aggregator's service creates it, and the event loop passes it every line in the trace's order. It
+    collects the gradients of each update, and gives them to a `WaitAnalyzer`. It only observes, and has no
+    effect on training.
+    """
 
     def __init__(self, *, is_async: bool = False) -> None:
         self.aggregator_is_slow = False
-        """Late starts and slow transfers are then no worker's fault, and count as communication."""
+        """Whether the aggregator itself is slow. Late starts and slow transfers are then no worker's fault,
+        and count as communication."""
         self._is_async = is_async
         self._analyzer = WaitAnalyzer()
         self._accepted: list[Gradient] = []
         self._timed_late: list[Gradient] = []
         self._attempts: dict[int, int] = {}
-        """By rank, the attempt whose steps the analyzer has."""
+        """By rank, the generation of the worker whose step times are being analyzed, counted from 1. A
+        replacement has a higher one, and its predecessor's times are then discarded."""
         self._absent: set[int] = set()
         """The ranks that are evaluating or disconnected."""
         self._absent_since_line: set[int] = set()
-        """Those that have been so since before the last line."""
+        """The ranks that have been evaluating or disconnected ever since the last `Waiting` record was
+        produced. The next record does not blame them for any delay."""
         self._skipped_seconds = 0.0
-        """The duration of the iterations since the last line that were not analyzed."""
+        """The total duration of the iterations that were left out of the analysis since the last `Waiting`
+        record."""
         self._warm: set[int] = set()
         """The ranks that are past their first step, which includes one-off setup."""
         self._occupied: dict[int, Delay] = {}
-        """The ranks that had other work when the current iteration began."""
+        """The ranks that were still busy with a gradient that was not accepted when the current iteration
+        began, and so started it late."""
         self._slow_transfers: Counter[int] = Counter()
         self._one_host = False
         self._update_seconds = 0.0
-        """The time of the optimizer's steps since the last line, which is no communication."""
+        """The time spent in optimizer steps since the last `Waiting` record. It is subtracted from the time
+        that counts as communication."""
         self._writing_seconds = 0.0
         """How long the aggregator has written checkpoints in the current iteration."""
         self._checkpoint_seconds = 0.0
-        """How long workers have waited for checkpoints since the last line."""
+        """How long workers have waited for the aggregator to write checkpoints since the last `Waiting`
+        record."""
         self._paused_until = 0.0
-        """The time before which no iteration is analyzed."""
+        """Iterations that end before this timestamp of the trace, in seconds, are left out of the analysis of
+        waiting, so that it does not slow down a fast job."""
         self._evaluations = EvaluationPauses()
         self._evaluation_seconds = 0.0
-        """The pauses for evaluations since the last line, also in iterations that were not analyzed."""
+        """How long training has paused for evaluations since the last `Waiting` record, including in
+        iterations that were not analyzed."""
         self._missing_workers_seconds = 0.0
         self._alone: list[tuple[Step, float]] = []
-        """The steps since the last line of a worker that trained alone, with their iterations' seconds."""
+        """The steps in which the job had only one live worker, each with its iteration's seconds, since the
+        last `Waiting` record."""
 
     def evaluates(self, rank: int) -> None:
         """Note that a rank computes no gradient until it has evaluated the model."""
         self._absent.add(rank)
 
     def wrote_checkpoint(self, seconds: float) -> None:
-        """Note a time in which the aggregator has served no worker."""
+        """Record that the aggregator spent `seconds` writing a checkpoint, and served no worker meanwhile."""
         self._writing_seconds += seconds
 
     def take(self, line: Line) -> Waiting | None:
-        """Note a line, and return the `Waiting` line that it completes, if any."""
+        """Process the trace's next record, to find out which workers the job waits for.
+
+        Returns a `Waiting` record, the analysis of a block of iterations, if one is now complete, and else
+        None.
+        """
         if self._is_async:
             return None
         if isinstance(line, Gradient | Evaluation):
@@ -188,7 +211,11 @@ class GradientWaits:
         return self.aggregator_is_slow or self._writing_seconds > 0
 
     def _late_start(self, steps: dict[int, Step]) -> Delay | None:
-        """Return how long the other work of the last rank has delayed the update."""
+        """Return by how much an update was delayed because the last worker started its step late.
+
+        That happens if it was still busy with a gradient that was not accepted. Returns None if it was not,
+        or if the aggregator itself was late.
+        """
         last = self._accepted[-1]
         if last.rank not in self._occupied or self._is_aggregator_late:
             return None
@@ -196,7 +223,11 @@ class GradientWaits:
         return structs.replace(self._occupied[last.rank], seconds=max(0.0, late_seconds))
 
     def _arrivals(self, update: Iteration) -> Arrivals | None:
-        """Return None unless the iteration had a backup worker that only a slow worker could occupy."""
+        """Return when an iteration's accepted gradients arrived, to judge how much waiting backups saved.
+
+        Returns None if the iteration had no backup worker, a worker was evaluating or disconnected, or the
+        aggregator itself was late.
+        """
         if update.live <= update.required or self._absent or self._is_aggregator_late:
             return None
         return Arrivals(update.required, {line.rank: line.arrival_seconds or 0.0 for line in self._accepted})
@@ -296,14 +327,20 @@ def _without_pause(update: Iteration, seconds: float) -> Iteration:
 
 
 def _extra_work_seconds(steps: dict[int, Step]) -> float:
-    """Return how much sooner the workers would have finished computing with one mini-batch each."""
+    """Return the seconds that an iteration lost because workers also computed missing workers' examples.
+
+    That is how much sooner they would have finished computing with one mini-batch each.
+    """
     longest = max((step.compute for step in steps.values()), default=0.0)
     longest_single = max((step.compute / max(1.0, step.batch_size) for step in steps.values()), default=0.0)
     return longest - longest_single
 
 
 def _with_equal_shares(steps: dict[int, Step]) -> dict[int, Step]:
-    """Scale each step to the largest share, because taking more of the missing workers' work is no fault."""
+    """Scale each worker's step times as if all had computed as many examples as the busiest one.
+
+    A worker that takes on more of the missing workers' examples must not look slow for it.
+    """
     largest = max(step.batch_size for step in steps.values())
     equal = {}
     for rank, step in steps.items():
@@ -320,12 +357,18 @@ def _with_equal_shares(steps: dict[int, Step]) -> dict[int, Step]:
 
 
 def _part_of(busy_seconds: float, reported: float | UnsetType | None) -> float:
-    """Return a time that a worker has reported, within the time that the aggregator has measured."""
+    """Return a duration that a worker reported, capped at the step time that the aggregator measured.
+
+    A missing or negative value gives 0.
+    """
     return min(reported, busy_seconds) if reported and reported > 0 else 0.0
 
 
 def with_nodes(breakdown: TimeBreakdown, nodes: Mapping[int, str]) -> TimeBreakdown:
-    """Add the workers' nodes, by rank, which the operator knows and a parameter server does not."""
+    """Return `breakdown` with the node names of the workers that its findings blame.
+
+    `nodes` is by rank. The operator knows them, but the parameter server does not.
+    """
 
     def located(finding: Finding) -> Finding:
         if not finding.ranks or not all(map(nodes.get, finding.ranks)):

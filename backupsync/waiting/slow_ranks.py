@@ -21,52 +21,67 @@ from backupsync.waiting.steps import (
 )
 
 UNEXPLAINED: Final = ""
-"""The cause of a delay that nothing explains."""
+"""The placeholder for the cause of a rank's delay when no measurement explains it. Reports call it
+`unknown`."""
 ALLOCATOR_SHARE: Final = 0.3
-"""By how much the page faults of its memory allocator may lengthen the computing of a healthy rank."""
+"""The largest fraction by which page faults from `malloc` are assumed to lengthen a healthy rank's compute
+time. Extra kernel time up to this does not make a rank count as slow."""
 MIN_PAIRS: Final = 5
-"""The fewest steps from which a rank is found to be slow."""
+"""The fewest iterations in which a rank must have been compared with a peer before it can be found slow."""
 STANDS_OUT: Final = 4
-"""A rank stands out if it has this many times as much of a delay as a typical rank. Random delays seldom
-divide so unevenly."""
+"""A rank is blamed for stalls or unexplained delays only if it has at least this multiple of a typical
+rank's. Random delays seldom divide so unevenly."""
 _MIN_STALLS: Final = 8
-"""The fewest stalls that are more than bad luck, if other steps of the rank had none."""
+"""How many of a rank's compared steps must have stalled in data loading or transfer before it counts as slow.
+Fewer may be bad luck, unless all of its steps stalled and there are at least `MIN_PAIRS`."""
 _SLOWER: Final = math.log(1.08)
-"""By how much a slow machine must be slower. GPUs of one type differ by a few percent."""
+"""The logarithm of the factor by which a rank must be slower than a fast peer to count as slow. GPUs of one
+type differ by a few percent."""
 _DEVIATIONS: Final = 3.7
-"""How far the sign test must be from chance: 19 of 20 iterations, or 57 of 80."""
+"""By how many standard deviations a rank's count of slower steps must exceed chance to pass the sign test for
+slowness. It must be slower than its peer in 19 of 20 iterations, or 57 of 80."""
 _COUNTED_GAP: Final = _SLOWER / 2
-"""The sign test counts a step as slower only from this gap. At 0, a machine that is only a few percent
-slower would pass the test, and noise could then lift its median above `_SLOWER`."""
+"""The log ratio of a rank's compute time to its peer's above which the sign test counts a step as slower. At
+0, a machine that is only a few percent slower would pass the test, and noise could then lift its median above
+the threshold for a slow rank, `_SLOWER`."""
 _STEADY: Final = 2
-"""A slowdown needs no sign test if its smallest gap is this many times the range of its gaps. Five steps are
-too few for that test, but can show that they are all slower by about the same factor."""
+"""A rank's slowdown counts as significant if it is nearly the same in every step: the smallest log ratio of
+its compute time to a peer's must exceed this multiple of the range of those ratios. This works with five
+steps, which are too few for the usual sign test."""
 _MIN_SIZE_VARIANCE: Final = 0.1
-"""The sum of squared deviations of the log sizes that a fit needs. With less, its slope is mostly noise."""
+"""How much the input sizes must vary for compute time to be fitted against them, as the sum of squared
+deviations of their logarithms. With less, the fitted slope is mostly noise."""
 _BOTTLENECK_SHARE: Final = 0.5
-"""A lack of CPU time is named as the cause if it explains more than this share of a machine's delay."""
+"""The fraction of a slow machine's delay that CPU contention or throttling must explain to be named as the
+cause."""
 _MIN_PHASE_SHARE: Final = 0.2
-"""A forward or backward pass with less of the computing time may be all overhead, and is not compared."""
+"""The fraction of the compute time that forward, or backward, must take for a slow rank to be checked for
+being slow in that phase too. A shorter phase may be all overhead."""
 _MIN_PHASE_EXPONENT: Final = 0.25
-"""Each phase of a slow machine shows this power of its slowdown: 1.19 if it is twice as slow. It need not
-show all of it, because a part of the phase may be bound by something else, such as launching kernels."""
+"""A rank's slowdown is blamed on its machine only if forward and backward are each slower by at least the
+slowdown to this power: 1.19 times if it is twice as slow. A phase need not show all of it, because a part may
+be bound by something else, such as launching kernels."""
 _COMPILING_SHARE: Final = 0.5
-"""Compiling explains a slowdown only if it happens in more than this share of a rank's steps. A slowdown is a
-median, which fewer steps cannot move."""
+"""A rank's slowdown may be put down to `torch.compile` only if the rank compiles more than its peer in over
+this fraction of its steps. A slowdown is a median, which fewer steps cannot move."""
 _RECENT_SHARE: Final = 0.5
-"""A rank is still stalling if it has stalled in this last part of the iterations. Stalls that ended earlier,
-such as those of a cold cache, need no remedy."""
+"""A rank counts as still stalling in data loading or transfer only if its latest stall lies within this last
+fraction of the compared iterations. Stalls that ended earlier, such as those of a cold cache, need no
+remedy."""
 
 
 class Slowness(NamedTuple):
-    """Why a rank is slower, and by what factor."""
+    """Why a rank is slower than its peers, and by what factor."""
 
     cause: str = "compute"
     slowdown: float = 1.0
 
 
 def size_exponent(iterations: Sequence[Steps]) -> float:
-    """Fit compute = size ** exponent within each rank. If sizes hardly vary, assume attention's 2."""
+    """Return the power of its input's size with which a step's compute time grows, between 0 and 2.
+
+    It is fitted within each rank. If the sizes hardly vary, the result is 2, as for attention.
+    """
     points = defaultdict[int, list[tuple[float, float]]](list)
     for steps in iterations:
         for rank, step in steps.items():
@@ -89,9 +104,11 @@ def size_exponent(iterations: Sequence[Steps]) -> float:
 def slow_ranks(
     iterations: Sequence[Steps], exponent: float, previously_slow: Collection[int] = ()
 ) -> dict[int, Slowness]:
-    """Compare each rank's computing with that of one of the faster ranks, iteration by iteration.
+    """Return the ranks that compute persistently slower than a fast peer, with the cause and the factor.
 
-    The ranks in `previously_slow` need not rule out chance again.
+    `iterations` has each iteration's step times by rank. They are compared iteration by iteration, assuming
+    that compute time grows with input size to the power `exponent`. The ranks in `previously_slow` need not
+    pass the test for statistical significance again.
     """
     by_rank = defaultdict[int, dict[int, Step]](dict)
     for number, steps in enumerate(iterations):
@@ -114,16 +131,21 @@ def slow_ranks(
 
 
 def _has_extra_thread(pairs: Sequence[tuple[Step, Step]]) -> bool:
-    """Whether a rank mostly has a busy thread that its peer lacks, which takes the GIL or its CPUs."""
+    """Whether a rank mostly has a busy thread that its peer lacks, which takes the GIL or its CPUs.
+
+    `pairs` has the rank's and a fast peer's step of each iteration.
+    """
     own_threads = typical_threads(own.threads for own, _ in pairs)
     peer_threads = typical_threads(peer.threads for _, peer in pairs)
     return count_extra_threads(own_threads, peer_threads) > 0
 
 
 def _may_do_more_work(pairs: Sequence[tuple[Step, Step]], slowdown: float) -> bool:
-    """Whether the evidence also fits code that only this rank runs, such as a logger's hook.
+    """Whether a rank may be slow because of code that only it runs, such as a logger's hook.
 
-    A slow machine runs the same model as its peer, and is slower in both forward and backward.
+    `pairs` has the rank's and a fast peer's step of each iteration, and `slowdown` is the factor by which the
+    rank is slower. A slow machine, by contrast, runs the same model as its peer, and is slower in both
+    forward and backward.
     """
     own, peer = pairs[-1]
     if own.hooks > peer.hooks or own.modules > peer.modules:
@@ -161,9 +183,10 @@ def _equal_system(pairs: Sequence[tuple[Step, Step]]) -> Sequence[tuple[Step, St
 
 
 def _slowdown(pairs: Sequence[tuple[Step, Step]], exponent: float, *, was_slow: bool) -> float:
-    """Return the factor by which a rank is slower than its peer on equal inputs; 1 if in doubt.
+    """Return the factor by which a rank computes more slowly than a peer on equal inputs; 1 if in doubt.
 
-    A gap is the logarithm of that factor in one iteration.
+    `pairs` has the rank's and the peer's step of each iteration. Compute time is assumed to grow with input
+    size to the power `exponent`. A rank that `was_slow` needs less evidence.
     """
     min_pairs = 1 if was_slow else MIN_PAIRS
     if len(pairs) < min_pairs:
@@ -191,7 +214,11 @@ def _slowdown(pairs: Sequence[tuple[Step, Step]], exponent: float, *, was_slow: 
 
 
 def _bottleneck(pairs: Sequence[tuple[Step, Step]]) -> str:
-    """Name the lack of CPU time if it explains most of a slow machine's delay."""
+    """Return the cause of a slow machine's delay, from pairs of its steps and a fast peer's.
+
+    It is `contention` or `throttling` if that lack of CPU time explains most of the delay, and else
+    `compute`.
+    """
     candidates = {
         "compute": _BOTTLENECK_SHARE * sum(own.compute - peer.compute for own, peer in pairs),
         "contention": sum(own.contention - peer.contention for own, peer in pairs),
@@ -201,19 +228,23 @@ def _bottleneck(pairs: Sequence[tuple[Step, Step]]) -> str:
 
 
 class _Stalls(NamedTuple):
-    """The steps of one rank in which loading, or sending, took clearly longer than in the faster ranks."""
+    """Counts the steps in which one rank took clearly longer than others to load data, or to send tensors."""
 
     steps: int = 0
-    """All of its steps."""
+    """How many of the rank's steps were examined, whether or not they stalled."""
     stalled: int = 0
     share: float = 0.0
-    """The sum of the stalls, each as a share of a healthy step."""
+    """The sum of the rank's delays in loading or sending, each as a fraction of a healthy step's time."""
     last: int = -1
-    """The index of the latest iteration with a stall."""
+    """The index of the latest iteration in which the rank stalled in loading or sending; -1 if it never
+    did."""
 
 
 def stalling_ranks(iterations: Sequence[Steps]) -> dict[int, Slowness]:
-    """Find the ranks whose loader or link keeps holding them up. Stalls that all ranks have name nobody."""
+    """Return the ranks that their data loader or network link keeps delaying, with the cause and factor.
+
+    Stalls that all ranks have are blamed on none of them.
+    """
     stalling: dict[int, Slowness] = {}
     for cause in ("data", "push"):
         by_rank = _stalls(iterations, cause)
@@ -234,7 +265,10 @@ def stalling_ranks(iterations: Sequence[Steps]) -> dict[int, Slowness]:
 
 
 def _stalls(iterations: Sequence[Steps], cause: str) -> dict[int, _Stalls]:
-    """Count each rank's stalls in one part of its steps. The result is empty if that part takes no time."""
+    """Count by rank the steps that stalled in data loading (`cause` is `data`) or transfer (`push`).
+
+    The result is empty if that phase takes no measurable time on any rank.
+    """
     parts = map(attrgetter(cause), chain.from_iterable(steps.values() for steps in iterations))
     if max(filter(None, parts), default=0.0) <= NOISE_SECONDS:
         return {}

@@ -13,14 +13,16 @@ from backupsync.trace import Loss
 
 CONFIRMING_BLOCKS: Final = 3
 CONFIRMING_SECONDS: Final = 60.0
-"""A slowdown is confirmed once it has lasted for this many blocks and seconds, because a shared CPU is often
-slower for a moment."""
+"""How long a worker must have been slow, over at least `CONFIRMING_BLOCKS` blocks of iterations, to be
+reported as slow. A shared CPU is often slower for a moment."""
 LASTING_SECONDS: Final = 240.0
-"""Most bursts of a noisy neighbour are shorter than this. A slowdown of this length is confirmed however few
-blocks it fills, and no shorter one is acted on, however costly it is."""
+"""How long a worker must have been slow before the time that it has cost can get it replaced, however much
+that is. Most bursts of a noisy neighbour are shorter. A slowdown of this length also counts as confirmed,
+however few iterations it spans."""
 DRAIN_RATE: Final = 0.5
-"""Each fast second removes this many slow seconds, with their share of the lost time. A slowdown that returns
-thus adds up if it fills more than a third of the time, and the occasional bursts of any machine do not."""
+"""How many seconds are taken off a worker's accumulated slow time for each second in which it is fast again.
+The time that it has cost the job shrinks in proportion. A recurring slowdown thus adds up if it fills more
+than a third of the time, and the occasional bursts of any machine do not."""
 
 
 class SlowWorker(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -29,36 +31,42 @@ class SlowWorker(Struct, frozen=True, kw_only=True, rename="camel"):
     rank: int = 0
     """The worker's rank."""
     attempt: int = 1
-    """The attempt that is slow."""
+    """The slow worker's attempt number, which rises with each replacement."""
     cause: str = "compute"
-    """One of compute, contention, throttling, push and data."""
+    """Why the worker is slow: compute, contention (for CPUs), throttling, push (its network) or data."""
     slowdown: float = 1.0
-    """Its time over that of the faster workers, on equal inputs."""
+    """The factor by which the worker is slower than the faster workers, on equal inputs."""
     seconds: float = 0.0
-    """How long it has been slow, less half of the time for which it was fast in between."""
+    """How long the worker has been slow, less half of the time for which it was fast in between."""
     lost_seconds: float = 0.0
-    """What it has cost in that time, including what a backup, a skip or a smaller batch has hidden."""
+    """The seconds that the worker has cost the job while it was slow, including work lost to its dropped
+    gradients, skipped backward passes or smaller batches."""
     is_confirmed: bool = False
-    """Whether it has been slow for 60 iterations and a minute, or with long steps for four minutes."""
+    """Whether the worker has been slow for long enough to report: for a minute and three blocks of up to 20
+    iterations, or for four minutes."""
 
 
 class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
-    """The workers that are slow now, and the totals of a job's losses."""
+    """Tracks which workers are slow now, and how much time slow workers have cost the job."""
 
     blocks: int = 0
-    """The blocks of iterations that were analyzed."""
+    """How many blocks (of up to 20 iterations) have been analyzed for slow workers."""
     waiting_seconds: float = 0.0
     hidden_seconds: float = 0.0
     workers: dict[int, SlowWorker] = {}
     draining: dict[int, SlowWorker] = {}
-    """By rank, what is left of the sums of the workers that are fast again."""
+    """By rank, the slow time and lost time that remain on record for workers that are fast again. Both shrink
+    to zero over time, but count again if the worker slows down before then."""
     first_blocks: dict[int, int] = {}
-    """By rank, the number of blocks that do not count for its slowdown."""
+    """By rank of a slow or recently slow worker, in how many of the analyzed blocks (of up to 20 iterations)
+    it does not count as slow, such as those before it became slow. The field `blocks` minus this is the
+    number in which it was slow."""
 
     def take(self, losses: Iterable[Loss], seconds: float, scale: float = 1.0) -> None:
-        """Add a block that lasted `seconds`. A worker without a loss is fast, and its sums drain.
+        """Add what each slow worker has cost in one block of iterations, which lasted `seconds`.
 
-        `scale` extends the times to the iterations that were not analyzed.
+        A worker that is not in `losses` was fast, so its accumulated times shrink. `scale` extrapolates the
+        times to the iterations that were not analyzed.
         """
         workers = {}
         first_blocks = {}
@@ -93,11 +101,11 @@ class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
         self.first_blocks = first_blocks | {rank: self.first_blocks[rank] + 1 for rank in self.draining}
 
     def current(self) -> tuple[SlowWorker, ...]:
-        """Return the workers that were slow in the last block, ordered by rank."""
+        """Return the workers that were slow in the last analyzed iterations, ordered by rank."""
         return tuple(self.workers[rank] for rank in sorted(self.workers))
 
     def confirmed(self) -> tuple[SlowWorker, ...]:
-        """Return those whose slowdown is confirmed, the costliest first."""
+        """Return the workers that have been slow for long enough to report, the costliest first."""
         confirmed = (worker for worker in self.current() if worker.is_confirmed)
         return tuple(sorted(confirmed, key=lambda worker: -worker.lost_seconds))
 
@@ -107,7 +115,11 @@ def _is_confirmed(blocks: int, seconds: float) -> bool:
 
 
 def _drained(workers: Iterable[SlowWorker], fast_seconds: float) -> dict[int, SlowWorker]:
-    """Return by rank what is left of these workers' sums after they have been fast for some time."""
+    """Return formerly slow `workers` by rank, after they have run at normal speed for `fast_seconds`.
+
+    Each one's accumulated slow time shrinks by `DRAIN_RATE` times that, and the time that it has cost the job
+    shrinks in proportion. A worker with no slow time left is omitted.
+    """
     remaining = {}
     for worker in workers:
         seconds = worker.seconds - DRAIN_RATE * fast_seconds

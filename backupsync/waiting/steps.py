@@ -9,81 +9,97 @@ from backupsync.busy_threads import Threads, count_extra_threads, extra_thread_l
 from backupsync.trace import Excess
 
 NOISE_SECONDS: Final = 0.002
-"""A smaller difference between two ranks says nothing."""
+"""A difference between two ranks' times that is smaller than this is treated as measurement noise."""
 SLICE_SECONDS: Final = 0.02
-"""A shorter pause may be due to the scheduler, or to another thread that has the GIL."""
+"""The shortest time from which conclusions about a phase of a step are drawn, such as that a rank does extra
+work between its passes. A shorter delay may be due to the OS scheduler, or to another thread that has the
+GIL."""
 MAX_SIZE_EXPONENT: Final = 2.0
-"""The time of a pass grows at most with this power of its input's size, as that of attention does."""
+"""The highest exponent with which compute time is assumed to grow with the input's size. Attention is
+quadratic."""
 
 
 class Step(NamedTuple):
-    """The time of one rank in one iteration, without its waits for other ranks.
+    """The times of one rank in one iteration, in seconds, without its waits for other ranks.
 
-    The first five fields do not overlap.
+    The phases `compute`, `data`, `gc`, `other` and `push` do not overlap.
     """
 
     compute: float
-    """Forward and backward, including an estimate for what it skipped."""
+    """The seconds in forward and backward. If a slow DDP rank left out its backward pass, an estimate for
+    that pass is included."""
     data: float | None = None
-    """None if its data loading cannot be seen, and is part of `other`."""
+    """The seconds spent loading data; None if they cannot be measured, and are therefore included in
+    `other`."""
     gc: float = 0.0
     other: float = 0.0
     push: float = 0.0
-    """Exchanging tensors with a parameter server."""
+    """The time for exchanging tensors with a parameter server."""
     skipped: float = 0.0
-    """The part of all that for which nobody waited, as when it was skipped or dropped."""
+    """The seconds of the step for which nobody waited, as when a slow DDP rank left out its backward pass, or
+    the gradient was dropped."""
     size: float = 0.0
-    """The size of its input, in any unit; 0 if unknown."""
+    """The size of the step's input data, in any unit that is the same for all ranks; 0 if unknown."""
     contention: float = 0.0
-    """How long its threads waited for a CPU, in any of the parts."""
+    """The seconds that the worker's threads waited for a CPU, during any phase of the step."""
     throttling: float = 0.0
-    """How long its CPU limit has stopped it, in any of the parts."""
+    """The seconds for which the worker was throttled by its CPU limit, during any phase of the step."""
     system: float = 0.0
-    """Its CPU time in the kernel, if it computes on the CPU."""
+    """The worker's CPU seconds in the kernel during the step, if it computes on the CPU."""
     line: str = ""
-    """The line of the script at which it spent `other`, if known."""
+    """The script's line at which the rank spent most of `other`, its time outside computing, loading, garbage
+    collection and transfers; empty if unknown."""
     batch_size: float = 1.0
-    """With balanced batches, its batch size in any unit."""
+    """The step's batch size in any unit, if slower ranks get smaller batches; 1 otherwise."""
     forward_share: float | None = None
-    """The fraction of `compute` that forward took, if known."""
+    """The fraction of the step's compute time that forward took; None if unknown."""
     forward_line: str = ""
     backward_line: str = ""
     loader_start: float = 0.0
-    """The part of `data` from the start of a loader to its first batch."""
+    """The part of the data loading time (`data`) from `iter(loader)` to the first batch."""
     worker_start: float = 0.0
-    """The part of `loader_start` in which the loader's processes started."""
+    """The seconds spent starting the DataLoader's worker processes, which are part of `loader_start`."""
     compilations: int = 0
-    """The graphs that it compiled in this iteration."""
+    """How many graphs the rank compiled with `torch.compile` in this iteration."""
     hooks: int = 0
     modules: int = 0
-    """The hooks and modules that its model has."""
+    """The number of modules in the rank's model. `hooks` is the number of its hooks."""
     threads: Threads = ()
-    """The other threads of its script that are not idle."""
+    """The CPU load of each background thread of the rank's script that is not idle, the busiest first."""
 
     @property
     def busy(self) -> float:
-        """The time after which it was ready."""
+        """The seconds from the start of the step until the rank was ready for the others.
+
+        Work for which nobody waited, such as a backward pass that was left out, is not included.
+        """
         return self.compute + (self.data or 0.0) + self.gc + self.other + self.push - self.skipped
 
     @property
     def whole(self) -> float:
-        """Its time if it had skipped nothing."""
+        """The step's full time in seconds, including work for which no other rank waited.
+
+        Examples are a dropped gradient, and the estimate for a backward pass that a slow DDP rank left out.
+        """
         return self.busy + self.skipped
 
     def part(self, cause: str) -> float:
-        """Return its time in `data` or `push`."""
+        """Return the step's seconds in the phase that is the suspected `cause` of a rank's slowness.
+
+        "push" selects the tensor exchange with a parameter server, and any other value the data loading.
+        """
         if cause == "push":
             return self.push
         return self.data or 0.0
 
     @property
     def forward(self) -> float:
-        """Its time in forward; 0 if unknown."""
+        """The step's time in forward; 0 if unknown."""
         return 0.0 if self.forward_share is None else self.compute * self.forward_share
 
     @property
     def backward(self) -> float:
-        """Its time in backward; 0 if unknown."""
+        """The step's time in backward; 0 if unknown."""
         return 0.0 if self.forward_share is None else self.compute - self.forward
 
 
@@ -91,7 +107,10 @@ Steps = Mapping[int, Step]
 
 
 def with_equal_batches(steps: Steps) -> Steps:
-    """Undo balancing, so that ranks are compared by their time per example."""
+    """Scale each rank's step to the mean batch size, so that ranks are compared by time per example.
+
+    Only the compute time, the input's size and the CPU times are scaled, not phases such as data loading.
+    """
     if len({step.batch_size for step in steps.values()}) == 1:
         return steps
     mean = fmean(step.batch_size for step in steps.values())
@@ -114,24 +133,27 @@ def ranks_in(iterations: Iterable[Steps]) -> set[int]:
 
 
 def lower_quartile_index(count: int) -> int:
-    """Return a position among sorted ranks that, unlike the middle, is a healthy one's if most are slow."""
+    """Return the index of the lower quartile among `count` ranks that are sorted by their times.
+
+    Unlike the median, that is a healthy rank even if up to three quarters of the ranks are slow.
+    """
     return (count - 1) // 4
 
 
 def lower_quartile(values: Iterable[float]) -> float:
-    """Return the value of one of the faster ranks."""
+    """Return the lower quartile of the ranks' values, which stands for a healthy rank."""
     ordered = sorted(values)
     return ordered[lower_quartile_index(len(ordered))]
 
 
 def usual_threads(steps: Iterable[Step]) -> Threads:
-    """Return the threads of one of the faster ranks."""
+    """Return the busy background threads of a healthy rank: the one at the lower quartile of step time."""
     by_time = sorted(steps, key=lambda step: step.whole)
     return by_time[lower_quartile_index(len(by_time))].threads
 
 
 def usual_step(steps: Steps) -> Step:
-    """Return the step of a healthy rank: each part is that of one of the faster ranks."""
+    """Return a reference step for an iteration, with the lower quartile of the ranks' times per phase."""
     by_compute = sorted(steps.values(), key=lambda step: step.compute)
     return by_compute[lower_quartile_index(len(steps))]._replace(
         data=lower_quartile(step.data or 0.0 for step in by_compute),
@@ -148,7 +170,7 @@ def usual_step(steps: Steps) -> Step:
 
 
 def excess_of(own: Step, usual: Step) -> Excess:
-    """Return what was different in a late rank's step."""
+    """Return by how much a late rank's step exceeds a healthy one, in each phase's time and each count."""
     return Excess(
         iterations=1,
         compute_seconds=own.compute - usual.compute,

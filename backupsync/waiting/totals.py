@@ -13,61 +13,79 @@ from backupsync.waiting.slow_workers import SlowWorker, SlowWorkers
 from backupsync.waiting.time_shares import describe_shares, time_shares
 
 MIN_SHARE: Final = 0.02
-"""The share of the training time that a cause must take to be reported."""
+"""The fraction of the training time that a cause of waiting must take to be reported. A rank that has kept
+the job waiting throughout the latest iterations is reported even below it."""
 MIN_UNEXPLAINED: Final = 0.1
-"""The same for waiting that nothing explains, of which every job has some."""
+"""The share of the training time that unexplained waiting must take to be reported. Every job has some."""
 _MIN_UNEXPLAINED_SECONDS: Final = 2.0
-"""A rank is not named for less unexplained waiting, because any process may be held up for a moment."""
+"""The least unexplained waiting for which a rank is named, because any process may be held up for a
+moment."""
 _MIN_LOADER_START: Final = 0.1
-"""The share that starting the data loaders must take. Every job with several epochs has some of it."""
+"""The fraction of the training time that starting the data loaders must take to be reported. Every job with
+several epochs has some of it."""
 _MIN_COMMON_GC: Final = 0.05
-"""The share that collections in all ranks must take. Every Python program has some."""
+"""The fraction of the training time that garbage collection in all ranks at once must take to be reported.
+Every Python program has some."""
 _MIN_HIDDEN_SHARE: Final = 0.01
-"""Less hidden loss is mentioned only if it is the larger part of a finding."""
+"""The fraction of a job's capacity that a slow worker must cost without any waiting, as when its gradients
+are dropped, for the report to mention that. Less is mentioned only if it exceeds the waiting."""
 _MIN_SECONDS: Final = 0.2
-"""A cause with less time is not reported, however large its share of a very short run is."""
+"""The least total time that a cause of waiting must take to be reported, however large its fraction of a very
+short run is."""
 _MIN_OF_WORST: Final = 0.2
-"""A rank is named if it has caused this share of the waiting that the worst rank has caused."""
+"""A report on a cause of waiting names each rank that has cost at least this fraction of what the worst rank
+has."""
 _LASTING: Final = 3
-"""A rank is also named if it has caused `_ONGOING_SHARE` in this many of the last lines. In a long run, a new
-problem would otherwise take long to show. A machine must have been slow in as many lines, because a shared
-CPU is often slower for a moment."""
+"""A rank is named in the report if it has caused notable waiting (`_ONGOING_SHARE`) in this many of the
+latest blocks of iterations in a row, however small its part of the whole run. A new problem would otherwise
+take long to show. A machine is also called slow only after this many slow blocks, because a shared CPU is
+often slower for a moment."""
 _LASTING_SHARE: Final = 0.5
-"""In a run that is too short for `_LASTING`, a machine must have been slow in this share of the lines."""
+"""A machine is reported as slow if it was slow in this fraction of the trace's `Waiting` records, each of
+which covers a block of iterations. This matters only in a run with very few records; otherwise, three
+(`_LASTING`) suffice."""
 _DOMINANT_SHARE: Final = 0.5
-"""A part with more than this share of a delay is reported as its source, because it outweighs all others."""
+"""The fraction of a delay above which one rank or phase is reported as its source, because it outweighs all
+others."""
 _ONGOING_SHARE: Final = 2 * MIN_SHARE
-"""A few lines are noisier than a whole run, so they must show more."""
+"""The fraction of the time that a rank must make the job wait, in each of the trace's latest `Waiting`
+records, to be reported as an ongoing problem. These cover few iterations and are noisier than a whole run, so
+they must show more."""
 _MIN_OF_EXCESS: Final = 0.25
-"""A time is mentioned among the facts about a rank if it makes up this share of the rank's delay."""
+"""The fraction of a rank's unexplained delay that a phase, such as forward, must account for to be mentioned
+in the report."""
 _MAX_NAMED: Final = 16
-"""The longest list of ranks, nodes or workers that a job's status allows."""
+"""The most ranks, nodes or slow workers that a report on waiting lists, which is what a job's status
+allows."""
 _LISTED_RANGES: Final = 8
 _LISTED_NODES: Final = 4
 _MAX_NODE_NAME: Final = 100
-"""These three leave room in a message for its cause."""
+"""The length at which a node's name is cut off in a message about waiting, so that there is room for the
+cause."""
 _MAX_MESSAGE: Final = 1024
-"""The characters that a job's status allows."""
+"""The maximum length of a message about a cause of waiting, which is what a job's status allows."""
 
 
 class Finding(Struct, frozen=True, kw_only=True, rename="camel"):
-    """One cause of waiting."""
+    """One cause of the time that a job's workers spent waiting, with its cost and a suggested fix."""
 
     cause: str = "unknown"
-    """One of compute, contention, throttling, push, data, batches, gc, extra and unknown; or, for a delay
-    that all workers have, communication, evaluation, checkpoints or missing."""
+    """Why the workers waited. One of compute (a slow machine), contention (for CPUs), throttling, push
+    (network), data, batches (of uneven size), gc, extra (work of only one rank) and unknown; or, for a delay
+    that all workers have, communication, evaluation, checkpoints or missing (workers)."""
     ratio: float = 0.0
-    """The fraction of the training time that was spent waiting because of it."""
+    """The fraction of the training time that was spent waiting because of this cause."""
     ranks: tuple[int, ...] = ()
     """Up to 16 of the ranks that were waited for. Empty if no rank stands out."""
     nodes: tuple[str, ...] = ()
-    """The nodes of these ranks."""
+    """Up to 16 nodes of the ranks that were waited for."""
     message: str = ""
-    """The ranks and the cause, in words."""
+    """Which ranks the job waited for, and why, in words."""
     remedy: str = ""
-    """What to do about it. Empty if the evidence fits several causes."""
+    """The suggested fix for this waiting. Empty if the evidence fits several causes."""
     hidden_ratio: float = 0.0
-    """The further fraction of the job's capacity that was lost behind a backup, a skip or a smaller batch."""
+    """The fraction of the job's capacity that slow workers lost without making it wait, through dropped
+    gradients, skipped backward passes or smaller batches."""
 
 
 class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -76,30 +94,35 @@ class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
     seconds: float = 0.0
     """The training time that was analyzed."""
     waiting_ratio: float = 0.0
-    """The fraction of that time for which the other ranks waited for the last one, on average."""
+    """The fraction of the training time for which the other ranks waited for the last one, on average."""
     communication_ratio: float = 0.0
-    """The fraction that communication took after the last rank was ready."""
+    """The fraction of the training time that communication took after the last rank was ready."""
     loading_ratio: float = 0.0
-    """The fraction for which a typical rank waited for its own data."""
+    """The fraction of the training time for which a typical rank waited for its own data."""
     gc_ratio: float = 0.0
-    """The fraction in which all ranks collected garbage together."""
+    """The fraction of the training time in which all ranks collected garbage together."""
     checkpoint_ratio: float = 0.0
-    """The fraction for which the workers waited for the aggregator's checkpoints."""
+    """The fraction of the training time for which the workers waited for the aggregator's checkpoints."""
     evaluation_ratio: float = 0.0
-    """The fraction for which training paused for evaluations."""
+    """The fraction of the training time for which training paused for evaluations."""
     missing_workers_ratio: float = 0.0
-    """The fraction in which the live workers computed the mini-batches of missing ones."""
+    """The fraction of the training time in which the live workers computed the mini-batches of missing
+    ones."""
     findings: tuple[Finding, ...] = ()
-    """The causes of the waiting, and of delays that all ranks have, the largest first."""
+    """The reasons why ranks waited for one another or were all delayed, the costliest first."""
     slow_workers: tuple[SlowWorker, ...] = ()
     """Up to 16 of the workers that are confirmed to be slow now, the costliest first."""
     slow_worker_seconds: float = 0.0
     """The time by which slow workers have lengthened the job."""
     hidden_seconds: float = 0.0
-    """The capacity that they have cost besides, as seconds of the whole job."""
+    """The work that slow workers have lost without making the job wait, as when their gradients were dropped.
+    It is their lost time divided by the number of ranks."""
 
     def shares(self, restart_ratio: float = 0.0, repeated_ratio: float = 0.0) -> dict[str, float]:
-        """Return the account of a job that has lost these fractions to restarts and repeated iterations."""
+        """Return the fraction of the job's total time for each category, such as computing or restarts.
+
+        The arguments are the fractions that the job has lost to restarts and to repeated iterations.
+        """
         slow_causes = SLOW_MACHINE | {worker.cause for worker in self.slow_workers}
         slow_ratio = sum(
             finding.ratio for finding in self.findings if finding.ranks and finding.cause in slow_causes
@@ -117,7 +140,10 @@ class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
         return time_shares(measured, restart_ratio, repeated_ratio)
 
     def scaled_findings(self, restart_ratio: float, repeated_ratio: float = 0.0) -> list[Finding]:
-        """Return the findings as fractions of the same time as `shares`."""
+        """Return the causes of waiting, rescaled to fractions of the job's total time.
+
+        Unlike the analyzed training time, that total includes restarts and repeated iterations.
+        """
         scale = 1 - restart_ratio - repeated_ratio
         return [
             structs.replace(finding, ratio=scale * finding.ratio, hidden_ratio=scale * finding.hidden_ratio)
@@ -127,7 +153,11 @@ class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
     def lines(
         self, restart_ratio: float = 0.0, repeated_ratio: float = 0.0, omit: Collection[Finding] = ()
     ) -> list[str]:
-        """Return the account and the findings, for a terminal. Those in `omit` count, but are not listed."""
+        """Return lines for a terminal: where the job's time went, and then each cause of waiting.
+
+        The ratios are the fractions of its total time that the job has lost to restarts and to repeated
+        iterations. The findings in `omit` count in the first line, but are not listed.
+        """
         lines = [describe_shares(self.shares(restart_ratio, repeated_ratio))]
         listed = structs.replace(self, findings=tuple(f for f in self.findings if f not in omit))
         for finding in listed.scaled_findings(restart_ratio, repeated_ratio):
@@ -140,18 +170,21 @@ class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
-    """The sums of a run's `Waiting` lines."""
+    """Adds up a run's `Waiting` trace records, each of which analyzes one block of iterations."""
 
     seconds: float = 0.0
     communication_seconds: float = 0.0
     loading_seconds: float = 0.0
     delays: dict[str, Delay] = {}
-    """One for each cause, rank and node."""
+    """The summed delays, one for each cause, rank and node."""
     streaks: dict[str, int] = {}
-    """In how many of the last lines in a row each of them mattered."""
+    """For each cause, rank and node, in how many of the latest `Waiting` trace records in a row it has made
+    the job wait for at least 4% of the time (`_ONGOING_SHARE`). It is set to `_LASTING` at once if the rank
+    has lost work without making the job wait, while any worker is confirmed to be slow."""
     lines: int = 0
     slow_lines: dict[str, int] = {}
-    """In how many of them each rank that keeps computing slowly has caused waiting."""
+    """For each cause, rank and node, how many `Waiting` trace records have blamed a slow machine or measured
+    a slowdown."""
     loader_start_seconds: float = 0.0
     worker_start_seconds: float = 0.0
     gc_seconds: float = 0.0
@@ -161,13 +194,13 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
     slow_workers: SlowWorkers = field(default_factory=SlowWorkers)
 
     def copy(self) -> "WaitingTotals":
-        """Return a copy that another thread can read while this one takes more lines."""
+        """Return a copy that another thread can read while more records are added to this one."""
         return structs.replace(
             self, delays=dict(self.delays), slow_workers=structs.replace(self.slow_workers)
         )
 
     def take(self, line: Waiting) -> None:
-        """Add a line."""
+        """Add the times of one `Waiting` trace record to the totals."""
         self.seconds += line.seconds
         self.communication_seconds += line.communication_seconds
         self.loading_seconds += line.loading_seconds
@@ -194,7 +227,10 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
             self.delays[key] = merged(self.delays.get(key), delay)
 
     def breakdown(self, noun: str = "rank") -> TimeBreakdown | None:
-        """Return what to report, or None if nothing has been analyzed. Messages call a rank `noun`."""
+        """Return where the run's time has gone, with the causes of waiting that are worth reporting.
+
+        Returns None if nothing has been analyzed. `noun` is the word for a rank in the messages.
+        """
         if self.seconds <= 0:
             return None
         findings = self._with_common_gc([*self._findings(noun), *self._loader_start()])
@@ -230,7 +266,12 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
                 yield _finding(cause, ratio, hidden_ratio, named, noun)
 
     def _supported_delays(self) -> Iterator[Delay]:
-        """Yield the delays, without the causes and ranks for which the whole run has too little evidence."""
+        """Yield the run's summed delays, blaming only the causes and ranks that have enough evidence.
+
+        A machine that was slow only briefly gets the cause `unknown`. Such a delay names its rank only if it
+        totals at least 2 seconds, and is a large part of the training time or of the unexplained waiting, or
+        is still going on.
+        """
         doubtful: dict[str, Delay] = {}
         unexplained_seconds = 0.0
         for delay in self.delays.values():
@@ -259,7 +300,11 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
         return self.streaks.get(_key(delay), 0) >= _LASTING
 
     def _with_common_gc(self, findings: list[Finding]) -> list[Finding]:
-        """Add the collections that all ranks run together, for which collecting in step is no remedy."""
+        """Add a finding for garbage collection in all ranks at once, if that takes enough time to report.
+
+        Other findings on garbage collection then lose their advice to collect in the same step, which would
+        not help.
+        """
         if self.gc_seconds < max(_MIN_COMMON_GC * self.seconds, _MIN_SECONDS):
             return findings
         common = Finding(
@@ -284,7 +329,11 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
 
 
 def hidden_note(finding: Finding) -> str:
-    """Describe the capacity that a finding has cost without any waiting; empty if that is negligible."""
+    """Return a sentence on the work that slow ranks have lost without making the job wait.
+
+    This happens when their gradients are dropped, or they skip passes or get smaller batches. The result is
+    empty if the amount is negligible.
+    """
     if finding.hidden_ratio < _MIN_HIDDEN_SHARE and finding.hidden_ratio <= finding.ratio:
         return ""
     return (
@@ -307,17 +356,27 @@ def _rounded(worker: SlowWorker) -> SlowWorker:
 
 
 def finding_percent(ratio: float) -> str:
-    """Format a finding's share. It has been rounded, so that 0 does not mean none."""
+    """Format a fraction of the time as a whole percentage, or as `<1%` if it is below 0.01.
+
+    That includes 0, which may be a small value that was rounded down.
+    """
     return f"{ratio:.0%}" if ratio >= 0.01 else "<1%"
 
 
 def _is_unexplained(delay: Delay) -> bool:
-    """Whether a rank was late for no known reason. The other unknown cause is time between two steps."""
+    """Whether a delay is a rank's lateness for no known reason.
+
+    Not every delay with the cause `unknown` is: one without `excess`, the comparison with the faster ranks,
+    names no rank, or is time between two steps that may be data loading.
+    """
     return delay.cause == "unknown" and delay.excess is not UNSET
 
 
 def _key(delay: Delay) -> str:
-    """A slow machine is one finding, even if the reason for its slowness has varied."""
+    """Return the key under which delays of one cause, rank and node are combined for the report.
+
+    The causes that mean a slow machine (compute, contention and throttling) share one key.
+    """
     cause = "compute" if delay.cause in SLOW_MACHINE else delay.cause
     return _key_with_cause(delay, cause)
 
@@ -328,12 +387,15 @@ def _key_with_cause(delay: Delay, cause: str) -> str:
 
 
 def _kind(delay: Delay) -> tuple[str, bool, bool]:
-    """Delays of one kind make one finding."""
+    """Return the key by which delays are grouped into one finding of the report.
+
+    It is the cause, whether the delay names no rank, and whether it is unexplained.
+    """
     return delay.cause, delay.rank is None, _is_unexplained(delay)
 
 
 def merged(total: Delay | None, new: Delay) -> Delay:
-    """Add two delays that have the same cause and rank."""
+    """Return the sum of two delays that have the same cause and rank, or `new` if `total` is None."""
     if total is None:
         return new
     cost = _cost(total) + _cost(new)
@@ -393,12 +455,22 @@ def _finding(cause: str, ratio: float, hidden_ratio: float, named: list[Delay], 
 
 
 def _loader_start_remedy(loader_start_seconds: float, worker_start_seconds: float) -> str:
-    """Persistent workers do not make a sampler faster, or a first batch that is slow to read."""
+    """Return the advice to use persistent workers for a DataLoader that is slow to start, or an empty string.
+
+    It is given only if starting the loader's processes (`worker_start_seconds`) takes most of the time until
+    the first batch (`loader_start_seconds`). Persistent workers do not speed up a sampler, or a first batch
+    that is slow to read.
+    """
     return PERSISTENT_WORKERS if worker_start_seconds > _DOMINANT_SHARE * loader_start_seconds else ""
 
 
 def _facts(delay: Delay, excess: Excess, noun: str) -> str:
-    """Continue a message with where a rank has lost its time, and the counts in which it differs."""
+    """Return the clauses to append to a message about a rank that is late for an unknown reason.
+
+    They say in which phases it lost its time, and whether it has more compilations, hooks, modules or busy
+    threads than a healthy rank. `excess` has these differences, and `noun` is the word for a rank. The result
+    is empty if no phase took longer.
+    """
     phases = {"in forward": excess.forward_seconds, "in backward": excess.backward_seconds}
     if not any(phases.values()):
         phases = {"in forward and backward": excess.compute_seconds}
@@ -433,12 +505,15 @@ def _counted(count: int, noun: str) -> str:
 
 
 def waiting_for(ranks: Sequence[int], nodes: Sequence[str] = (), noun: str = "rank") -> str:
-    """Return the words of a finding that precede its cause."""
+    """Return the start of a message about waiting, such as `waiting for rank 3 on node a: `."""
     return f"waiting for {name_ranks(ranks, nodes, noun) if ranks else f'varying {noun}s'}: "
 
 
 def name_ranks(ranks: Sequence[int], nodes: Sequence[str] = (), noun: str = "rank") -> str:
-    """Name sorted ranks, as in `rank 3 on node a` and `ranks 0-2, 5 on nodes a, b`."""
+    """Name sorted ranks, as in `rank 3 on node a` and `ranks 0-2, 5 on nodes a, b`.
+
+    `noun` replaces the word "rank". Long lists end in "and others".
+    """
     runs: list[list[int]] = []
     for rank in ranks:
         if runs and rank == runs[-1][-1] + 1:

@@ -27,7 +27,8 @@ _ROLES: Final[dict[type, tuple[str, tuple[int, ...], str]]] = {
     RankHello: ("rank", SUPPORTED_DDP_PROTOCOLS, "run the same version of BackupSync on both"),
     ReaderHello: ("worker", (CHIEF_STATE,), "run the same version of BackupSync on both"),
 }
-"""For each HELLO: who sends it, the supported protocol versions, and the remedy for another version."""
+"""For each type of hello message, which opens a connection: who sends it, the supported protocol versions,
+and the suggested fix for a peer with another version."""
 
 
 class Signed(Protocol):
@@ -35,7 +36,7 @@ class Signed(Protocol):
 
     @property
     def mac(self) -> bytes:
-        """The proof."""
+        """The HMAC with which the sender proves that it holds the job's key."""
 
 
 class Authenticated(NamedTuple, Generic[H]):
@@ -44,11 +45,11 @@ class Authenticated(NamedTuple, Generic[H]):
     hello: H
     challenge: Challenge
     mac: bytes
-    """The aggregator's own proof, for its welcome."""
+    """The HMAC that the aggregator puts in its welcome message, to prove that it holds the job's key too."""
 
 
 class _Pending(NamedTuple, Generic[H]):
-    """A challenge that has not been answered."""
+    """An authentication challenge that was sent to a peer, and has not been answered yet."""
 
     hello: H
     challenge: Challenge
@@ -56,10 +57,17 @@ class _Pending(NamedTuple, Generic[H]):
 
 
 class Authenticator(Generic[H]):
-    """Challenges one `kind` of peer and verifies its proofs. The caller decides who belongs to the job."""
+    """The aggregator's side of the HMAC handshake, for one `kind` of peer, such as workers.
+
+    It only checks that a peer holds the job's key. The caller decides who belongs to the job.
+    """
 
     def __init__(self, kind: type[H], uid: str, key: bytes, epoch: int, limit: int) -> None:
-        """Beyond `limit` unanswered challenges, the oldest is dropped."""
+        """Prepare to authenticate the peers whose hello message has the type `kind`, for the job `uid`.
+
+        `epoch` is the aggregator's attempt number, which rises with each replacement. At most `limit`
+        unanswered challenges are kept; beyond that, the oldest is dropped.
+        """
         self._role, _, _ = _ROLES[kind]
         self._uid = uid
         self._key = key
@@ -68,7 +76,10 @@ class Authenticator(Generic[H]):
         self._pending: dict[bytes, _Pending[H]] = {}
 
     def challenge(self, route: bytes, hello: H, now: float = 0.0) -> Challenge:
-        """Return the answer to a HELLO. Only `expire` uses `now`. Raises Rejected."""
+        """Return a new challenge for the peer that sent `hello`, and remember it under its ZeroMQ `route`.
+
+        `now` is stored for `expire`. Raises Rejected if the peer has another protocol version or job.
+        """
         check_hello(hello, self._uid)
         challenge = Challenge(secrets.token_bytes(32), self._epoch)
         self._pending.pop(route, None)
@@ -78,11 +89,18 @@ class Authenticator(Generic[H]):
         return challenge
 
     def claimed(self, route: bytes) -> H | None:
-        """Return the unverified HELLO of a challenged peer."""
+        """Return the hello message of the peer at this ZeroMQ `route`, whose claims are not verified yet.
+
+        Returns None if that peer has no unanswered challenge.
+        """
         return self._pending[route].hello if route in self._pending else None
 
     def verify(self, route: bytes, proof: Signed | None) -> Authenticated[H]:
-        """Check a proof; None means any other message. A challenge allows one proof. Raises Rejected."""
+        """Check a peer's answer to its challenge, and return the authenticated peer.
+
+        `proof` is None if the peer sent any other message. A challenge can be answered only once. Raises
+        Rejected.
+        """
         if proof is None or route not in self._pending:
             detail = f"the {self._role} sent a message before it had authenticated; it must reconnect"
             raise Rejected(RefusalCode.NOT_JOINED, detail)
@@ -91,7 +109,7 @@ class Authenticator(Generic[H]):
         return Authenticated(hello, challenge, aggregator_proof(self._key, hello, challenge))
 
     def expire(self, before: float) -> None:
-        """Drop the challenges that were sent before this time."""
+        """Drop the unanswered challenges for which `challenge` was given a `now` earlier than `before`."""
         self._pending = {
             route: pending for route, pending in self._pending.items() if pending.sent_at >= before
         }
@@ -125,20 +143,24 @@ def worker_proof(key: bytes, hello: AnyHello, challenge: Challenge) -> bytes:
 
 
 def aggregator_proof(key: bytes, hello: AnyHello, challenge: Challenge) -> bytes:
-    """Return the 32-byte MAC that authenticates the aggregator's WELCOME."""
+    """Return the 32-byte MAC with which the aggregator proves to a joining peer that it holds `key` too."""
     return _mac(key, b"aggregator", hello, challenge)
 
 
 def attach_proof(
     key: bytes, side: Literal["worker", "shard"], shard_nonce: bytes, connection: int, worker_nonce: bytes
 ) -> bytes:
-    """Return the 32-byte MAC with which one `side` of a connection between a worker and a shard signs it."""
+    """Return the 32-byte MAC that proves the job's key when a worker connects to a shard.
+
+    `side` says which of the two sends it; a shard that connects in order to mirror another is the "worker".
+    The MAC covers each side's random nonce and `connection`, the number that identifies this connection.
+    """
     transcript = msgspec.msgpack.encode(("attach", side, shard_nonce, connection, worker_nonce))
     return hmac.new(key, transcript, hashlib.sha256).digest()
 
 
 def matches(expected: bytes, given: bytes) -> bool:
-    """Compare in constant time."""
+    """Whether two MACs or tokens are equal, compared in constant time."""
     return hmac.compare_digest(expected, given)
 
 

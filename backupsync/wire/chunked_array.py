@@ -6,7 +6,8 @@ from itertools import accumulate
 from typing import Any, Final, Generic, TypeVar
 
 _KEPT: Final = 4096
-"""Maximum number of cached ranges, since a model may have millions that are each read once."""
+"""The most index ranges whose views a `ChunkedArray` caches. A model may have millions that are each read
+once."""
 
 Flat = TypeVar("Flat", bound=Any)
 """A 1-D NumPy array or tensor."""
@@ -18,7 +19,7 @@ class ChunkedArray(Generic[Flat]):
     def __init__(self, parts: Sequence[Flat]) -> None:
         self._parts = parts
         self._cuts = list(accumulate(map(len, parts), initial=0))
-        """The offset of each part, followed by the total length."""
+        """The index at which each chunk begins in the whole array, followed by the total length."""
         self._views: dict[tuple[int, int], list[tuple[int, int, Flat]]] = {}
 
     def __len__(self) -> int:
@@ -28,7 +29,10 @@ class ChunkedArray(Generic[Flat]):
         return iter(self._parts)
 
     def between(self, begin: int, end: int) -> Sequence[tuple[int, int, Flat]]:
-        """Return (start, stop, view) for each piece of the range [begin, end), with caching."""
+        """Return the elements [begin, end) without a copy, as one (start, stop, view) per chunk.
+
+        `start` and `stop` are indices in the whole array. The result is cached.
+        """
         if (views := self._views.get((begin, end))) is None:
             if len(self._views) >= _KEPT:  # several threads may have exceeded the limit together
                 self._views.clear()

@@ -11,13 +11,16 @@ from backupsync.reasons import Remark
 from backupsync.wire.messages import DataFingerprint
 
 REMEMBERED: Final = 4096
-"""Fingerprints of each kind that are kept. Those of a stream then reach back an hour or more."""
+"""How many hashes of the workers' data are kept for comparison, for each kind of hash. For a stream, that
+reaches back an hour or more."""
 MIN_REPEATS: Final = 3
 RECENT_BATCHES: Final = 16
-"""This many repeats among this many batches are no accident of a dataset with a few duplicates."""
+"""A warning about repeated data is given if `MIN_REPEATS` of this many latest hashed mini-batches duplicate
+earlier ones. A dataset with a few duplicate examples would not cause that by accident."""
 
 MIN_DIFFERENT_EXAMPLES: Final = 2
-"""One example may differ because a float was rounded the other way."""
+"""How many examples must differ between two workers' datasets, at the same indices, for a warning. One
+example may differ because a float was rounded the other way."""
 
 _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
@@ -42,12 +45,14 @@ _GENERATOR_REMEDY: Final = (
 
 
 class DataComparison:
-    """The recent fingerprints of all senders."""
+    """Compares hashes of the data that workers read, to warn if their datasets differ or data repeats."""
 
     def __init__(self) -> None:
         self._stream: dict[int, tuple[bytes, str]] = {}
         self._stream_start: dict[int, tuple[bytes, str]] = {}
-        """Those of mini-batches 0, 1, 2, 4 and so on, which a worker that joins later reads too."""
+        """For mini-batches 0, 1, 2, 4, 8 and so on of a streamed dataset, the first hash that was reported,
+        and its sender. They are kept apart from the recent ones, because a worker that joins later reads them
+        too."""
         self._has_one_dataset = True
         self._batches: dict[tuple[int, bytes], int] = {}
         self._were_repeats: deque[bool] = deque(maxlen=RECENT_BATCHES)
@@ -57,7 +62,10 @@ class DataComparison:
         self._generators: dict[bytes, str] = {}
 
     def add(self, sender: str, message: DataFingerprint) -> Remark | None:
-        """Return the warning that a fingerprint calls for, if any. `sender` is a name such as `worker 2`."""
+        """Record a hash of a worker's data, and return a warning if it reveals a problem, or else None.
+
+        `sender` is a name such as `worker 2`.
+        """
         match message.kind:
             case "stream" | "shard":
                 return self._add_of_stream(sender, message) if self._has_one_dataset else None
@@ -133,7 +141,10 @@ class DataComparison:
 
 
 def _first(known: dict[_Key, _Value], key: _Key, value: _Value) -> _Value:
-    """Return the first value that was given for a key, and forget the oldest key if there are too many."""
+    """Return the value that `known` has for `key`, after storing `value` if it had none.
+
+    The oldest key is forgotten once there are more than `REMEMBERED`.
+    """
     first = known.setdefault(key, value)
     if len(known) > REMEMBERED:
         del known[next(iter(known))]

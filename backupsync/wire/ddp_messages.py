@@ -24,13 +24,13 @@ from backupsync.wire.messages import (
 DDP_PROTOCOL: Final = 6
 SUPPORTED_DDP_PROTOCOLS: Final = (1, 2, 3, 4, 5, 6)
 IDLE_SECONDS: Final = 4.0
-"""How long a rank must have made no progress before its heartbeats have its position."""
+"""How long a rank must have made no progress before its heartbeats say where it is stuck, with its stack."""
 M = TypeVar("M", bound=Message)
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 
 
 class RankHello(Message, tag="rank-hello", frozen=True):
-    """The first message of a rank."""
+    """A DDP rank's first message to the aggregator, which says who it is."""
 
     job: Short
     rank: Index
@@ -41,52 +41,64 @@ class RankHello(Message, tag="rank-hello", frozen=True):
 
 
 class RankProof(Message, tag="rank-proof", frozen=True):
-    """Answers the challenge with a proof of the job's key."""
+    """A DDP rank's answer to the aggregator's challenge, which proves that it holds the job's key."""
 
     mac: Mac
 
 
 class AgentProof(RankProof, tag="agent-proof", frozen=True):
-    """The proof of a worker's agent, whose `RankHello` names the worker's first rank."""
+    """The proof of the job's key from a worker's agent, the process that launches its ranks.
+
+    The agent's `RankHello` names the worker's first rank.
+    """
 
 
 class SupervisorProof(RankProof, tag="supervisor-proof", frozen=True):
-    """The proof of a worker's supervisor, whose `RankHello` has its pod's attempt. Since protocol 5."""
+    """The proof of the job's key from a supervisor, the process that restarts a pod's ranks in place.
+
+    Each restart of the ranks raises the attempt number, but the supervisor's `RankHello` has the one with
+    which its pod was created. Since protocol 5.
+    """
 
 
 class ReadyV1(Message, tag="ready", frozen=True):
-    """`Ready` in protocol 1."""
+    """A rank's report that it has finished a forward pass, as sent in protocol 1."""
 
     iteration: Index
     index: Index
     forward: Seconds
     waits: bool = False
-    """Whether the rank waits for a `Decision` before it continues."""
+    """Whether the rank waits for the aggregator's `Decision`, which says if it may leave out this backward
+    pass, before it continues."""
 
 
 class Ready(ReadyV1, tag="ready-2", frozen=True):
-    """The rank has finished the forward pass that precedes a backward pass."""
+    """A DDP rank tells the aggregator that it has finished a forward pass, and that backward is next."""
 
     other: Seconds = 0.0
     size: Index = 0
     data_was_late: bool = False
-    """Whether `other` exceeded `Pace.late_seconds`, in a way that a skip could make up for."""
+    """Whether the rank's time between two passes, which includes data loading, exceeded `Pace.late_seconds`,
+    and skipping the backward pass could make up for the delay. If data is prefetched, that is so only when
+    such delays are rare."""
 
 
 class DoneV1(Message, tag="done", frozen=True, kw_only=True):
-    """`Done` in protocol 1."""
+    """A rank's report that it has computed or skipped a backward pass, as sent in protocol 1."""
 
     iteration: Index
     last: bool = True
-    """Whether gradients were all-reduced, which ends the iteration."""
+    """Whether this backward pass all-reduced the gradients, which ends the iteration. False for the earlier
+    passes of gradient accumulation."""
     skipped: bool = False
     skippable: bool = True
-    """False if the rank would not have skipped the pass even with permission."""
+    """Whether the rank could have left out this backward pass, had the aggregator permitted that because it
+    is slow."""
     other: Seconds = 0.0
     """Time since the previous pass outside forward and backward, mostly for the optimizer and for data."""
     forward: Seconds = 0.0
     backward: Seconds = 0.0
-    """Excludes the wait for the all-reduce."""
+    """The seconds of the backward pass, without the wait for the all-reduce."""
     cpu: Seconds = 0.0
     run_queue: Seconds = 0.0
     throttled: Seconds = 0.0
@@ -99,136 +111,164 @@ class Wait(Struct, frozen=True, forbid_unknown_fields=True):
     """A collective before backward in which the rank has waited for the others."""
 
     place: Literal["other", "buffers", "forward"]
-    """Between two passes, in DDP's broadcast of the buffers, or from the forward pass on."""
+    """Where the rank waited: between two passes (`other`), in DDP's broadcast of the buffers (`buffers`), or
+    from the start of the forward pass on (`forward`)."""
     after: Seconds
-    """How much of the pass's `other` and `forward` came before it. They do not include the wait."""
+    """The seconds that the rank had worked since its previous backward pass when it reached this collective.
+    Time spent waiting in collectives is not included."""
     name: Short
-    """The script's line, or one of the buffers."""
+    """What identifies the collective in which the rank waited: the script's line that called it or, for DDP's
+    broadcast of the model's buffers, the name of one of them."""
 
 
 class DoneV2(DoneV1, tag="done-2", frozen=True, kw_only=True):
-    """`Done` in protocol 2."""
+    """A rank's report that it has computed or skipped a backward pass, as sent in protocol 2."""
 
     index: Index | None = None
     size: Index = 0
     """The number of elements in the model's input tensors."""
     all_reduce: Seconds = 0.0
-    """The wait for the all-reduce."""
+    """The seconds for which the rank waited for the all-reduce of the gradients."""
     waits: tuple[Wait, ...] = ()
 
 
 class DoneV3(DoneV2, tag="done-3", frozen=True, kw_only=True):
-    """`Done` in protocol 3."""
+    """A rank's report that it has computed or skipped a backward pass, as sent in protocol 3."""
 
     ddp: bool = True
-    """False in a script without a DDP model, which reports all passes of an iteration as one."""
+    """Whether the script has a DistributedDataParallel model. A script without one reports all passes of an
+    iteration as a single pass."""
     balanced_size: Index = 0
-    """The batch size that `balance` has given the rank, also if this batch was a short last one."""
+    """The batch size that `backupsync.ddp.balance` has assigned to the rank, even if this batch was an
+    epoch's short last one; 0 without balancing."""
     loading: Seconds | None = None
-    """The wait for training data, as far as the device was idle; None if the script uses no `DataLoader`."""
+    """The seconds that the rank waited for training data while its device was idle; None if the script uses
+    no `DataLoader`."""
     after_model: Seconds = 0.0
-    """The part of `forward` after the model had returned, which holds the loss and often some logging."""
+    """The seconds of `forward` that came after the model had returned, in which the script computes the loss
+    and often logs."""
     gc_other: Seconds = 0.0
     gc_compute: Seconds = 0.0
-    """The host's garbage collection during `other`, and during forward and backward."""
+    """The seconds of Python garbage collection during forward and backward. `gc_other` has those between two
+    passes."""
     system: Seconds = 0.0
-    """The part of `cpu` that was spent in the kernel."""
+    """The seconds of the rank's CPU time (`cpu`) that were spent in the kernel."""
     line: Short = ""
-    """The script's line at which the rank was seen most often during `other`."""
+    """The script's line at which the rank was sampled most often between two passes, outside forward and
+    backward."""
 
 
 class DoneV4(DoneV3, tag="done-4", frozen=True, kw_only=True):
-    """`Done` in protocols 4 and 5."""
+    """A rank's report that it has computed or skipped a backward pass, as sent in protocols 4 and 5."""
 
     batches: Index = 0
-    """The batches of training data that the rank has fetched so far."""
+    """How many batches of training data the rank has fetched so far."""
     can_balance: bool | None = None
-    """Whether `balance` accepts the loader of the training data; None if the script uses no `DataLoader`."""
+    """Whether `backupsync.ddp.balance`, which gives slower ranks smaller batches, accepts the loader of the
+    training data; None if the script uses no `DataLoader`."""
     loader_start: Seconds = 0.0
-    """The part of `loading` from `iter(loader)` to the first batch."""
+    """The seconds of the data loading time (`loading`) from `iter(loader)` to the first batch."""
     worker_start: Seconds = 0.0
-    """The part of that in which the loader's processes started."""
+    """The seconds spent starting the DataLoader's worker processes, which are part of `loader_start`."""
     launching: Seconds = 0.0
-    """On a GPU, the host's time in forward and backward."""
+    """On a GPU, the seconds that the host spent in forward and backward, launching the kernels."""
     forward_line: Short = ""
     backward_line: Short = ""
-    """The script's lines at which the rank was seen most often in the model's forward, and in backward."""
+    """The script's line at which the rank was sampled most often during backward. `forward_line` is the same
+    for the model's forward."""
     compilations: Index = 0
-    """The graphs that `torch.compile` has compiled since the previous pass."""
+    """How many graphs `torch.compile` has compiled since the previous pass."""
     hooks: Index = 0
-    """The hooks on the model's modules and parameters."""
+    """The number of hooks on the model's modules and parameters."""
     modules: Index = 0
 
 
 class Done(DoneV4, tag="done-6", frozen=True, kw_only=True):
-    """The rank has computed or skipped a backward pass. The inherited times are those of its device."""
+    """A DDP rank's report that it has computed a backward pass, or left it out because it is slow.
+
+    Its times for the phases of the step are those of the rank's device.
+    """
 
     threads: ThreadLoads = ()
     """The script's other threads that are not idle, the busiest first."""
 
 
 class Counts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a rank has done since it started."""
+    """How many batches, backward passes and process groups a rank has got through since it started."""
 
     batches: Index = 0
-    """The batches of training data that it has fetched from a `DataLoader`."""
+    """How many batches of training data the rank has fetched from a `DataLoader`."""
     backward_passes: Index = 0
-    """Including one that has not ended."""
+    """The number of backward passes that the rank has begun, including one that has not ended."""
     process_groups: Index = 0
-    """The groups that it has begun to create, including the default group and those that it is not in."""
+    """How many process groups the rank has begun to create, including the default group and those that it is
+    not in."""
 
 
 class Position(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Where a rank is that stands still."""
+    """Where a rank that makes no progress is stuck: its line of code, its stack and its collective."""
 
     line: Short = ""
-    """The innermost line of the user's code or, if there is none, of any code."""
+    """The line at which the rank is stuck: the innermost one of the user's code or, if there is none, of any
+    code."""
     stack: Detail = ""
     in_loader: bool = False
     out_of_data: bool = False
-    """Whether its training data has ended since its last forward pass."""
+    """Whether the rank's training data has ended since its last forward pass."""
     collective: Short = ""
-    """The collective in which it waits, if any."""
+    """The name of the collective in which the stuck rank waits; empty if it waits in none."""
     group: Short = ""
     number: Index | None = None
-    """The process group of that collective and its number there, if the flight recorder has them."""
+    """The sequence number of the collective in which the rank waits, within the process group `group`; None
+    if PyTorch's flight recorder does not have it."""
     recorded: bool = True
-    """Whether the flight recorder works."""
+    """Whether PyTorch's flight recorder has entries for every backend that has started a collective in this
+    rank. If not, an unfinished collective may be missing."""
     started: Annotated[dict[Short, Index], Meta(max_length=64)] = {}
-    """The number of collectives that it has started, by process group."""
+    """By process group, how many collectives the stuck rank has started."""
     exception: Short = ""
-    """The type and the line of an exception that it is handling. This and the next fields need protocol 4."""
+    """The type and the line of an exception that the rank is handling, if any. Since protocol 4, like
+    `gpu_phase` and `still_seconds`."""
     gpu_phase: Short = ""
-    """The oldest phase of its training step that its GPU has not finished, if any."""
+    """The oldest phase of the stuck rank's training step that its GPU has not finished; empty if there is
+    none."""
     still_seconds: Seconds = 0.0
-    """For how long it has made no progress, fetched no batch and reached no other line."""
+    """For how long the rank has made no progress, fetched no batch and reached no other line."""
 
 
 class HeartbeatV3(Message, tag="rank-heartbeat", frozen=True):
-    """`Heartbeat` in protocol 3."""
+    """A rank's periodic sign of life, as sent in protocol 3."""
 
     node: Short = ""
     progress: Index = 0
-    """Changes when the rank has communicated or finished a backward pass."""
+    """A counter that changes when the rank has communicated or finished a backward pass, so that a hang can
+    be noticed."""
     position: Position | None = None
 
 
 class Heartbeat(HeartbeatV3, tag="rank-heartbeat-4", frozen=True):
-    """Sent every second by each rank and, without the fields, by each agent."""
+    """A sign of life that each rank sends every second, with its progress.
+
+    Each worker's agent, which launches the ranks, sends it too, but leaves the fields empty.
+    """
 
     counts: Counts | None = None
-    """None if the rank cannot be compared with the others."""
+    """The rank's numbers of batches, backward passes and process groups so far; None if they cannot be
+    compared with the other ranks'."""
 
 
 class Stack(Message, tag="stack", frozen=True):
-    """Asks an agent for the position of a rank that does not respond, and is also the answer."""
+    """The aggregator asks a worker's agent where one of its unresponsive ranks is stuck.
+
+    The agent answers with the same message, and sets `position`.
+    """
 
     rank: Index
     position: Position | None = None
 
 
 class RankNotice(Message, tag="rank-notice", frozen=True):
-    """A warning about the script."""
+    """A rank's warning about the user's script, which the job reports while training continues."""
 
     reason: Short
     fact: Detail
@@ -236,11 +276,14 @@ class RankNotice(Message, tag="rank-notice", frozen=True):
 
 
 class Goodbye(Message, tag="goodbye", frozen=True):
-    """The rank's script has finished, or the agent exits."""
+    """Sent by a rank when its script has finished, and by the ranks' launcher (agent) when it exits."""
 
 
 class SupervisorState(Message, tag="supervisor-state", frozen=True, kw_only=True):
-    """Sent by a supervisor every second, and after each change. `SupervisorStatus` explains the fields."""
+    """The state of a pod's ranks, from the supervisor process that starts and stops them.
+
+    It is sent every second, and after each change. `SupervisorStatus` explains the fields.
+    """
 
     attempt: Index
     phase: Literal["Running", "Stopping", "Waiting"]
@@ -251,13 +294,16 @@ class SupervisorState(Message, tag="supervisor-state", frozen=True, kw_only=True
 
 
 class RankWelcome(Message, tag="rank-welcome", frozen=True):
-    """The rank is admitted; `mac` proves that the aggregator also has the key."""
+    """The aggregator admits a rank to the job; `mac` proves that it has the job's key too."""
 
     mac: Mac
 
 
 class Decision(Message, tag="decision", frozen=True):
-    """Whether the rank may skip a backward pass. A late rank receives its permission without asking."""
+    """The aggregator tells a slow DDP rank whether it may leave out (skip) a backward pass.
+
+    This usually answers the rank's question, but a late rank may get the permission without asking.
+    """
 
     iteration: Index
     index: Index
@@ -265,51 +311,67 @@ class Decision(Message, tag="decision", frozen=True):
 
 
 class PaceV1(Message, tag="pace", frozen=True):
-    """`Pace` in protocol 1."""
+    """Tells a rank whether it is slow, and should ask to skip backward passes, as sent in protocol 1."""
 
     slow: bool
 
 
 class Pace(PaceV1, tag="pace-2", frozen=True):
-    """When the rank should ask for a decision: before each backward pass if it is `slow`."""
+    """Tells a rank when to ask the aggregator whether it may skip a backward pass.
+
+    A rank that is `slow` asks before every one.
+    """
 
     late_seconds: Seconds | None = None
-    """The time between two passes from which its data counts as late."""
+    """If a rank spends more than these seconds between two passes, its data counts as late. None if no limit
+    is known yet."""
     asks_if_late: bool = False
-    """False without backup workers, where late data only goes into the prediction."""
+    """Whether the rank should ask to leave out its backward pass after its data was late. False in a job
+    without backup workers, which only predicts what leaving out passes would save."""
 
 
 class Continue(Message, tag="continue", frozen=True):
-    """The supervisor keeps running its ranks, or keeps waiting. This withdraws a `StopAfterStep`."""
+    """Tells a pod's supervisor to keep running its ranks, or to keep waiting.
+
+    This withdraws an earlier `StopAfterStep`.
+    """
 
 
 class StartRanks(Message, tag="start-ranks", frozen=True):
-    """The supervisor starts the ranks of this attempt."""
+    """Tells a pod's supervisor process to start its DDP ranks. `attempt` rises with each restart."""
 
     attempt: Index
     first_pod: Index
-    """The attempt in which the pod of worker 0 was created, which is part of its host name."""
+    """The attempt number, which rises with each restart of the DDP ranks, at which the pod of worker 0 was
+    created; later restarts may keep that pod. It is part of that pod's host name, which the other pods need
+    in order to reach it."""
 
 
 class StopRanks(Message, tag="stop-ranks", frozen=True):
-    """The supervisor stops its ranks as after SIGTERM, and kills them after the grace period."""
+    """Tells a pod's supervisor process to stop its DDP ranks as after SIGTERM.
+
+    It kills those that still run after `grace_seconds`.
+    """
 
     grace_seconds: Seconds
 
 
 class StopAfterStep(Message, tag="stop-after-step", frozen=True):
-    """Worker 0 stops the ranks of all workers if a step ends within `seconds`, and otherwise none."""
+    """Asks worker 0 to stop the ranks of all workers at the end of a training step.
+
+    If no step ends within `seconds`, no rank is stopped.
+    """
 
     request: Index
     seconds: Seconds
 
 
 class Dismiss(Message, tag="dismiss", frozen=True):
-    """The job has ended, so the supervisor exits as soon as it has no ranks."""
+    """Tells a pod's supervisor process that the job has ended, so that it exits once its ranks have."""
 
 
 Command = Continue | StartRanks | StopRanks | StopAfterStep | Dismiss
-"""The answer to each `SupervisorState`."""
+"""What the aggregator tells a pod's supervisor to do with its ranks, in answer to each `SupervisorState`."""
 FromRank = (
     RankHello
     | RankProof
@@ -342,7 +404,10 @@ _OLDER: Final[dict[int, dict[type[Message], type[Message]]]] = {
 
 
 def convert(message: Message, kind: type[M]) -> M:
-    """Return a message as its counterpart in another protocol, with the fields that both have."""
+    """Return a message as the type `kind`, its counterpart in another protocol version.
+
+    The fields that both types have are copied.
+    """
     if type(message) is kind:
         return message
     return kind(**{name: getattr(message, name) for name in kind.__struct_fields__ if hasattr(message, name)})

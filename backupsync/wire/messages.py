@@ -112,19 +112,21 @@ class RefusalCode(StrEnum):
     WRONG_KEY = "wrong-key"
     """The peer does not have the job's key."""
     NOT_A_MEMBER = "not-a-member"
-    """(rank, attempt) is not in the desired state: it was replaced, scaled away or never assigned."""
+    """The worker is not on the job's list of workers: it was replaced, scaled away or never assigned."""
     DUPLICATE = "duplicate"
-    """Another live process has already joined as this (rank, attempt)."""
+    """Another live process has already joined as this worker: with the same rank and the same attempt number.
+    A replacement would have a higher attempt number."""
     SCHEMA = "schema"
     """The peer's model has different tensors than the job's."""
     NOT_JOINED = "not-joined"
-    """The peer has not completed the join."""
+    """The peer sent a message before it had completed the handshake with which it joins the job."""
     UNSUPPORTED = "unsupported"
-    """The model cannot be trained here (no trainable parameters, too large a message, ...)."""
+    """The aggregator refuses a worker that it cannot train with, as when the model has no trainable
+    parameters or is too large, or the worker is too old for a feature that the job uses."""
 
 
 class Outcome(StrEnum):
-    """The outcome of a gradient."""
+    """What became of a gradient: it is part of an update, was dropped (as when late), or was invalid."""
 
     ACCEPTED = "accepted"
     DROPPED = "dropped"
@@ -132,28 +134,30 @@ class Outcome(StrEnum):
 
 
 class Reason(StrEnum):
-    """Why a gradient was dropped or refused."""
+    """Why a gradient is not part of an update: it was dropped (as when late), or refused as invalid."""
 
     LATE = "late"
-    """The iteration already had N gradients."""
+    """The gradient arrived after its iteration already had the N that it needs."""
     ABANDONED = "abandoned"
-    """The worker stopped computing it once it was late."""
+    """The worker stopped computing the gradient, because it was already late or the program left its loop."""
     STALE = "stale"
-    """In mode Async, it was older than maxStaleness."""
+    """In mode Async, the gradient was computed on parameters that are more than `maxStaleness` updates
+    old."""
     NOT_LIVE = "not-live"
-    """The worker was replaced, lost or fenced before it committed."""
+    """The worker stopped being a member of the job, as when it is replaced or lost, before it had delivered
+    the whole gradient."""
     DUPLICATE_RANK = "duplicate-rank"
     """A gradient from this rank was already accepted in this iteration."""
     UNASKED = "unasked"
-    """This (iteration, ticket) was not assigned to this worker."""
+    """The gradient is for a mini-batch and iteration that were not assigned to this worker."""
     NOT_FINITE = "not-finite"
-    """It contains NaN or infinity."""
+    """The gradient contains NaN or infinity."""
     INCOMPLETE = "incomplete"
-    """Chunks are missing."""
+    """Some chunks of the gradient had not arrived when the worker declared it complete."""
     MALFORMED = "malformed"
-    """The commit is inconsistent (no examples, negative scale, ...)."""
+    """The COMMIT message that completes the gradient is inconsistent (no examples, negative scale, ...)."""
     ENDED = "ended"
-    """The job ended before it arrived."""
+    """The job ended before the gradient arrived."""
 
 
 class Region(Struct, frozen=True, forbid_unknown_fields=True):
@@ -161,19 +165,20 @@ class Region(Struct, frozen=True, forbid_unknown_fields=True):
 
     path: Short
     number: Index
-    """Unique within the creating process, unlike the path, which may be reused."""
+    """An id of the shared memory that is unique within the creating process, unlike `path`, which may be
+    reused."""
     size: Index
 
 
 class DataShard(NamedTuple):
-    """The part of a stream that its method `shard(index, total)` returns."""
+    """One shard of a streamed dataset: the examples that its method `shard(index, total)` returns."""
 
     index: Rank  # type: ignore[assignment]  # it hides a method of tuples that is of no use here
     total: Annotated[int, Meta(ge=1, le=2000)]
 
 
 class DataShardBatch(NamedTuple):
-    """A mini-batch of a data shard. Its number counts on through all epochs."""
+    """Identifies one mini-batch of one shard of a streamed dataset. `number` is not reset between epochs."""
 
     shard: DataShard
     number: Index
@@ -188,25 +193,30 @@ Mobility = Literal[
     "not-repeatable",
     "other-dataset",
 ]
-"""Whether a worker can continue the data shards of others, or why not. `not-independent`: the data shard is
-the stream itself. `not-repeatable`: another call of `shard` would see other data. `other-dataset`: the script
-has switched its dataset, so the worker counts for itself."""
+"""Whether a worker can take over other workers' shards of a streamed dataset (`movable`), or why not.
+
+`no-state` and `unusable-state`: a data shard has no `state_dict`, or none that works. `not-independent`: the
+stream's `shard` method returns the stream itself. `not-copyable`: the stream cannot be copied or sent to a
+loader process. `not-repeatable`: another call of `shard` would see other data. `other-dataset`: the script
+has switched its dataset, so the worker itself keeps track of how far it has read.
+"""
 
 
 # ---- worker to aggregator ------------------------------------------------------------------------------
 
 
 class Hello(Message, tag="hello", frozen=True):
-    """The first message on a connection."""
+    """A worker's first message to the aggregator on a connection, which says who it is."""
 
     job: Short
     """UID of the job."""
     rank: Rank
     attempt: Index
     start: Index
-    """Number of earlier in-place restarts of this attempt."""
+    """The number of times that this worker has been restarted in place, without getting a new pod."""
     incarnation: Nonce
-    """Random per process, to distinguish a reconnect from a second process."""
+    """A random value that identifies the worker's process, to distinguish a reconnect from a second
+    process."""
     protocol: int
     """The protocol version for this connection."""
     schema_hash: Digest
@@ -214,11 +224,12 @@ class Hello(Message, tag="hello", frozen=True):
 
 
 Role = Literal["trainable", "frozen", "buffer", "written", "trained-and-written"]
-"""What changes a tensor, in order: the optimizer, nothing, forward, the program, optimizer and program."""
+"""What changes a tensor of the model. `trainable`: the optimizer. `frozen`: nothing. `buffer`: the forward
+pass. `written`: the user's program. `trained-and-written`: both the optimizer and the program."""
 
 
 class TensorEntry(Struct, frozen=True, forbid_unknown_fields=True):
-    """One tensor of the model."""
+    """Describes one tensor of the model, without its values: its name, dtype, shape and what changes it."""
 
     name: Short
     """Canonical name, as `named_parameters` gives it."""
@@ -237,108 +248,142 @@ class Proof(Message, tag="proof", frozen=True):
     mac: Mac
     schema: Annotated[tuple[TensorEntry, ...], Meta(max_length=100_000)]
     device: Short | UnsetType = UNSET
-    """The devices that hold the model, for display. Since version 7."""
+    """The devices that hold the joining worker's model, for display. Since version 7."""
 
 
 class FetchWeights(Message, tag="fetch-weights", frozen=True):
-    """Answers the challenge to request the starting weights, without joining. Since version 5."""
+    """A worker asks for the job's starting weights, without joining the job. Since version 5.
+
+    This answers the aggregator's challenge, and `mac` proves that the worker has the job's key.
+    """
 
     mac: Mac
 
 
 class ProgramDigests(Message, tag="program-digests", frozen=True):
-    """SHA-256 of the program's files that were not yet reported on this connection. Since version 5."""
+    """A worker reports the SHA-256 of the files of the user's program that it runs. Since version 5.
+
+    Files that it has already reported on this connection are left out.
+    """
 
     files: Annotated[dict[Short, Digest], Meta(max_length=MAX_PROGRAM_FILES)]
 
 
 class Initial(Message, tag="initial", frozen=True):
-    """One chunk of a worker's initial state (payload: bytes of `section` from `offset`)."""
+    """A chunk of a worker's initial model, for a job that has no parameters yet.
+
+    The payload is the bytes from `offset` of the flat array that `section` names: the trainable tensors and
+    buffers (`moving`), or the `frozen` tensors.
+    """
 
     section: Literal["moving", "frozen"]
     offset: Index
 
 
 class InitialDone(Message, tag="initial-done", frozen=True):
-    """Every chunk of the initial state has been sent."""
+    """The worker has sent every chunk of its initial model, from which the job starts."""
 
     digest: Digest
-    """SHA-256 of the moving section followed by the frozen section."""
+    """SHA-256 of the initial model as it was sent: the trainable tensors and buffers, followed by the frozen
+    tensors."""
     batches_per_epoch: Index | None
     """Mini-batches per epoch; None if the dataset has no length."""
     loaded: bool | UnsetType = UNSET
-    """The worker has loaded the starting weights into this state. Since version 5."""
+    """Whether the worker has loaded the job's starting weights into the initial model that it sent. Since
+    version 5."""
 
 
 class Ready(Message, tag="ready", frozen=True):
     """The worker is ready for work. The message is idempotent, and repeated on a timer."""
 
     holds: int
-    """Iteration of the complete parameters that it has, or -1."""
+    """The iteration whose complete parameters the worker already has, or -1 if it has none."""
     batches_per_epoch: Index | None = None
     maps: bool = False
-    """It can map the aggregator's memory, so parameters need not be sent."""
+    """Whether the worker can map the aggregator's memory, so parameters need not be sent."""
     frozen: Digest | UnsetType = UNSET
-    """SHA-256 of the frozen section that its program has built. Since version 4."""
+    """SHA-256 of the frozen parameters as the worker's own program has built them. If they equal the job's,
+    they need not be sent to the worker. Since version 4."""
     dataset_length: Index | UnsetType | None = UNSET
-    """The examples in its dataset; None for a stream, and omitted without a dataset. Since version 11."""
+    """The number of examples in the worker's dataset; None for a stream, and omitted without a dataset. Since
+    version 11."""
     own_shard: bool | UnsetType = UNSET
-    """It reads its own shard of a stream; omitted otherwise. Since version 14."""
+    """True if the worker reads its own shard of a streamed dataset; omitted otherwise. Since version 14."""
     mobility: Mobility | UnsetType = UNSET
-    """With `own_shard`, whether it can also read other data shards. Since version 16."""
+    """If the worker reads its own shard of a streamed dataset, whether it can also read other workers' shards
+    (`movable`), or why not. Since version 16."""
 
 
 class ParameterOrder(Message, tag="parameter-order", frozen=True):
-    """Asks the aggregator or a shard to send its `moving` section in this order. Since version 10."""
+    """A worker asks to be sent the parameters in the order given by `offsets`. Since version 10.
+
+    It asks the aggregator or a shard of the parameter server. The order applies to the trainable tensors and
+    buffers (the `moving` section).
+    """
 
     total: Index
-    """Size of the section in bytes. The order does not apply to a section of another size."""
+    """The size in bytes of the flat parameters for which the requested sending order is meant. The order is
+    ignored if their size differs."""
     offsets: Annotated[tuple[Index, ...], Meta(max_length=100_000)]
-    """Where each range begins. It ends at the next higher offset."""
+    """The byte offsets of the ranges of the flat parameters, in the order in which to send them. Each range
+    ends at the next higher offset."""
 
 
 class Progress(Message, tag="progress", frozen=True):
-    """The worker has loaded its mini-batch, or knows when it will finish. Since version 10."""
+    """A worker reports that it has loaded its mini-batch, or when it expects to finish. Since version 10.
+
+    If the manifest sets `adaptiveWait`, the aggregator uses this to decide whether to wait for the gradient.
+    """
 
     iteration: Index
     ticket: Index
     size: Index = 0
-    """The tensor elements in the mini-batch; 0 if unknown."""
+    """The number of tensor elements in the mini-batch; 0 if unknown."""
     remaining: Annotated[float, Meta(ge=0, le=1e9)] | None = None
-    """Expected seconds until COMMIT; None when the mini-batch has just been loaded."""
+    """The expected seconds until the worker has delivered its gradient; None when the mini-batch has just
+    been loaded."""
 
 
 class CatchingUp(Message, tag="catching-up", frozen=True):
-    """The worker is still reading its stream up to its ticket's mini-batch. Since version 14."""
+    """The worker is still reading through its data stream to reach its mini-batch. Since version 14."""
 
     position: Index
     target: Index
 
 
 class StreamState(Message, tag="stream-state", frozen=True):
-    """A state from which a worker can read mini-batch `first` of the stream. Since version 14."""
+    """A saved state of a worker's data stream, from which reading resumes at mini-batch `first`.
+
+    Since version 14.
+    """
 
     first: Index
     data: Annotated[bytes, Meta(max_length=MAX_STREAM_STATE_BYTES)]
-    """Only workers decode it."""
+    """The saved state of the streamed dataset, in an encoding that only workers read."""
     is_shard: bool
-    """It is of a data shard, and not of a stream that all workers share."""
+    """Whether the state is that of a data shard, and not of a stream that all workers share."""
     shard: DataShard | UnsetType = UNSET
-    """Which one; if omitted, the one with the index of the worker's rank. Since version 16."""
+    """The shard of the streamed dataset whose saved state this message carries; if omitted, the one whose
+    index is the worker's rank. Since version 16."""
 
 
 class ShardRestored(Message, tag="shard-restored", frozen=True):
-    """The worker has loaded a state of a data shard, to continue there or as a trial. Since version 16."""
+    """The worker has restored a shard of a streamed dataset from a saved state. Since version 16.
+
+    It does so to continue reading there, or only to test whether restoring is exact.
+    """
 
     shard: DataShard
     is_exact: bool
-    """Whether the data shard continued with the same examples as before."""
+    """Whether the shard of the dataset, once restored from its saved state, yielded the same examples as it
+    originally did from there."""
 
 
 class ShardRead(Message, tag="shard-read", frozen=True):
-    """The worker's own data shard continues at `position` if `ticket` is applied. Since version 14.
+    """Reports how far a worker has read its own shard of a streamed dataset. Since version 14.
 
-    It is sent only for a ticket that did not name its mini-batch.
+    If the gradient of the job's mini-batch with index `ticket` is applied, the shard continues at its own
+    mini-batch `position`. The message is sent only if the assignment did not say which mini-batch to read.
     """
 
     ticket: Index
@@ -349,55 +394,69 @@ class DataFingerprint(Message, tag="data-fingerprint", frozen=True):
     """A hash of what the worker has read, to be compared with those of the others. Since version 15."""
 
     kind: Literal["stream", "shard", "batch", "example", "changing", "generator", "other-dataset"]
-    """`stream`: mini-batch `number` of a stream that all workers share. `shard`: the same of the worker's own
-    shard, which only its processes compare. `batch`: a mini-batch that it trains on. `example`: example
-    `number` of those that all workers read twice. `changing`: both reads, if they had nothing in common.
-    `generator`: the first state of a generator that has its own seed, and is used in every step.
-    `other-dataset`: the script has switched its dataset, so numbers no longer identify mini-batches."""
+    """What was hashed.
+
+    `stream`: mini-batch `number` of a streamed dataset that all workers share. `shard`: mini-batch `number`
+    of the worker's own shard of such a dataset; this hash is compared only among that worker's processes.
+    `batch`: a mini-batch that the worker trains on. `example`: example `number` of the few that every worker
+    reads twice as a check. `changing`: both of those reads, if they had nothing in common, or many reads of
+    one example that keeps changing. `generator`: the first state of a random generator that has its own seed,
+    and is used in every step; or a hash of that seed, if the first step has created the generator.
+    `other-dataset`: nothing; the script has switched its dataset, so numbers no longer identify mini-batches.
+    """
     digest: Annotated[bytes, Meta(max_length=32)] = b""
     number: Index = 0
     epoch: Index = 0
-    """For a `batch`, its pass over the data."""
+    """If `kind` is `batch`, the training epoch that the hashed mini-batch belongs to."""
     name: Short = ""
-    """For a `generator`, where the program keeps it."""
+    """If `kind` is `generator`, where the program keeps that random generator. If it is `changing`, the
+    example that changes between reads."""
 
 
 class Chunk(Message, tag="chunk", frozen=True):
-    """Part of a gradient (payload: bytes from `offset` of the flat gradient in the wire dtype)."""
+    """Part of a worker's gradient.
+
+    The payload is the bytes from `offset` of the flat gradient, in the dtype that the job uses to send it.
+    """
 
     iteration: Index
     ticket: Index
     shard: Annotated[int, Meta(ge=0, le=0)]
-    """Unused, but required by older versions."""
+    """Always 0. The field is unused, but older versions require it."""
     offset: Index
     pieces: (
         Annotated[tuple[Annotated[int, Meta(ge=1, le=2**62)], ...], Meta(max_length=100_000)] | UnsetType
     ) = UNSET
-    """With Int8, the element counts of the separately quantized pieces. Since version 5."""
+    """With Int8 compression, the number of elements in each piece of the chunk that was quantized separately,
+    so that no two tensors share a scale. Since version 5."""
     companded: bool | UnsetType = UNSET
-    """With Int8, the levels are those of the values' fourth roots. Since version 6."""
+    """With Int8 compression, whether the fourth roots of the values were quantized, and not the values. Since
+    version 6."""
 
 
 class Timing(Struct, frozen=True, forbid_unknown_fields=True):
     """A worker's timings for one gradient, in seconds on its own clock."""
 
     compute: float = 0.0
-    """Forward and backward, injected slowness included."""
+    """The seconds in forward and backward, including any slowness that was injected for testing."""
     data: float = 0.0
     push: float = 0.0
     cpu: float = 0.0
     run_queue: float = 0.0
-    """Runnable but waiting for a CPU (/proc/self/schedstat); 0 where unknown."""
+    """The seconds for which the worker was runnable, but waiting for a CPU (/proc/self/schedstat); 0 where
+    unknown."""
     throttled: float = 0.0
-    """Throttled by its CFS quota; 0 where unknown."""
+    """The seconds for which the worker was throttled by its CPU limit (CFS quota); 0 where unknown."""
     injected: float = 0.0
-    """Step time requested by the injection profile; 0 without one."""
+    """In a test that slows workers down artificially, the total seconds to which this step was stretched; 0
+    otherwise."""
 
 
 class Commit(Message, tag="commit", frozen=True):
-    """The gradient is complete (payload: the model's buffers, if it has any).
+    """A worker declares that it has sent its whole gradient, and reports the loss and its timings.
 
-    Since version 3 the payload may be missing: the buffers were sent earlier (`apart`), or are unchanged.
+    The payload is the model's buffers, if it has any. Since version 3 it may be missing: the buffers were
+    sent earlier (`apart`), or are unchanged.
     """
 
     epoch: Index
@@ -405,11 +464,11 @@ class Commit(Message, tag="commit", frozen=True):
     iteration: Index
     ticket: Index
     scale: float
-    """Factor by which norm clipping scaled the gradient, at most 1."""
+    """The factor by which clipping of the global norm scales the gradient, at most 1."""
     examples: Index
     finite: bool
     norm: float
-    """Global norm before clipping."""
+    """The gradient's global norm before clipping."""
     loss: float
     absent: Annotated[tuple[Index, ...], Meta(max_length=100_000)] = ()
     """Indices (among the trainable tensors) whose gradient is None."""
@@ -439,9 +498,9 @@ class Commit(Message, tag="commit", frozen=True):
 
 
 class Buffers(Message, tag="buffers", frozen=True):
-    """Part of a gradient's buffers (payload: bytes of their section from `offset`).
+    """A chunk of the model's buffers that go with a gradient (payload: their bytes from `offset`).
 
-    Sent before COMMIT if the buffers are too large for it. Since version 3.
+    It is sent before the COMMIT message if the buffers are too large for that. Since version 3.
     """
 
     iteration: Index
@@ -450,9 +509,10 @@ class Buffers(Message, tag="buffers", frozen=True):
 
 
 class Roles(Message, tag="roles", frozen=True):
-    """Some of the model's tensors have a new role or shape, starting with this ticket.
+    """A worker announces that some tensors have a new role or shape, as after unfreezing a parameter.
 
-    The rest of the ticket uses this layout, and its gradient is sent, not written. Since version 3.
+    The new layout applies from this mini-batch (`ticket`) on, whose gradient is sent in chunks and not
+    through shared memory. Since version 3.
     """
 
     iteration: Index
@@ -461,20 +521,25 @@ class Roles(Message, tag="roles", frozen=True):
 
 
 class Abandoned(Message, tag="abandoned", frozen=True):
-    """The worker gave up a mini-batch because it was late or unreadable."""
+    """The worker gave up a mini-batch without delivering its gradient.
+
+    For example, it was too late, could not read the mini-batch, or asks to compute it again (`repeat`).
+    """
 
     iteration: Index
     ticket: Index
     timing: Timing = Timing()
     unreadable: Detail | UnsetType = UNSET
-    """The error that the dataset raised. Since version 3."""
+    """The error that the dataset raised, if that is why the worker gave up the mini-batch. It can also say
+    that the program skipped the mini-batch (`SKIPPED_BATCH`), or fails on a short one (`SHORT_BATCH`). Since
+    version 3."""
     repeat: bool | UnsetType = UNSET
-    """The worker asks for the same ticket again, to compute it without overlap or with a smaller loss scale.
-    Since version 10."""
+    """Whether the worker asks for the same mini-batch again, to compute it with a smaller loss scale, or
+    without overlapping forward with the arrival of the parameters. Since version 10."""
 
 
 class Exhausted(Message, tag="exhausted", frozen=True):
-    """The worker's data has no batch for this ticket or any later one."""
+    """The worker's data has run out: it has no mini-batch with the index `ticket`, or any later one."""
 
     iteration: Index
     ticket: Index
@@ -483,17 +548,19 @@ class Exhausted(Message, tag="exhausted", frozen=True):
 _AFTER_EXCEPTION_NAME: Final = ": "
 _AFTER_EXAMPLE: Final = " raised "
 SHORT_BATCH: Final = "the program fails in an epoch's short last mini-batch"
-"""How `unreadable` begins if the worker has found that the mini-batch's size is the cause."""
+"""The start of the error text in `Abandoned.unreadable` if the program fails because an epoch's last
+mini-batch is smaller than the others."""
 SKIPPED_BATCH: Final = "its loss was None"
-"""The `unreadable` of a mini-batch that the program has skipped. An older aggregator retries it first."""
+"""The text in `Abandoned.unreadable` for a mini-batch that the program has skipped on purpose. An older
+aggregator takes it for a read error, and retries the mini-batch before it leaves it out."""
 EVALUATION_ABORTED: Final = "aborted"
 """The `error` of an evaluation that the worker gave up, on request or because it must stop or reconnect."""
 
 
 class Evaluated(Message, tag="evaluated", frozen=True):
-    """Result of an evaluation; `error` is set instead when it failed or was aborted.
+    """A worker's result of evaluating the model: its `metrics`, or an `error` if it failed or was aborted.
 
-    Beside `metrics`, it says why one that `stopWhen` or `checkpoint.best` needs is not a number.
+    If both are set, `error` says why a metric that `stopWhen` or `checkpoint.best` needs is not a number.
     """
 
     iteration: Index
@@ -503,56 +570,67 @@ class Evaluated(Message, tag="evaluated", frozen=True):
 
 
 class Finished(Message, tag="finished", frozen=True):
-    """The program asks to end the job successfully. Repeated until LEAVE arrives. Since version 3."""
+    """A worker asks the aggregator to end the job successfully, on behalf of the user's program.
+
+    The worker repeats this until it is told to exit (LEAVE). Since version 3.
+    """
 
     iteration: Index
-    """Iteration of the latest parameters that the program has seen."""
+    """The iteration of the latest parameters that the user's program had seen when it asked to end the
+    job."""
     why: Detail
 
 
 class Noticed(Message, tag="noticed", frozen=True):
-    """A warning about the program. Since version 3."""
+    """A worker's warning about the user's program, which the job reports. Since version 3."""
 
     reason: Short
-    """A CamelCase identifier."""
+    """The warning's reason, in CamelCase."""
     fact: Detail
     remedy: Detail
 
 
 class Note(Message, tag="note", frozen=True):
-    """A warning on a separate connection, sent in place of PROOF. Since version 5."""
+    """A warning from a worker's process that has not joined the job. Since version 5.
+
+    It is sent on a connection of its own, as the answer to the aggregator's challenge.
+    """
 
     mac: Mac
     reason: Short
     fact: Detail
     remedy: Detail
     process: Index = 0
-    """Which of the worker's processes sends it."""
+    """The index of the process that sends the warning, in a worker that has several."""
     until_joined: bool = False
-    """The warning applies only while no worker has joined."""
+    """Whether the warning is withdrawn as soon as any worker has joined the job."""
     fingerprint: Annotated[bytes, Meta(max_length=32)] = b""
-    """If set, the warning applies only when another rank or process sends the same fingerprint."""
+    """A hash of something that should differ between processes, such as their inputs. If it is set, the
+    warning applies only when another rank or process sends the same hash."""
 
 
 class Heartbeat(Message, tag="heartbeat", frozen=True):
-    """The worker process is alive."""
+    """A worker's periodic message that tells the aggregator that it is alive, and what it is doing."""
 
     progress: Index
-    """Increases whenever the training thread passes a boundary (bucket, micro-batch, wait)."""
+    """A counter that increases whenever the training thread finishes a gradient bucket, a micro-batch or a
+    wait, so that a hang can be noticed."""
     phase: Short
-    """starting | waiting | data | compute | push | evaluate | after-loop. A chief sends `chief`, and while
-    it is busy also a space and its script's line."""
+    """What the worker is doing: starting, waiting, data, compute, push, evaluate or after-loop. The process
+    that runs the script's optimizer sends `chief`, and while it is busy also a space and its script's current
+    line."""
 
 
 class Goodbye(Message, tag="goodbye", frozen=True):
-    """The worker leaves voluntarily."""
+    """A worker tells the aggregator that it is disconnecting of its own accord, and why."""
 
     reason: Short
 
 
 class ShardUnreachable(Message, tag="shard-unreachable", frozen=True):
-    """The worker has no connection to a shard. It has given up its work, and waits for SHARDS. Since
-    version 6.
+    """The worker cannot reach one of the parameter server's shards. Since version 6.
+
+    It has given up its mini-batch, and waits for a SHARDS message with new addresses.
     """
 
     connection: Index
@@ -571,27 +649,32 @@ class Challenge(Message, tag="challenge", frozen=True):
 
 
 class Welcome(Message, tag="welcome", frozen=True):
-    """The worker has joined; `mac` proves that the aggregator also has the key."""
+    """The aggregator admits a worker to the job; `mac` proves that it has the job's key too."""
 
     mac: Mac
     epoch: Index
     iteration: Index
     send_initial: bool
-    """The job has no parameters yet, so the worker must send its own."""
+    """Whether the joining worker must send its model's initial parameters, because the job has none yet."""
     gradient: Region | None = None
     """Shared memory to which a worker on the same host may write its gradients, if any."""
 
 
 class WeightsHeader(Message, tag="weights", frozen=True):
-    """Answer to FETCH-WEIGHTS: the `state_dict` whose bytes follow. Since version 5."""
+    """The aggregator lists the tensors of the job's starting weights, whose bytes follow in chunks.
+
+    This answers a worker's FETCH-WEIGHTS. Since version 5.
+    """
 
     mac: Mac
     source: Detail = ""
-    """The file or checkpoint that the weights were read from."""
+    """The file or checkpoint that the job's starting weights were read from."""
     tensors: Annotated[tuple[TensorEntry, ...], Meta(max_length=100_000)] = ()
-    """The tensors under the file's keys; empty if the aggregator has no starting weights."""
+    """The tensors of the starting weights, named by their keys in the file; empty if the aggregator has no
+    starting weights."""
     metadata: str | None = None
-    """The `_metadata` of the `state_dict`, as JSON; None: use that of the worker's model."""
+    """The `_metadata` of the starting weights' `state_dict`, as JSON. If it is None, the worker uses that of
+    its own model."""
 
 
 class WeightsChunk(Message, tag="weights-chunk", frozen=True):
@@ -609,69 +692,89 @@ class Refused(Message, tag="refused", frozen=True):
 
 
 class Parameters(Message, tag="parameters", frozen=True):
-    """Part of the parameters (payload: bytes of `section` from `offset`)."""
+    """A chunk of the parameters for a worker.
+
+    The payload is the bytes from `offset` of the flat array that `section` names: the trainable tensors and
+    buffers (`moving`), the `frozen` tensors, or the parameters' moving average (`ema`).
+    """
 
     epoch: Index
     iteration: Index
     section: Literal["moving", "frozen", "ema"]
     offset: Index
     total: Index
-    """Size of the whole section in bytes."""
+    """The size in bytes of the whole flat array (`section`) that this chunk belongs to."""
     memory: Region | None = None
-    """Shared memory that holds the whole section, in place of a payload."""
+    """Shared memory that holds the whole flat array of parameters (`section`), in place of a payload."""
     form: Literal["change", "bfloat16", "own"] | UnsetType = UNSET
-    """`change`: the payload is an Int8 delta from the previous iteration. `own`: there is no payload, because
-    the worker's frozen section equals the job's. Since version 4. `bfloat16`: the payload is a bfloat16
-    delta. Since version 6."""
+    """How the payload is encoded, if it is not the plain values. `change`: it is an Int8 delta from the
+    previous iteration. `own`: there is no payload, because the worker's frozen parameters equal the job's.
+    Both since version 4. `bfloat16`: it is a bfloat16 delta. Since version 6."""
     index: Index | UnsetType = UNSET
-    """After PARAMETER-ORDER, the number of the chunk within its section, from 0. Since version 10."""
+    """The number of this chunk within its flat array of parameters (`section`), from 0. It is set if the
+    worker has asked for its own order of the chunks with PARAMETER-ORDER. Since version 10."""
 
 
 class Layout(Message, tag="layout", frozen=True):
-    """The job's tensors after a change of roles. Since version 3."""
+    """Tells a worker the job's new list of tensors, after a change such as unfreezing. Since version 3."""
 
     schema: Annotated[tuple[TensorEntry, ...], Meta(max_length=100_000)]
     gradient: Region | None = None
-    """Replaces the region from WELCOME."""
+    """The shared memory to which the worker writes its gradients from now on, in place of the one that it got
+    when it joined; None if it must send them in messages."""
 
 
 class Shards(Message, tag="shards", frozen=True):
-    """The shards to attach to, in place of any earlier ones and their parameters. Since version 6."""
+    """Tells a worker which shards of the parameter server to connect to. Since version 6.
+
+    They replace any earlier shards, and the parameters that the worker has received from those.
+    """
 
     connection: Index
-    """The number under which the worker attaches."""
+    """The id that the worker presents to every shard of the parameter server when it connects."""
     addresses: tuple[tuple[Short, Nonce], ...]
-    """The endpoint of each shard, and the nonce that its proofs include."""
+    """For each shard of the parameter server, its endpoint and the nonce to include in the HMAC when
+    connecting to it."""
     owners: dict[Short, tuple[Index, ...]]
-    """For each parameter, the shards that hold its slices (see `backupsync.wire.partition`)."""
+    """By parameter name, the indices of the parameter server's shards that hold its slices (see
+    `backupsync.wire.partition`)."""
 
 
 class ShardMoved(Message, tag="shard-moved", frozen=True):
-    """Another shard now serves a part; attach to it under the same connection. Since version 9."""
+    """Tells a worker that a portion of the parameters has moved to another shard of the parameter server.
+
+    The worker connects to that shard with the connection id that it already has. Since version 9.
+    """
 
     shard: Index
     address: tuple[Short, Nonce]
     serial: Index | None = None
-    """The gradient whose chunks for this part must be sent again."""
+    """After another shard of the parameter server has taken over, the serial number of the gradient whose
+    chunks the worker must send again to that shard; None if there is none."""
 
 
 class DataShardReads(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a worker reads of a sharded stream for one assignment."""
+    """Which mini-batches of a sharded, streamed dataset a worker reads for one gradient."""
 
     batches: dict[Index, DataShardBatch]
-    """The mini-batch of each of the assignment's tickets."""
+    """For each assigned ticket (a mini-batch's index in the job), the data shard and the mini-batch in it to
+    read."""
     following: DataShardBatch | None = None
-    """The mini-batch to prefetch after those."""
+    """The mini-batch that the worker should prefetch after the assigned ones; None if there is none."""
     held: tuple[DataShard, ...] | None = None
-    """The data shards that the worker keeps open; None for all that it has."""
+    """The shards of the streamed dataset that the worker should keep open; None to keep all that it has
+    opened."""
     states: dict[Index, bytes] = {}
-    """By ticket, a state before its mini-batch, until the worker has sent a gradient of that data shard."""
+    """By ticket (a mini-batch's index in the job), a saved state of its data shard from before that
+    mini-batch. It is sent until the worker has delivered a gradient from that data shard."""
     trial: bytes | None = None
-    """A state of the first ticket's data shard, which the worker restores only to see whether it is exact."""
+    """A saved `state_dict` of the dataset shard from which the first assigned mini-batch comes, or None. The
+    worker restores it only as a test, and reports whether the shard then yields the same examples as it did
+    after the state was saved."""
 
 
 class Assign(Message, tag="assign", frozen=True):
-    """Compute the gradient of this ticket on the parameters of this iteration."""
+    """Tells a worker to compute, on this iteration's parameters, the mini-batch whose index is `ticket`."""
 
     epoch: Index
     iteration: Index
@@ -715,42 +818,50 @@ class Assign(Message, tag="assign", frozen=True):
 
 
 class Verdict(Message, tag="verdict", frozen=True):
-    """The outcome of the worker's gradient."""
+    """Tells a worker whether its gradient was accepted, dropped (as when late) or invalid, and why."""
 
     iteration: Index
     ticket: Index
     outcome: Outcome
     place: Index | None = None
-    """Order of acceptance in its iteration, from 0."""
+    """The position of an accepted gradient among those of its iteration, in order of acceptance, from 0; None
+    if it was not accepted."""
     reason: Reason | None = None
 
 
 class Stale(Message, tag="stale", frozen=True):
-    """The iteration that the worker is computing already has N gradients."""
+    """Tells a worker that its iteration already has N gradients, so that its own would come too late."""
 
     iteration: Index
 
 
 class Evaluate(Message, tag="evaluate", frozen=True):
-    """Evaluate a copy of the parameters just sent (section ema, or moving when there is no average)."""
+    """Tells a worker to evaluate the model on a copy of the parameters that were just sent.
+
+    These are their moving average if `averaged` is set, and else the current parameters.
+    """
 
     iteration: Index
     averaged: bool
 
 
 class AbortEvaluation(Message, tag="abort-evaluation", frozen=True):
-    """Stop evaluating, because the worker is needed for training or the deadline has passed."""
+    """Tells a worker to stop evaluating, because it is needed for training or the deadline has passed."""
 
     iteration: Index
 
 
 class Leave(Message, tag="leave", frozen=True):
-    """Exit, because the job has ended or is suspended, or this worker is being replaced or restarted."""
+    """Tells a worker to exit, because the job has ended or is suspended, or the worker must go.
+
+    That is so if it is replaced, restarted or scaled away.
+    """
 
     why: Literal["succeeded", "failed", "suspended", "fenced", "restart", "scaled"]
     detail: Detail = ""
     result: Index | UnsetType = UNSET
-    """Iteration of the final parameters, just sent for a program that uses them. Since version 3."""
+    """The iteration of the final parameters, if they were sent just before this message because the program
+    uses them after training. Since version 3."""
 
 
 FromWorker = (
@@ -802,23 +913,26 @@ FromAggregator = (
 
 
 def exception_reason(error: BaseException) -> str:
-    """Return the `Goodbye.reason` of a worker whose program has raised `error`."""
+    """Return the text with which a worker reports that it leaves because its program raised `error`."""
     return f"{type(error).__name__}{_AFTER_EXCEPTION_NAME}{error}"
 
 
 def unreadable_reason(error: BaseException, index: int | None) -> str:
-    """Return `Abandoned.unreadable` for an error, which the example with this `index` may have raised."""
+    """Return the text with which a worker reports that reading a mini-batch raised `error`.
+
+    If `index` is given, the text names `dataset[index]` as the source.
+    """
     source = "" if index is None else f"dataset[{index}]{_AFTER_EXAMPLE}"
     return f"{source}{exception_reason(error)}"
 
 
 def example_in(reason: str) -> str:
-    """Return the example that `unreadable_reason` has named, as `dataset[357]`, or an empty string."""
+    """Return the example that a read error's text names, such as `dataset[357]`, or an empty string."""
     example, separator, _ = reason.partition(_AFTER_EXAMPLE)
     return example if separator and re.fullmatch(r"dataset\[\d+]", example) else ""
 
 
 def is_exception_reason(reason: str) -> bool:
-    """Return whether a `Goodbye.reason` comes from `exception_reason`."""
+    """Return whether a worker's reason for leaving is an exception, in the form `TypeName: message`."""
     name, separator, _ = reason.partition(_AFTER_EXCEPTION_NAME)
     return bool(separator) and name.isidentifier()

@@ -19,28 +19,35 @@ from backupsync.wire.messages import TensorEntry
 from backupsync.wire.schema import ITEM_BYTES, TRAINED, Schema, Section, Slot, elements
 
 Owners = Mapping[str, Sequence[int]]
-"""For each parameter, the shards that hold its slices, in order."""
+"""By parameter name, the parameter server shards that hold the consecutive slices of the flattened tensor."""
 
 _VECTOR: Final = 16
-"""Slices start at multiples of the maximum SIMD width, so that they are rounded like the whole tensor."""
+"""The widest SIMD vector, in elements. When a tensor is cut up between shards, its slices start at multiples
+of this, so that their arithmetic rounds like that of the whole tensor."""
 _SMALLEST_SLICE: Final = 4096
-"""The fewest elements that are worth a slice of their own, unless the model is small."""
+"""The fewest elements in a slice when a tensor is cut up between shards. A small model may have smaller
+slices."""
 _SLICES_PER_PART: Final = 64
-"""In a small model, a slice may be this many times smaller than a shard's part, for even parts."""
+"""In a small model, a tensor's slices may be this many times smaller than one shard's portion of the model,
+so that the shards get even portions."""
 _SLICES_PER_TENSOR: Final = 8
-"""The tensors of a group have at least this many slices on average, so that each still uses several links."""
+"""When a group of tensors is spread over the shards together, each tensor is cut into at least this many
+slices on average, so that it still uses several shards' network links."""
 FEWEST_SHARDS_FOR_GROUPS: Final = 2 * _SLICES_PER_TENSOR
 _GROUPS_PER_MODEL: Final = 6
-"""A group is at most the model's size divided by this. A shard's slice of the group that backward finishes
-last may only begin to arrive then, and must be a small share of what its link carries."""
+"""A group of tensors that is spread over the shards together holds at most the model's size divided by this.
+The group that backward finishes last can only be sent afterwards, so it must be a small part of each shard's
+traffic."""
 _LARGEST_GROUP_SLICE: Final = 1 << 20
-"""The elements of a default chunk in float32. Larger slices would hardly save any messages."""
+"""The most elements per shard in a group of tensors that is spread over the shards together. In float32 they
+fill one message of the default size, so larger slices would hardly save any messages."""
 _SIMILAR_SIZES: Final = 8
-"""The most by which the sizes in a group differ. A smaller tensor would take a shard for a tiny slice."""
+"""The largest ratio between the sizes of tensors that are spread over the shards as one group. A smaller
+tensor would take up a shard for a tiny slice."""
 
 
 class Slice(NamedTuple):
-    """Elements [start, stop) of a flattened tensor."""
+    """The elements [start, stop) of a flattened tensor, and the parameter server shard that holds them."""
 
     shard: int
     start: int
@@ -48,30 +55,33 @@ class Slice(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """Consecutive bytes of a shard's section."""
+    """A range of bytes in the flat array of parameters that one shard holds."""
 
     shard: int | None
-    """None for padding, which is zero."""
+    """The parameter server shard that holds this range of bytes; None if they are zeros that pad a tensor."""
     offset: int
     size: int
 
 
 class GradientPart(NamedTuple):
-    """One shard's part of a range of the flat gradient."""
+    """The elements that one shard of the parameter server holds, within a range of the flat gradient."""
 
     offset: int
-    """Its first element in the shard's own flat gradient, where it is contiguous."""
+    """The index in the shard's own flat gradient at which these elements begin. They are contiguous there."""
     ranges: list[tuple[int, int]]
-    """Its elements in the model's flat gradient, one range per tensor."""
+    """The (start, stop) ranges that this shard's elements have in the whole model's flat gradient, one per
+    tensor."""
 
 
 def assign_owners(
     schema: Schema, shards: int, can_slice: Callable[[TensorEntry], bool], *, groups_tensors: bool = True
 ) -> Owners:
-    """Divide the parameters evenly.
+    """Divide a model's parameters evenly between parameter server shards, and return each one's shards.
 
-    The division affects the rounding of Int8 and of norms. So a run that began without groups continues and
-    is replayed without `groups_tensors`.
+    A tensor is cut up between several shards only if `can_slice` allows it. With `groups_tensors` and many
+    shards, similar tensors are spread over the shards together, which saves messages. The division affects
+    the rounding of Int8 compression and of norms, so a run that began without such groups is continued and
+    replayed without them.
     """
     parameters = [entry for entry in schema.entries if entry.role != "buffer"]
     total = sum(map(elements, parameters))
@@ -101,9 +111,11 @@ def _by_similar_size(entries: Sequence[TensorEntry]) -> Iterator[list[TensorEntr
 
 
 def _groups(entries: Sequence[TensorEntry], shards: int, model_elements: int) -> Iterator[list[TensorEntry]]:
-    """Yield runs of neighbours in the order of backward, so that the model's first tensors get what is left.
+    """Yield groups of neighbouring tensors, each of which is spread over all shards together.
 
-    That smaller group has more slices per tensor, which shortens the wait after backward and before forward.
+    A group is limited to a fraction of `model_elements`, the size of the whole model. The groups are filled
+    in the order of backward, so the model's first tensors form the last and smallest. That group has more
+    slices per tensor, which shortens the wait after backward and before forward.
     """
     most_tensors = shards // _SLICES_PER_TENSOR
     most_elements = min(model_elements // _GROUPS_PER_MODEL, shards * _LARGEST_GROUP_SLICE)
@@ -118,7 +130,10 @@ def _groups(entries: Sequence[TensorEntry], shards: int, model_elements: int) ->
 
 
 def _assign_groups(groups: Sequence[Sequence[TensorEntry]], shards: int) -> dict[str, tuple[int, ...]]:
-    """Give every shard one slice of each group, and the larger slices to the less loaded shards."""
+    """Return the shards that hold each tensor, such that every shard has one slice of each group.
+
+    The larger slices go to the less loaded shards.
+    """
     loads = [0] * shards
     owners = dict[str, tuple[int, ...]]()
     for group in groups:
@@ -131,7 +146,10 @@ def _assign_groups(groups: Sequence[Sequence[TensorEntry]], shards: int) -> dict
 
 
 def _slice_counts(group: Sequence[TensorEntry], shards: int) -> dict[str, int]:
-    """Divide the shards among a group's tensors so that the largest slice is as small as possible."""
+    """Return into how many slices each tensor of a group is cut, for a total of one slice per shard.
+
+    The counts make the largest slice as small as possible.
+    """
     counts = {entry.name: 1 for entry in group}
     for _ in range(shards - len(group)):
         with_largest_slices = max(group, key=lambda entry: elements(entry) / counts[entry.name])
@@ -142,7 +160,11 @@ def _slice_counts(group: Sequence[TensorEntry], shards: int) -> dict[str, int]:
 def _assign_singly(
     entries: Sequence[TensorEntry], shards: int, can_slice: Callable[[TensorEntry], bool], smallest_slice: int
 ) -> dict[str, tuple[int, ...]]:
-    """Give each tensor to the least loaded shards, the largest first."""
+    """Return the shards that hold each tensor, giving each one to those with the fewest elements so far.
+
+    Tensors that cannot be sliced go first, and within each kind the largest. The others are cut into slices
+    of at least `smallest_slice` elements, up to one per shard.
+    """
     loads = [0] * shards
     owners = dict[str, tuple[int, ...]]()
     for entry in sorted(entries, key=lambda entry: (can_slice(entry), -elements(entry))):
@@ -166,14 +188,17 @@ def _slices(entry: TensorEntry, shards: Sequence[int]) -> list[Slice]:
 
 
 class Partition:
-    """A schema as its shards hold it. Buffers, and parameters that only the program writes, are on none."""
+    """Maps a model's tensors to the slices that each shard of the parameter server holds.
+
+    No shard holds the buffers, or the parameters that the user's code changes and the optimizer does not.
+    """
 
     def __init__(self, schema: Schema, owners: Owners, shards: int) -> None:
         self.schema = schema
         self.owners = owners
         held = [entry for entry in schema.entries if entry.role in TRAINED or entry.role == "frozen"]
         self.slices = {entry.name: _slices(entry, owners[entry.name]) for entry in held}
-        """The slices of each tensor that the shards hold."""
+        """By tensor name, the slices into which it is cut, each with the shard that holds it."""
         entries: list[list[TensorEntry]] = [[] for _ in range(shards)]
         for entry in held:
             is_whole = len(self.slices[entry.name]) == 1
@@ -182,19 +207,19 @@ class Partition:
                 role = "trainable" if entry.role in TRAINED else "frozen"
                 entries[shard].append(structs.replace(entry, shape=shape, role=role))
         self.parts = [Schema(tuple(part)) for part in entries]
-        """The schema of each shard."""
+        """For each shard, the schema of the tensors and slices that it holds."""
         self._offsets = [
             {slot.entry.name: slot.offset for slot in (*part.moving, *part.frozen)} for part in self.parts
         ]
         self._gradient = list(self._gradient_slices())
 
     def section_bytes(self, shard: int, section: Section) -> int:
-        """Return the size of a shard's section."""
+        """Return the size in bytes of a shard's flat array of trainable (`moving`) or frozen parameters."""
         part = self.parts[shard]
         return part.section_bytes(part.moving if section == "moving" else part.frozen)
 
     def pieces_of(self, entry: TensorEntry) -> list[Piece]:
-        """Return where a tensor's bytes are in the sections of the shards."""
+        """Return the byte ranges that a tensor's slices have in their shards' flat arrays of parameters."""
         item_bytes = ITEM_BYTES[entry.dtype]
         return [
             Piece(shard, self._offsets[shard][entry.name], (stop - start) * item_bytes)
@@ -203,7 +228,11 @@ class Partition:
         ]
 
     def pieces(self, section: Section) -> list[Piece]:
-        """Return the pieces that make up the model's section, without the buffers at the end of `moving`."""
+        """Return the shards' byte ranges that, joined in order, give the model's flat parameters.
+
+        `section` selects the trainable (`moving`) or the frozen ones. The buffers at the end of `moving` are
+        left out, because no shard holds them.
+        """
         pieces = []
         for slot in self.slots(section):
             pieces += self.pieces_of(slot.entry)
@@ -213,7 +242,10 @@ class Partition:
         return pieces
 
     def slots(self, section: Section) -> tuple[Slot, ...]:
-        """Return the slots of the model's section that the shards hold."""
+        """Return the positions of the trainable (`moving`) or frozen parameters in the model's flat array.
+
+        Buffers are left out, because no shard holds them.
+        """
         return self.schema.moving[: len(self.schema.trainable)] if section == "moving" else self.schema.frozen
 
     def split_gradient(self, begin: int, end: int) -> dict[int, GradientPart]:
@@ -230,7 +262,10 @@ class Partition:
         return parts
 
     def _gradient_slices(self) -> Iterator[tuple[Slice, int]]:
-        """Yield each slice's place in the model's flat gradient, and its offset in the shard's."""
+        """Yield where each tensor slice lies in the whole model's flat gradient, and in its shard's.
+
+        The latter is the offset in the shard's own flat gradient. Both count elements.
+        """
         filled = [0] * len(self.parts)
         for slot in self.schema.gradient:
             for shard, start, stop in self.slices[slot.entry.name]:

@@ -29,24 +29,28 @@ from backupsync.wire.schema import ITEM_BYTES
 BLOCK: Final = 256
 LEVELS: Final = np.float32(127)
 _TILE: Final = 256 * BLOCK
-"""Values that are processed at a time, so that the temporary arrays stay in the CPU's cache."""
+"""How many values are quantized at a time, so that the temporary arrays stay in the CPU's cache."""
 _BLOCK_STARTS: Final = np.arange(0, _TILE, BLOCK)
 _DITHER_STEPS: Final = 4096
-"""Few enough that the highest level plus the largest dither stays below 128 in float32."""
+"""The number of distinct random offsets (dither) that stochastic rounding to Int8 adds before it truncates.
+They are few enough that 127 plus the largest stays below 128 in float32."""
 
 Floats = NDArray[np.float32]
 DeltaForm = Literal["change", "bfloat16"]
-"""The encoding of a parameter delta, as `Parameters.form` names it; `change` is Int8."""
+"""How the change of the parameters since the previous iteration is compressed for workers: the value "change"
+stands for Int8, and "bfloat16" for that dtype. The `Parameters` message uses the same names in `form`."""
 
 _Tile = tuple[Floats, Floats, NDArray[np.int8]]
-"""Views of some values, and of their scales and levels in a payload."""
+"""Views for quantizing one cache-sized run of values: the floats, and their block scales and int8 levels in
+the payload."""
 
 
 def encode_gradient(wire: WireSpec, data: Buffer, sizes: Sequence[int], seed: tuple[int, ...]) -> Buffer:
-    """Encode `data`, which is in `wire.gradient_dtype`, for a peer of the current wire version.
+    """Compress a chunk of a gradient to Int8 if `wire` asks for that, or else return it unchanged.
 
-    It consists of pieces of `sizes` elements that belong to different tensors. Int8 rounds stochastically,
-    as `seed` determines. A block with NaN or infinity decodes as non-finite.
+    `data` is in `wire.gradient_dtype`, and consists of pieces of `sizes` elements that belong to different
+    tensors. The format is that of the current wire version. Int8 rounds stochastically, as `seed` determines.
+    A block with NaN or infinity decodes as non-finite.
     """
     if not wire.packs:
         return data
@@ -59,7 +63,11 @@ def encode_gradient(wire: WireSpec, data: Buffer, sizes: Sequence[int], seed: tu
 
 
 def decode_gradient(wire: WireSpec, payload: Buffer, sizes: Sequence[int]) -> Buffer:
-    """Reverse `encode_gradient`. Raises ValueError if the payload's length does not match."""
+    """Return the bytes, in `wire.gradient_dtype`, of a gradient chunk from `encode_gradient`.
+
+    `sizes` are the element counts of its pieces, as given for encoding. Raises ValueError if the payload's
+    length does not match them.
+    """
     if wire.packs:
         return _unpack(payload, sizes, companded=True).view(np.uint8).data
     if len(payload) != sum(sizes) * ITEM_BYTES[wire.gradient_dtype]:
@@ -71,12 +79,15 @@ def decode_gradient(wire: WireSpec, payload: Buffer, sizes: Sequence[int]) -> Bu
 
 
 def delta_form(wire: WireSpec) -> DeltaForm:
-    """Return the encoding of the parameter deltas of a job with compression."""
+    """Return how a job with compression encodes parameter changes: "change" (Int8) or "bfloat16"."""
     return "change" if wire.packs else "bfloat16"
 
 
 def encode_delta(before: Buffer, exact: Buffer, form: DeltaForm) -> Buffer:
-    """Return the difference from `before` to `exact`, which are float32 bytes, rounded to the nearest."""
+    """Return the change from the parameters `before` to `exact`, compressed to Int8 or bfloat16.
+
+    Both are float32 bytes. The `form` "change" selects Int8. The difference is rounded to the nearest value.
+    """
     delta = np.frombuffer(exact, np.float32) - np.frombuffer(before, np.float32)
     if form == "change":
         return pack(delta)
@@ -87,7 +98,10 @@ def encode_delta(before: Buffer, exact: Buffer, form: DeltaForm) -> Buffer:
 
 
 def apply_delta(before: Buffer, change: Buffer, form: DeltaForm = "change") -> memoryview:
-    """Return the float32 bytes of `before` plus an encoded `change`."""
+    """Return the float32 bytes of the parameters `before`, plus a compressed `change` from `encode_delta`.
+
+    `form` is its encoding: "change" (Int8) or "bfloat16".
+    """
     if form == "change":
         values = unpack(change)
     else:
@@ -99,7 +113,9 @@ def apply_delta(before: Buffer, change: Buffer, form: DeltaForm = "change") -> m
 
 
 def pack(values: Floats, seed: tuple[int, ...] | None = None) -> bytes:
-    """Quantize to the nearest linear level or, with `seed`, stochastically and without bias.
+    """Quantize to linear Int8 with one scale per block of 256 values, and return the payload.
+
+    Values are rounded to the nearest level or, with `seed`, stochastically and without bias.
 
     A block with NaN or infinity unpacks as non-finite.
     """
@@ -115,7 +131,7 @@ def pack(values: Floats, seed: tuple[int, ...] | None = None) -> bytes:
 
 
 def unpack(payload: Buffer) -> Floats:
-    """Reverse `pack`. Raises ValueError if the payload's length is invalid."""
+    """Decode the Int8 payload of `pack` to float32. Raises ValueError if its length is invalid."""
     blocks = -(-len(payload) // (BLOCK + 4))
     count = len(payload) - 4 * blocks
     if count <= (blocks - 1) * BLOCK:
@@ -127,9 +143,10 @@ def unpack(payload: Buffer) -> Floats:
 
 
 def piece_sizes(begin: int, end: int, starts: Sequence[int]) -> tuple[int, ...]:
-    """Cut the elements [begin, end) into the fewest pieces in which no block spans two tensors.
+    """Return the sizes of the pieces in which a flat gradient's elements [begin, end) are quantized.
 
-    `starts` are the ascending offsets of the tensors, in elements.
+    They are the fewest pieces in which no Int8 block, whose values share a scale, spans two tensors. `starts`
+    are the ascending offsets of the tensors, in elements.
     """
     sizes = []
     for start in starts[bisect_right(starts, begin) : bisect_left(starts, end)]:
@@ -140,18 +157,27 @@ def piece_sizes(begin: int, end: int, starts: Sequence[int]) -> tuple[int, ...]:
 
 
 def pack_pieces(values: Floats, sizes: Sequence[int], seed: tuple[int, ...]) -> bytes:
-    """Encode a gradient as wire version 5 does: `pack` each piece, and concatenate the payloads."""
+    """Compress a gradient to linear Int8, as wire version 5 does, and return the payload.
+
+    `values` is cut into pieces of `sizes` elements, each of which is quantized separately with `pack`.
+    """
     pieces = np.split(values, list(accumulate(sizes))[:-1])
     return b"".join(pack(piece, (*seed, index)) for index, piece in enumerate(pieces))
 
 
 def unpack_pieces(payload: Buffer, sizes: Sequence[int]) -> Floats:
-    """Reverse `pack_pieces`. Raises ValueError if the payload's length does not match."""
+    """Decode the Int8 payload of `pack_pieces` to float32.
+
+    `sizes` are the element counts of its pieces. Raises ValueError if its length does not match them.
+    """
     return _unpack(payload, sizes)
 
 
 def shared_blocks_warning(peer: str) -> reasons.Remark:
-    """Return the warning about a `peer` from before wire version 5."""
+    """Return the warning that another process's older Int8 compression shares scales between tensors.
+
+    `peer` names that process. The warning applies before version 5 of the wire protocol.
+    """
     return reasons.Remark(
         reasons.SHARED_INT8_BLOCKS,
         f"{peer} runs an older version, whose Int8 compression shares one scale between neighbouring "
@@ -174,7 +200,10 @@ def _unpack(payload: Buffer, sizes: Sequence[int], *, companded: bool = False) -
 
 
 def _compand(values: Floats, scales: Floats, levels: NDArray[np.int8], dither: Floats) -> None:
-    """Fill `scales` and `levels` with the fourth roots of `values`, rounded up or down by `dither`."""
+    """Quantize the fourth roots of `values` to Int8, writing the result to `scales` and `levels`.
+
+    `dither` has the random offsets for stochastic rounding.
+    """
     roots = np.abs(values)
     np.sqrt(np.sqrt(roots, out=roots), out=roots)
     roots /= _fit_scales(roots, scales)
@@ -184,7 +213,10 @@ def _compand(values: Floats, scales: Floats, levels: NDArray[np.int8], dither: F
 
 
 def _expand(values: Floats, scales: Floats, levels: NDArray[np.int8], *, companded: bool) -> None:
-    """Fill `values` from their `scales` and `levels`."""
+    """Dequantize the int8 `levels` with their block `scales`, writing the result to `values`.
+
+    `companded` means that fourth roots were quantized, which is undone.
+    """
     values[:] = levels
     scratch = scales.repeat(BLOCK)[: len(values)]
     values *= scratch
@@ -202,7 +234,10 @@ def _blocks(size: int) -> int:
 
 
 def _tiles(values: Floats, payload: Buffer, sizes: Sequence[int]) -> Iterator[_Tile]:
-    """Cut the pieces of `values` into tiles, and pair each with its place in `payload`."""
+    """Yield cache-sized views of `values`, each with the views of its scales and levels in `payload`.
+
+    `sizes` are the lengths of the pieces that are quantized separately. No view spans two of them.
+    """
     begin = 0
     payload_offset = 0
     for size in sizes:
@@ -217,7 +252,10 @@ def _tiles(values: Floats, payload: Buffer, sizes: Sequence[int]) -> Iterator[_T
 
 
 def _fit_scales(magnitudes: Floats, scales: Floats) -> Floats:
-    """Fill `scales` so that each block's largest magnitude is the top level; return each value's divisor."""
+    """Fill `scales` with each Int8 block's scale, which maps its largest magnitude to 127.
+
+    Returns, for each value, the number to divide it by: its block's scale, or 1 if that is not positive.
+    """
     # Non-negative floats, NaN included, have the order of their bits, which are faster to compare.
     largest = np.maximum.reduceat(magnitudes.view(np.int32), _BLOCK_STARTS[: len(scales)])
     np.divide(largest.view(np.float32), LEVELS, out=scales)
@@ -225,7 +263,11 @@ def _fit_scales(magnitudes: Floats, scales: Floats) -> Floats:
 
 
 def dither_ranges(sizes: Sequence[int], seed: tuple[int, ...]) -> Iterator[tuple[int, int]]:
-    """Yield the range of `dither_table` that `encode_gradient` adds to each tile, padded to whole blocks."""
+    """Yield the ranges of `dither_table` that supply the random offsets for rounding a gradient to Int8.
+
+    There is one for each run of values that `encode_gradient` processes at a time, padded to whole blocks.
+    `seed` determines where each begins.
+    """
     tiles = (min(_TILE, size - first) for size in sizes for first in range(0, size, _TILE))
     for index, size in enumerate(tiles):
         key = b" ".join(b"%d" % number for number in (*seed, index))
@@ -236,6 +278,10 @@ def dither_ranges(sizes: Sequence[int], seed: tuple[int, ...]) -> Iterator[tuple
 
 @cache
 def dither_table() -> Floats:
-    """Return evenly spaced numbers in (0, 1), shuffled, twice. A hash shuffles alike in every NumPy."""
+    """Return the table of random offsets in (0, 1) for stochastic rounding to Int8.
+
+    It holds evenly spaced numbers in shuffled order, twice in a row, so that a range can begin anywhere in
+    the first half. A hash does the shuffling, so the table is the same in every version of NumPy.
+    """
     order = np.frombuffer(hashlib.shake_128(b"dither").digest(4 * _TILE), "<u4").argsort(kind="stable")
     return np.tile(((order % _DITHER_STEPS + 0.5) / _DITHER_STEPS).astype(np.float32), 2)

@@ -26,7 +26,7 @@ _BUFFERED: Final = frozenset({"buffer", "written"})
 ALIGNMENT: Final = 64
 _PAGE_BYTES: Final = 4096
 _LARGE_BYTES: Final = 1024 * 1024
-"""Gradients of at least this many bytes are page-aligned in shared memory."""
+"""The size from which a tensor's gradient begins on a page boundary in shared memory."""
 Section = Literal["moving", "frozen"]
 _TRAINED_AND_WRITTEN: Final[dict[Role, tuple[bool, bool]]] = {
     "frozen": (False, False),
@@ -38,7 +38,7 @@ _ROLES: Final = {both: role for role, both in _TRAINED_AND_WRITTEN.items()}
 
 
 class Slot(NamedTuple):
-    """The position of one tensor in a flat section, in bytes."""
+    """The position of one tensor in a flat array of the model's tensors, in bytes."""
 
     entry: TensorEntry
     offset: int
@@ -49,7 +49,7 @@ class GradientSlot(NamedTuple):
     """The position of one tensor's gradient in the flat gradient, in elements."""
 
     position: int
-    """Index among the trainable tensors in model order."""
+    """The tensor's index among the model's trainable tensors, in model order."""
     entry: TensorEntry
     offset: int
     size: int
@@ -68,7 +68,7 @@ class Schema:
 
     @cached_property
     def hash(self) -> bytes:
-        """SHA-256 of the entries. Peers with a different hash cannot join."""
+        """SHA-256 of the list of tensors, by which the aggregator checks that a peer has the job's model."""
         return hashlib.sha256(msgspec.msgpack.encode(self.entries)).digest()
 
     @cached_property
@@ -83,35 +83,36 @@ class Schema:
 
     @cached_property
     def overwritten(self) -> tuple[TensorEntry, ...]:
-        """Trainable tensors that the program also writes, in model order."""
+        """Tensors that both the optimizer and the user's own code change, in model order."""
         return tuple(entry for entry in self.entries if entry.role == "trained-and-written")
 
     @cached_property
     def moving(self) -> tuple[Slot, ...]:
-        """Layout of the section sent every iteration: trainable tensors, then buffers."""
+        """The byte layout of the tensors that are sent in every iteration: trainable ones, then buffers."""
         return _layout((*self.trainable, *self.buffers))
 
     @cached_property
     def frozen(self) -> tuple[Slot, ...]:
-        """Layout of the section sent once per connection."""
+        """The byte layout of the frozen parameters, which are sent to a worker only once per connection."""
         return _layout(entry for entry in self.entries if entry.role == "frozen")
 
     @cached_property
     def buffer_section(self) -> tuple[Slot, ...]:
-        """Layout of the payload of a COMMIT: the buffers, then trainable tensors that the program writes.
+        """The byte layout of the tensors whose values a worker sends along with its gradient.
 
-        Elements of parameters that it has not written are NaN.
+        These are the model's buffers, then the trainable tensors that the user's program writes to. Elements
+        of parameters that the program has not written are sent as NaN.
         """
         return _layout((*self.buffers, *self.overwritten))
 
     @cached_property
     def buffer_slots(self) -> tuple[Slot, ...]:
-        """The slots of `buffer_section` that hold buffers."""
+        """The positions of the buffers among the tensor values that a worker sends with its gradient."""
         return self.buffer_section[: len(self.buffers)]
 
     @cached_property
     def gradient(self) -> tuple[GradientSlot, ...]:
-        """Layout of the flat gradient: trainable tensors in reverse, without gaps."""
+        """The layout of the flat gradient: trainable tensors in reverse model order, without gaps."""
         slots = []
         offset = 0
         for index, entry in reversed(list(enumerate(self.trainable))):
@@ -125,11 +126,14 @@ class Schema:
         return sum(elements(entry) for entry in self.trainable)
 
     def section_bytes(self, slots: tuple[Slot, ...]) -> int:
-        """Return the bytes of a flat section, padded to the alignment."""
+        """Return the size in bytes of a flat array that holds these tensors, padded to the alignment."""
         return _aligned(slots[-1].offset + slots[-1].size) if slots else 0
 
     def difference(self, other: "Schema") -> str:
-        """Describe the first difference between this schema (the job's) and `other` (the peer's)."""
+        """Describe the first difference between this schema (the job's) and `other` (the peer's).
+
+        The two must differ.
+        """
         job_entries = {entry.name: entry for entry in self.entries}
         peer_entries = {entry.name: entry for entry in other.entries}
         for name, entry in job_entries.items():
@@ -157,13 +161,15 @@ class GradientRun(NamedTuple):
 
     tensors: range
     chunks: tuple[tuple[int, int], ...]
-    """The (offset, size) in bytes of each chunk; empty if the tensors have no elements."""
+    """The (offset, size) in bytes, within the flat gradient, of each chunk in which this group of tensors is
+    sent; empty if the tensors have no elements."""
 
 
 def gradient_runs(tensors: Sequence[int], chunk_bytes: int) -> Iterator[GradientRun]:
-    """Split a flat gradient into runs; `tensors` are the sizes of its tensors in bytes.
+    """Split a flat gradient into groups of consecutive tensors that are sent together.
 
-    Small neighbours share a chunk. A larger tensor has its own chunks, so that it can be sent without a copy.
+    `tensors` are their sizes in bytes. Small neighbours share a chunk. A larger tensor has its own chunks, so
+    that it can be sent without a copy.
     """
     first = 0
     start = 0
@@ -179,7 +185,10 @@ def gradient_runs(tensors: Sequence[int], chunk_bytes: int) -> Iterator[Gradient
 
 
 def gradient_chunks(tensors: Sequence[int], chunk_bytes: int) -> Iterator[tuple[int, int]]:
-    """Yield the (offset, size) in bytes of each chunk of `gradient_runs`."""
+    """Yield the (offset, size) in bytes of each chunk in which a flat gradient is sent.
+
+    `tensors` are the sizes of its tensors in bytes.
+    """
     for run in gradient_runs(tensors, chunk_bytes):
         yield from run.chunks
 
@@ -203,9 +212,10 @@ def shared_ranges(tensors: Sequence[int]) -> list[tuple[int, int]]:
 
 
 def shared_buffers(schema: Schema, item: int) -> tuple[int, int]:
-    """Return the byte range of the buffers in a worker's shared memory; `item` is the wire dtype's size.
+    """Return where a worker writes the model's buffers in its shared memory, as (start, end) in bytes.
 
-    They start at the first page after the gradient, and their end is the size of the whole memory.
+    They start at the first page after the gradient, and their end is the size of the whole memory. `item` is
+    the size of one gradient element in bytes.
     """
     _, end = shared_ranges([slot.size * item for slot in schema.gradient])[-1]
     size = schema.section_bytes(schema.buffer_section)
@@ -238,7 +248,11 @@ def _describe(entry: TensorEntry) -> str:
 
 
 def joint_role(role: Role, other: Role) -> Role:
-    """Return the role that covers both roles."""
+    """Return the role of a tensor that two workers use differently.
+
+    It is trained (by the optimizer) or written (by the user's code) if it is so on either worker. If either
+    has it as a buffer, it is a buffer.
+    """
     if "buffer" in (role, other):
         return "buffer"
     trained, written = _TRAINED_AND_WRITTEN[role]
@@ -247,10 +261,10 @@ def joint_role(role: Role, other: Role) -> Role:
 
 
 def union(job: Schema, theirs: Schema) -> Schema:
-    """Merge a worker's schema into the job's, taking buffers from `theirs`. Raises ValueError on a mismatch.
+    """Merge a worker's list of tensors into the job's. Raises ValueError if they are of different models.
 
-    Roles change when a parameter is unfrozen or the program writes to it. They only grow, so the order in
-    which workers report changes does not matter.
+    A tensor is trained, or written by the program, if it is in either list. Buffers take their shapes from
+    `theirs`. A tensor never loses such a role, so the order in which workers report changes does not matter.
     """
     their_entries = {entry.name: entry for entry in theirs.entries}
     if their_entries.keys() != {entry.name for entry in job.entries}:

@@ -29,15 +29,19 @@ from backupsync.wire.messages import (
 )
 
 TRANSFER_BYTES: Final = 4 * 1024 * 1024
-"""Maximum payload of a message between a shard and its aggregator."""
+"""The maximum payload, in bytes, of a message between a shard and its aggregator."""
 MEAN_KEY: Final = "mean"
-"""With a chief, the key under which the shard's part of the flat mean is read."""
+"""The tensor key under which the aggregator reads a shard's portion of the mean gradient, in a job whose
+script runs its own optimizer."""
 
 # ---- between a worker and a shard ----------------------------------------------------------------------
 
 
 class Attach(Message, tag="attach", frozen=True):
-    """A worker's first message. It proves the job's key, and is accepted once per connection."""
+    """A worker's first message to a shard, with proof that it holds the job's key.
+
+    The shard accepts it only once for each connection id.
+    """
 
     connection: Index
     nonce: Nonce
@@ -45,24 +49,30 @@ class Attach(Message, tag="attach", frozen=True):
 
 
 class Attached(Message, tag="attached", frozen=True):
-    """The shard proves that it also has the key."""
+    """A shard accepts a peer's request to connect (`Attach`), and proves that it holds the job's key too."""
 
     mac: Mac
 
 
 class GradientChunk(Message, tag="gradient-chunk", frozen=True):
-    """Part of a gradient (payload: elements from `offset` of the shard's flat gradient)."""
+    """A chunk of a worker's gradient, sent to the shard that holds those parameters.
+
+    The payload has the elements from `offset` on, counted within that shard's portion of the gradient.
+    """
 
     serial: Index
     offset: Index
     total: Index
-    """Elements in the shard's whole part of this gradient."""
+    """How many elements of this gradient the shard receives in total, over all chunks."""
     pieces: Annotated[tuple[Annotated[int, Meta(ge=1, le=2**62)], ...], Meta(min_length=1)]
-    """Elements of each tensor in the payload."""
+    """How many of the payload's elements belong to each tensor, in order."""
 
 
 class MeanPiece(Message, tag="mean-piece", frozen=True):
-    """To a mirror, the next bytes of the flat mean that has this number."""
+    """The next bytes of a mean gradient, sent by a shard to the mirror that replicates its state.
+
+    `number` identifies the mean, and `last` marks its final piece.
+    """
 
     number: Index
     last: bool
@@ -72,7 +82,7 @@ class MeanPiece(Message, tag="mean-piece", frozen=True):
 
 
 class ShardHello(Message, tag="shard-hello", frozen=True):
-    """A shard's first message."""
+    """A shard's first message to the aggregator, which says who it is and where workers can reach it."""
 
     job: Short
     index: Index
@@ -87,38 +97,44 @@ class ShardHello(Message, tag="shard-hello", frozen=True):
 
 
 class ShardProof(Message, tag="shard-proof", frozen=True):
-    """Answers the challenge with a proof of the job's key."""
+    """A shard's answer to the aggregator's challenge, which proves that it holds the job's key."""
 
     mac: Mac
 
 
 class StepResult(Struct, frozen=True, forbid_unknown_fields=True):
-    """A shard has applied the update of this iteration."""
+    """A shard's report that it has applied the optimizer step of this iteration."""
 
     iteration: Index
     seconds: float
     squared_norm: float | None = None
-    """Of its part of the mean before clipping, if that was requested."""
+    """The squared norm of the shard's portion of the mean gradient before clipping; None unless it was
+    requested."""
 
 
 class Report(Message, tag="report", frozen=True):
     """What has happened since the shard's previous report. An empty one is a heartbeat."""
 
     progress: Index
-    """Increases while the shard's main thread runs."""
+    """A counter that increases while the shard's main thread runs, so that a hang can be noticed."""
     gradients: tuple[tuple[Index, bool], ...] = ()
-    """The serial of each gradient whose part is now complete, and whether that part is finite."""
+    """The gradients of which the shard has now received its whole portion: each one's serial number, and
+    whether that portion is finite."""
     steps: tuple[StepResult, ...] = ()
     received_bytes: Index = 0
     sent_bytes: Index = 0
     leaving: bool = False
     """The shard has received SIGTERM."""
     part: Index | UnsetType = UNSET
-    """The part that `gradients` and `steps` belong to."""
+    """The index of the portion of the model whose gradients and optimizer steps a shard is reporting. A shard
+    holds more than one portion if it also keeps copies (mirrors) of other shards' portions."""
 
 
 class MirrorReport(Message, tag="mirror-report", frozen=True):
-    """A mirror has the state and every mean up to this number, or it has failed with `error`."""
+    """A shard reports how far it has replicated another shard's portion of the model.
+
+    It has the state and every mean gradient up to number `mean`, or it has failed with `error`.
+    """
 
     part: Index
     connection: Index
@@ -127,102 +143,122 @@ class MirrorReport(Message, tag="mirror-report", frozen=True):
 
 
 class Reply(Message, tag="reply", frozen=True):
-    """The answer to a request. It has a payload if the request was `Read`."""
+    """A shard's answer to the aggregator's `Request` with this number. For `Read`, it has a payload."""
 
     request: Index
     error: Detail = ""
     squared_norm: float = 0.0
     digest: Short = ""
     tensors: tuple[TensorEntry, ...] = ()
-    """The tensors that can be read, named by their keys."""
+    """In the answer to `ListState`, the tensors of the shard's state, each named by the key with which it can
+    be read."""
     scalars: dict[str, dict[str, Any]] = {}
-    """The optimizer state that is not tensors."""
+    """In the answer to `ListState`, the values of the optimizer's state that are not tensors."""
 
 
 # ---- aggregator to shard: commands, which are sent in batches and have no answer ------------------------
 
 
 EARLIER: Final = "earlier."
-"""The key prefix of the parameters of an earlier iteration, whose evaluation is repeated after a resume."""
+"""The prefix of the tensor keys under which a shard stores an earlier iteration's parameters, so that their
+evaluation can be repeated after a resume."""
 
 
 class SendParameters(Message, tag="send-parameters", frozen=True):
-    """Send a section to a worker, or queue it until the worker has attached."""
+    """Tells a shard to send its parameters to a worker, as soon as that worker has connected.
+
+    `section` selects the trainable ones (`moving`), the frozen ones, or the moving average (`ema`).
+    """
 
     connection: Index
     section: Literal["moving", "frozen", "ema"]
     iteration: Index
     exact: bool = False
-    """Send the parameters themselves, even if workers have a compressed copy."""
+    """Whether the shard must send the worker the exact parameters, even if workers normally get a compressed
+    copy."""
     written: bool | UnsetType = UNSET
-    """In place of the section `ema`, send the tensors that were written under the prefix `EARLIER`. Since
-    version 12."""
+    """Whether the shard sends the worker an earlier iteration's parameters in place of the parameters' moving
+    average, so that their evaluation can be repeated after a resume. The aggregator has written them to the
+    shard under the key prefix `EARLIER`. Since wire version 12."""
 
 
 class Disconnect(Message, tag="disconnect", frozen=True):
-    """Forget a connection; its complete gradients stay."""
+    """Tells a shard to forget a worker's connection, but keep the complete gradients that it has sent."""
 
     connection: Index
     confirm: bool = False
-    """First send LEAVE, which tells the worker that the final parameters are complete."""
+    """Whether the shard sends the worker a `Leave` message before it disconnects. That tells the worker that
+    it has received all of the final parameters."""
 
 
 class Discard(Message, tag="discard", frozen=True):
-    """Free a gradient, and ignore chunks of it that are still on their way."""
+    """Tells a shard to free a gradient, and to ignore chunks of it that are still on their way."""
 
     connection: Index | None
-    """None if it has been disconnected."""
+    """The connection id of the worker whose gradient the shard must discard; None if that worker has been
+    disconnected."""
     serial: Index
 
 
 class MeanTerm(Struct, frozen=True, forbid_unknown_fields=True):
-    """One accepted gradient of a mean."""
+    """Identifies one accepted gradient that a shard includes in an average, with its weight and scale."""
 
     serial: Index
     examples: Index
     scale: float
     weight: float | None
     absent: tuple[str, ...] = ()
-    """Trainable tensors whose gradient is None."""
+    """The names of the trainable tensors for which this worker's gradient is None."""
     omitted: tuple[str, ...] = ()
     """Trainable tensors that are not in the gradient's layout, because its worker has not unfrozen them."""
 
 
 class Average(Message, tag="average", frozen=True):
-    """Make the mean of these gradients, in this order, the one that `SquaredNorm` and `Step` use."""
+    """Tells a shard to average these gradients, in this order.
+
+    The next `SquaredNorm` and `Step` use that mean.
+    """
 
     terms: tuple[MeanTerm, ...]
     number: Index | UnsetType = UNSET
-    """In a job with mirrors, the number under which the primary sends them the mean."""
+    """The sequence number with which a shard forwards this mean gradient to the mirrors that replicate it. It
+    is omitted in a job without mirrors."""
 
 
 class Step(Message, tag="step", frozen=True):
-    """Step the optimizer with the mean, and publish the parameters."""
+    """Tells a shard to step its optimizer with the mean gradient, and serve the new parameters."""
 
     iteration: Index
     groups: tuple[dict[str, float | tuple[float, ...]], ...]
     scale: float
     report_norm: bool = False
     report_delay: float = 0.0
-    """Seconds for which the next iteration's gradients may wait to be reported together, until the shard has
-    as many as this step has averaged."""
+    """For how many seconds the shard may hold back its reports of the next iteration's gradients, to send
+    them in one message. It sends them earlier once it has as many gradients as this step averaged."""
 
 
 class TakeSnapshot(Message, tag="take-snapshot", frozen=True):
-    """Keep the current parameters, or their moving average, until they are released."""
+    """Tells a shard to keep a copy of its parameters that later steps do not change.
+
+    With `averaged`, it copies their moving average instead. It keeps the copy under the id `snapshot` until
+    `ReleaseSnapshot`.
+    """
 
     snapshot: Index
     averaged: bool
 
 
 class ReleaseSnapshot(Message, tag="release-snapshot", frozen=True):
-    """Free a snapshot."""
+    """Tells a shard to free the copy of the parameters that it has kept since a `TakeSnapshot`."""
 
     snapshot: Index
 
 
 class PublishParameters(Message, tag="publish-parameters", frozen=True):
-    """With a chief, serve the written parameters from now on."""
+    """Tells a shard to start serving the new parameters that `WriteParameters` has delivered.
+
+    They come from the chief, the process that runs the script's own optimizer.
+    """
 
 
 Command = (
@@ -238,7 +274,10 @@ Command = (
 
 
 class Commands(Message, tag="commands", frozen=True):
-    """Commands that every part runs in order. An empty batch tests the connection."""
+    """A batch of commands that a shard runs in order, on each portion of the model that it holds.
+
+    An empty batch tests the connection.
+    """
 
     commands: tuple[Command, ...] = ()
 
@@ -247,58 +286,73 @@ class Commands(Message, tag="commands", frozen=True):
 
 
 class ShardWelcome(Message, tag="shard-welcome", frozen=True):
-    """The shard is admitted; `mac` proves that the aggregator also has the key."""
+    """The aggregator admits a shard to the job; `mac` proves that it has the job's key too."""
 
     mac: Mac
 
 
 class Write(Message, tag="write", frozen=True):
-    """Part of a tensor for the next `Restore`, `ChangeRoles`, `Step` or `SendParameters`.
+    """Sends a shard the bytes of a tensor from `offset`, as the payload.
 
-    The payload holds its bytes from `offset`.
+    The shard keeps them for the next `Restore`, `ChangeRoles`, `Step` or `SendParameters`.
     """
 
     tensor: TensorEntry
-    """Named by its key."""
+    """The tensor that the bytes belong to. Its `name` is the key under which the shard stores it."""
     offset: Index
 
 
 class Allocate(Message, tag="allocate", frozen=True):
-    """With a chief, hold this part of the model, both of whose sections will be written."""
+    """Tells a shard to allocate these tensors as its portion of the model.
+
+    It is used if the script runs its own optimizer, in a chief process. The values of both the trainable and
+    the frozen tensors follow in `WriteParameters`.
+    """
 
     schema: tuple[TensorEntry, ...]
 
 
 class WriteParameters(Message, tag="write-parameters", frozen=True):
-    """With a chief, part of the next parameters (payload: these (offset, size) ranges, joined)."""
+    """A chunk of new parameters, which the aggregator passes on to the shard that serves them.
+
+    They come from the chief, the process that runs the script's own optimizer. The payload is the bytes of
+    the (offset, size) `ranges`, joined.
+    """
 
     section: Literal["moving", "frozen"]
     ranges: tuple[tuple[Index, Index], ...]
 
 
 class ComputeMean(Message, tag="compute-mean", frozen=True):
-    """With a chief, compute the mean of these gradients for `Read`."""
+    """Tells a shard to average these gradients, and keep the mean for the aggregator to `Read`.
+
+    The aggregator passes it on to the chief, the process that runs the script's own optimizer.
+    """
 
     iteration: Index
     terms: tuple[MeanTerm, ...]
     schema: tuple[TensorEntry, ...] | None = None
-    """The mean's layout, if a worker has changed the roles of tensors."""
+    """The shard's tensors, which give the layout of the mean gradient. It is None unless a worker has changed
+    which of them are trainable, as by unfreezing a parameter."""
 
 
 class Ping(Message, tag="ping", frozen=True):
-    """Asks for an empty reply, which shows that all earlier messages were handled."""
+    """Asks a shard for an empty reply, which shows that it has handled all earlier messages."""
 
 
 class SquaredNorm(Message, tag="squared-norm", frozen=True):
-    """Asks for the squared norm of the shard's part of the mean."""
+    """Asks a shard for the squared norm of its portion of the mean gradient."""
 
 
 class ListState(Message, tag="list-state", frozen=True):
-    """Asks for the tensors and scalars of the shard's state, including its snapshots."""
+    """Asks a shard to list the tensors and scalars of its state.
+
+    That includes the copies of the parameters that it keeps after a `TakeSnapshot`.
+    """
 
 
 class Read(Message, tag="read", frozen=True):
-    """Asks for bytes of a tensor."""
+    """Asks a shard for `size` bytes from `offset` of the tensor that it stores under `key`."""
 
     key: str
     offset: Index
@@ -306,19 +360,25 @@ class Read(Message, tag="read", frozen=True):
 
 
 class Save(Message, tag="save", frozen=True):
-    """Write the shard's state to this file of the job's checkpoints, and answer with its SHA-256."""
+    """Tells a shard to write its state to this checkpoint file, and to answer with the file's SHA-256."""
 
     file: Short
 
 
 class Restore(Message, tag="restore", frozen=True):
-    """Replace the shard's state by the written tensors and this checkpoint document for its part."""
+    """Tells a shard to replace its parameters and optimizer state with those of a checkpoint.
+
+    The tensors were sent before in `Write` messages, and `document` has the rest of the checkpoint's state.
+    """
 
     document: dict[str, Any]
 
 
 class ChangeRoles(Message, tag="change-roles", frozen=True):
-    """Convert the shard's state to this schema; tensors that it lacks have been written."""
+    """Tells a shard to convert its state to a new list of tensors, as after unfreezing a parameter.
+
+    The tensors that it did not hold yet were sent before in `Write` messages.
+    """
 
     schema: tuple[TensorEntry, ...]
 
@@ -327,39 +387,50 @@ Question = Ping | SquaredNorm | ListState | Read | Save | Restore | ChangeRoles
 
 
 class Request(Message, tag="request", frozen=True):
-    """A question that the shard answers with a `Reply` of the same number."""
+    """The aggregator's question to a shard, which answers with a `Reply` of the same `number`."""
 
     number: Index
     question: Question
 
 
 class Serve(Message, tag="serve", frozen=True):
-    """Become the part's primary. The proofs of those who attach include this nonce."""
+    """Tells a shard to serve a portion of the model to the workers, and not only keep a copy of it.
+
+    Peers that connect to it must include `nonce` in the HMAC with which they authenticate.
+    """
 
     nonce: Nonce
 
 
 class Follow(Message, tag="follow", frozen=True):
-    """Become a mirror of the primary at this endpoint. An empty part first receives the state."""
+    """Tells a shard to become a mirror, which replicates the primary shard at `endpoint`.
+
+    If it has no state for that portion of the model yet, it first receives the primary's.
+    """
 
     connection: Index
     endpoint: Short
     nonce: Nonce
     mean: Index
-    """The number of the last mean that the state includes."""
+    """For a shard that begins to mirror another, the sequence number of the last mean gradient that its
+    starting state already includes."""
 
 
 class Replicate(Message, tag="replicate", frozen=True):
-    """Send every later mean to the mirror on this connection."""
+    """Tells a shard to forward every later mean gradient to a mirror, which keeps a copy of its state.
+
+    `connection` identifies the mirror.
+    """
 
     connection: Index
     send_state: bool = False
     keeps_training: bool = False
-    """The state may change while it is being sent."""
+    """Whether training continues while a shard sends its state to the shard that is to keep a copy of it (the
+    mirror), so that the state may change meanwhile."""
 
 
 class Drop(Message, tag="drop", frozen=True):
-    """Free the part at once, and refuse those who are attached to it."""
+    """Tells a shard to free one portion of the model at once, and refuse the peers connected to it."""
 
 
 PartMessage = (
@@ -377,7 +448,10 @@ PartMessage = (
 
 
 class ForPart(Message, tag="for-part", frozen=True):
-    """A message for one of the shard's parts."""
+    """Wraps a message to a shard with the index of the portion of the model that it applies to.
+
+    A shard holds more than one portion if it also keeps copies (mirrors) of other shards' portions.
+    """
 
     part: Index
     message: PartMessage
@@ -397,5 +471,8 @@ AGGREGATOR_TO_SHARD: Final[Decoder[AggregatorToShard]] = Decoder(AggregatorToSha
 
 
 def snapshot_key(snapshot: int, section: Literal["moving", "frozen"]) -> str:
-    """Return the key under which a section of a snapshot is read and written."""
+    """Return the key under which a shard stores the parameters that it copied for a `TakeSnapshot`.
+
+    `snapshot` is the copy's id, and `section` selects the trainable (`moving`) or the frozen parameters.
+    """
     return f"snapshot.{snapshot}.{section}"

@@ -27,17 +27,18 @@ class SharedMemory:
     """`size` zeroed bytes that other processes can map. They are freed when the last user is gone."""
 
     def __init__(self, size: int) -> None:
-        """Raises OSError if memory or file descriptors are exhausted."""
+        """Create `size` bytes of shared memory. Raises OSError if memory or file descriptors run out."""
         descriptor = os.memfd_create("backupsync", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         weakref.finalize(self, os.close, descriptor)
         os.ftruncate(descriptor, size)
         fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, _SIZE_SEALS)
         self.data = mmap.mmap(descriptor, size)
-        """The mapping, which stays valid while any view of it exists."""
+        """This process's mapping of the shared memory, which stays valid while any view of it exists."""
         self.given_up = False
-        """Whether an unreachable process may still be reading it, so that it must not be reused."""
+        """Whether this memory must not be reused, because a process that can no longer be reached may still
+        be reading it."""
         self.region: Final = Region(f"/proc/{os.getpid()}/fd/{descriptor}", next(_numbers), size)
-        """The handle with which another process maps it."""
+        """The handle with which another process on this host maps the shared memory."""
 
 
 class ReadOnlyMapping(mmap.mmap):
@@ -46,9 +47,10 @@ class ReadOnlyMapping(mmap.mmap):
     descriptor: int
 
     def map_at(self, address: int) -> None:
-        """Also map it copy-on-write at `address`, over a private mapping of this process. Raises OSError.
+        """Map this shared memory a second time, copy-on-write, at `address`. Raises OSError.
 
-        Writes there are invisible to other processes, and are lost with the next mapping at that address.
+        That replaces whatever is mapped there, which must be a private mapping of the caller's. Writes there
+        are invisible to other processes, and are lost with the next mapping at that address.
         """
         libc_mmap = ctypes.CDLL(None, use_errno=True).mmap
         libc_mmap.restype = ctypes.c_void_p

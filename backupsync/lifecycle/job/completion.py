@@ -12,7 +12,8 @@ from backupsync.lifecycle.types import Delete, Replica
 from backupsync.lifecycle.types.actions import DRAIN_SECONDS
 
 POD_DRAIN_SECONDS = 60.0
-"""How long the pods of a finished job have to exit. It is longer because deleting a pod deletes its log."""
+"""How long the pods of a finished job have to exit on their own before they are deleted. They get longer than
+local processes, because deleting a pod deletes its log."""
 
 
 def check_completion(draft: PlanBuilder) -> None:
@@ -24,7 +25,7 @@ def check_completion(draft: PlanBuilder) -> None:
 
 
 def describe_training(agg: AggregatorStatus) -> str:
-    """Say how far a job that has succeeded has trained."""
+    """Return the message of a job that has succeeded, which says how far it has trained."""
     return agg.message or f"trained for {agg.iteration} iterations on {agg.examples} examples"
 
 
@@ -87,7 +88,11 @@ def delete_lost_pods(draft: PlanBuilder) -> None:
 def drain(
     draft: PlanBuilder, *, since: float, dismissed: bool, reason: str, timeout: float = DRAIN_SECONDS
 ) -> None:
-    """Stop workers, aggregator and shards in turn. Dismissed workers have until `since + timeout` to exit."""
+    """Stop the workers of a finished or suspended job, then its aggregator, and then its shards.
+
+    If the workers have been told to exit (`dismissed`), they have `timeout` seconds from the Unix time
+    `since` to do so on their own. `reason` goes into the plan's explanation.
+    """
     _drain_shards(draft, reason, since + timeout)
     if draft.finished:  # a suspension has waited for the chief already
         release_chief(draft, since, reason)
@@ -125,7 +130,11 @@ def release_chief(draft: PlanBuilder, since: float, reason: str) -> None:
 
 
 def _aggregator_dismisses_chief(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether the aggregator asks the chief to exit. SIGTERM does the same, but deletes a pod and its log."""
+    """Whether the aggregator will ask the chief, which runs the script's optimizer, to save and exit.
+
+    The chief then need not be stopped. SIGTERM would make it save too, but its pod and its log would be
+    deleted.
+    """
     progress = draft.status.progress
     if progress is None or progress.chief is None or progress.chief.attempt != replica.id.attempt:
         return False
@@ -134,7 +143,11 @@ def _aggregator_dismisses_chief(draft: PlanBuilder, replica: Replica) -> bool:
 
 
 def _drain_shards(draft: PlanBuilder, reason: str, until: float) -> None:
-    """Stop the shards once the aggregator, which reads its last checkpoint from them, has exited."""
+    """Stop an ending job's shards once the aggregator, which reads its last checkpoint from them, is gone.
+
+    In a finished job on a cluster, shards that it has told to exit have until the Unix time `until` to do so
+    on their own. A lost shard is stopped at once.
+    """
     aggregator = draft.replicas.get(draft.aggregator_id)
     is_lost = aggregator is not None and aggregator.node_lost and draft.aggregator is None
     aggregator_runs = draft.is_running(draft.aggregator_id) and not is_lost
@@ -155,7 +168,7 @@ def _drain_shards(draft: PlanBuilder, reason: str, until: float) -> None:
 
 
 def _unreachable(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether a worker cannot be told to exit, because it has not started or is unreachable."""
+    """Whether a worker cannot be told to exit, because it is pending, or it or its node is lost."""
     return replica.phase == "Pending" or replica.node_lost or draft.state_of(replica.id) == "Lost"
 
 
@@ -167,14 +180,18 @@ def _never_joined(draft: PlanBuilder, replica: Replica) -> bool:
 
 
 def remove_exited(draft: PlanBuilder, reason: str) -> None:
-    """Delete the pods of replicas that have exited."""
+    """Delete the pods of replicas that have exited. `reason` goes into the plan's explanation."""
     for replica in draft.observed.replicas:
         if replica.phase == "Exited":
             draft.stop(replica, reason)
 
 
 def remove_sidecar_pods(draft: PlanBuilder, reason: str) -> None:
-    """End the pods in which only sidecars are still running."""
+    """End the job's pods whose main container has exited, but whose sidecars are still running.
+
+    They are deleted, except that a failed pod on a ready node is stopped and kept for its log. `reason` goes
+    into the plan's explanation.
+    """
     for replica in draft.observed.replicas:
         if replica.phase == "Exited" and replica.lingers:
             draft.stop_sidecars(replica, reason)

@@ -33,24 +33,30 @@ _REJECTED: Final = (reasons.TEMPLATE_REFUSED, reasons.CLAIM_DIFFERS)
 """Reasons for Accepted=False, which last until the user edits the manifest or removes the conflict."""
 _FIX_BEFORE_START: Final = "correct the manifest and apply it again"
 _FIX_AFTER_START: Final = "set spec.runPolicy.suspend to true, correct the template, then set it to false"
-"""The API server rejects template edits while a job runs."""
+"""The advice for a user whose pod template is rejected after the job has started. The job must be suspended
+first, because the API server refuses edits to the templates of a running job."""
 _UNREACHABLE = (
     "its last reported readiness probe passed, so either its node is down, or the operator cannot reach it "
     "and training continues; check the node, the network and the NetworkPolicies"
 )
 _BACKOFF_NOTE = f"each restart waits longer than the last, and the crash count resets after {RESET_RULE}"
 _CRASHES_IN_A_LOOP: Final = 2
-"""A replica is in a crash loop once a crash has repeated before its crash count was reset."""
+"""The number of crashes, without a reset of the crash count in between, from which a replica is reported as
+being in a crash loop."""
 _CRASH_REASONS: Final[dict[Role, reasons.Reason]] = {
     "aggregator": reasons.AGGREGATOR_CRASHES,
     "chief": reasons.CHIEF_CRASHES,
 }
 _PERSISTENT_REASONS = (reasons.CHECKPOINT_FAILED, reasons.SHRUNK)
-"""Long-lived reasons of the aggregator. Short-lived ones would cause an API write per evaluation."""
+"""The long-lived reasons in the aggregator's status that are copied to the condition Ready. Copying a
+short-lived one, such as that of an evaluation, would cause an API write each time it comes and goes."""
 
 
 def set_accepted(draft: PlanBuilder) -> None:
-    """Update the Accepted condition from the API server's rejections."""
+    """Set the job's condition Accepted, which is False if the API server refuses to create its objects.
+
+    It also warns of settings that have no effect, and of a model or checkpoints that will be lost.
+    """
     rejections = _permanent_rejections(draft)
     accepted = draft.find_condition("Accepted")
     if rejections and not draft.finished:
@@ -76,7 +82,7 @@ def set_accepted(draft: PlanBuilder) -> None:
 
 
 def is_editable(draft: PlanBuilder) -> bool:
-    """Whether the job was rejected before anything ran, so that its whole spec can be edited."""
+    """Whether the whole spec can be edited, as the job's objects were refused before any pod ran."""
     status = draft.status
     intents = (status.aggregator, status.chief, *status.members, *status.shards)
     any_seen = any(intent is not None and intent.seen for intent in intents)
@@ -181,7 +187,10 @@ def _list_and_describe_pending(draft: PlanBuilder) -> tuple[list[PendingPod], st
 
 
 def readiness_with_aggregator(draft: PlanBuilder) -> ConditionValue | None:
-    """Return Ready for a job that trains through its aggregator."""
+    """Return the value of the condition Ready for a job that trains through its aggregator.
+
+    None means that the condition keeps its last value.
+    """
     pending, pending_text = _list_and_describe_pending(draft)
     agg = draft.aggregator
     if stopped_responding(draft):
@@ -211,7 +220,10 @@ def _not_responding(draft: PlanBuilder) -> ConditionValue:
 
 
 def readiness_with_ddp(draft: PlanBuilder) -> ConditionValue | None:
-    """Return Ready for a DDP job, which needs all of its workers but not the aggregator."""
+    """Return the value of the condition Ready for a DDP job, or None to keep its last value.
+
+    A DDP job needs all of its workers, but not the aggregator.
+    """
     pending, pending_text = _list_and_describe_pending(draft)
     total = draft.spec.aggregation.total
     agg = draft.aggregator
@@ -312,7 +324,11 @@ def _describe_crash_loops(draft: PlanBuilder) -> str:
 
 
 def _crash_looping(draft: PlanBuilder) -> ConditionValue:
-    """Return CrashLooping, which alerts can use: unlike Ready, it holds until the crash count is reset."""
+    """Return the status, reason and message of the condition CrashLooping.
+
+    Unlike Ready, it stays the same from one restart to the next until the crash count is reset, so alerts can
+    use it.
+    """
     if not draft.status.active:
         return "False", *_why_inactive(draft)
     for role, reason in _CRASH_REASONS.items():
@@ -327,7 +343,10 @@ def _crash_looping(draft: PlanBuilder) -> ConditionValue:
 
 
 def _set_straggler_conditions(draft: PlanBuilder) -> None:
-    """Set the straggler conditions where detection did not run."""
+    """Set the conditions StragglersPresent and MetricsAvailable while straggler detection is not running.
+
+    In an active job, conditions that already exist are left as they are.
+    """
     is_active = draft.status.active
     why = (reasons.NOT_JUDGED, "straggler detection has not run yet") if is_active else _why_inactive(draft)
     if not is_active or draft.find_condition("StragglersPresent") is None:
@@ -337,7 +356,7 @@ def _set_straggler_conditions(draft: PlanBuilder) -> None:
 
 
 def _root_cause(pending: list[PendingPod], otherwise: reasons.Reason) -> reasons.Reason:
-    """Return the reason of the first pod that cannot start, which is the root cause."""
+    """Return the reason of the first pending pod that has one, or else the reason `otherwise`."""
     return next((pod.reason for pod in pending if pod.reason), otherwise)
 
 
@@ -362,7 +381,11 @@ def _suspended(draft: PlanBuilder) -> ConditionValue:
 
 
 def forward_warnings(draft: PlanBuilder, agg: AggregatorStatus) -> None:
-    """Emit each of the aggregator's warnings and evaluation failures once, as an event."""
+    """Emit each of the aggregator's warnings and evaluation failures once, as an event.
+
+    Warnings are left out once the aggregator has finished, as its final message includes them. This also sets
+    the condition WellSplit, if the aggregator has assessed the choice of N and b.
+    """
     _report_evaluation(draft, agg.evaluation_problem)
     if agg.choice is not None:
         _set_well_split(draft, agg.choice)
@@ -378,7 +401,11 @@ def forward_warnings(draft: PlanBuilder, agg: AggregatorStatus) -> None:
 
 
 def _set_well_split(draft: PlanBuilder, choice: SplitChoice) -> None:
-    """Set the WellSplit condition, and emit one event when a better N/b split is found."""
+    """Set the condition WellSplit from the aggregator's `choice` of N and b.
+
+    It says whether the job's pods are divided well into N workers and b backup workers. An event is emitted
+    when the aggregator finds a better division.
+    """
     value: ConditionStatus = "False"
     if choice.reason == reasons.SPLIT_KEPT:
         value = "True"
@@ -390,7 +417,10 @@ def _set_well_split(draft: PlanBuilder, choice: SplitChoice) -> None:
 
 
 def _report_evaluation(draft: PlanBuilder, problem: str) -> None:
-    """Emit one event per distinct evaluation failure."""
+    """Emit an event for a failed evaluation of the model, unless it repeats the previous error.
+
+    `problem` is the error, and is empty if the latest evaluation has succeeded.
+    """
     if problem == draft.status.evaluation_problem:
         return
     draft.update(evaluation_problem=problem)

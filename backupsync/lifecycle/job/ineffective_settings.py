@@ -11,7 +11,10 @@ from backupsync.stragglers.detection import max_gap
 
 
 def ineffective_settings(draft: PlanBuilder) -> Iterator[str]:
-    """Describe each such setting. The texts hold no measurements, because each new text is an event."""
+    """Yield a message for each setting in the job's spec that cannot take effect.
+
+    The messages contain no measurements, because each new text causes an event.
+    """
     if not draft.status.active:
         return
     mode = draft.spec.stragglers.mode
@@ -61,7 +64,11 @@ def _obstacles_to_remediation(draft: PlanBuilder) -> Iterator[str]:
 
 
 def _misses_too_many_windows(draft: PlanBuilder) -> bool:
-    """Whether so many windows pass between two queries that each query resets the count of slow ones."""
+    """Whether the operator queries Prometheus too rarely for the rule Threshold to find a straggler.
+
+    That rule counts the consecutive metrics windows in which a worker is slow. If too many windows pass
+    between two queries, each query resets the count.
+    """
     settings = draft.spec.stragglers
     samples = draft.observed.samples
     if samples is None or not samples.window_seconds or settings.patience.with_slack == 1:

@@ -20,7 +20,7 @@ _FINISHING: Final = "it is about to finish"
 
 
 def observe_key(draft: PlanBuilder) -> None:
-    """Record whether the aggregator accepts the key that the job is believed to hold."""
+    """Record in the status whether the aggregator has accepted the operator's authentication key."""
     accepted = draft.observed.key_accepted
     if accepted is None or _operator_key_changed(draft):
         return
@@ -38,9 +38,10 @@ def _is_locked_out(draft: PlanBuilder) -> bool:
 
 
 def membership_is_frozen(draft: PlanBuilder) -> bool:
-    """Whether the aggregator refuses the operator, and therefore cannot learn of new replicas.
+    """Whether the aggregator rejects the operator's authentication key, so no worker or shard can be added.
 
-    This is false for an aggregator that is about to be replaced, because its successor is launched with them.
+    This is false if that aggregator is about to be replaced, because its successor gets the list of replicas
+    at its launch.
     """
     replica = draft.replicas.get(draft.aggregator_id)
     if not _is_locked_out(draft) or replica is None or replica.phase == "Exited":
@@ -49,7 +50,11 @@ def membership_is_frozen(draft: PlanBuilder) -> bool:
 
 
 def start_assigned_replicas(draft: PlanBuilder) -> None:
-    """While the membership is frozen, start the workers and shards that were assigned before."""
+    """While the aggregator rejects the operator's key, start the workers and shards that it already knows.
+
+    These were allocated before it began to reject that authentication key. While it accepts the key, this
+    does nothing, as the usual steps of a reconcile start them.
+    """
     if not membership_is_frozen(draft):
         return
     shards = [shard.id for shard in draft.current_shards if not shard.seen]
@@ -80,7 +85,11 @@ def restarts_with_new_key(draft: PlanBuilder) -> bool:
 
 
 def _take_operator_key(draft: PlanBuilder) -> None:
-    """Choose the Secret of the next pods. The operator can neither read nor change one that exists."""
+    """Record that the job's next pods use the operator's current authentication key.
+
+    If the job had another key, those pods get a new Secret, because the operator can neither read nor change
+    an existing one.
+    """
     key = draft.status.key
     if key.id == draft.observed.key_id and not key.refused:
         draft.update(key=structs.replace(key, restarts_from=None))
@@ -91,7 +100,10 @@ def _take_operator_key(draft: PlanBuilder) -> None:
 
 
 def _start_again(draft: PlanBuilder) -> None:
-    """Allocate new replicas without counting a failure. The usual steps then start them."""
+    """Allocate new replicas for a job whose pods were stopped to change its authentication key.
+
+    No failure is counted. They are only recorded in the status here, and later steps start them as usual.
+    """
     if draft.status.key.restarts_from == 0 and not can_restart(draft):
         draft.update(progress=None)  # its first iterations completed while it was being stopped
     _take_operator_key(draft)
@@ -104,7 +116,11 @@ def _start_again(draft: PlanBuilder) -> None:
 
 
 def _stop_in_order(draft: PlanBuilder, reason: str) -> None:
-    """Send SIGTERM to whoever saves the training state, and stop the replicas that it needs only later."""
+    """Stop the job's pods in stages, each once those of the previous stage have exited.
+
+    The pods that save the training state get SIGTERM first, because they need the others while they save. The
+    aggregator follows, and then the workers and shards. `reason` is the text that explains each stop.
+    """
     stages: tuple[tuple[Role, ...], ...] = (
         (draft.kind.checkpoint_owner,),
         ("aggregator",),
@@ -167,7 +183,11 @@ def _why_checkpoint_is_unsure(draft: PlanBuilder, agg: AggregatorStatus) -> str:
 
 
 def handle_lockout(draft: PlanBuilder) -> None:
-    """Update the condition, and complete a suspension that the aggregator cannot be asked for."""
+    """Update the condition KeyMismatch, which says the aggregator rejects the operator's authentication key.
+
+    Such an aggregator cannot be asked to suspend, so a job that is being suspended has its replicas stopped
+    here.
+    """
     restarting = draft.status.key.restarts_from is not None
     if not draft.status.active:
         draft.remove_condition(_CONDITION)

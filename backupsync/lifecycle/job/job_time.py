@@ -83,7 +83,10 @@ def _with_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
 
 
 def _with_standstill(account: TimeAccount, seconds: float) -> TimeAccount:
-    """Count the last `seconds` before a restart as part of it, because the ranks had hung or failed."""
+    """Return the time totals with `seconds` moved from training to restarts.
+
+    These are the seconds before a DDP job's restart in which its ranks had already hung or failed.
+    """
     seconds = min(max(0.0, seconds), account.running_seconds)
     return structs.replace(
         account,
@@ -95,7 +98,11 @@ def _with_standstill(account: TimeAccount, seconds: float) -> TimeAccount:
 def _with_missed_change(
     account: TimeAccount, activity: Activity, iteration: int, rate: float, now: float
 ) -> TimeAccount:
-    """Estimate from the iterations when a restart began or ended while no operator was running."""
+    """Return a job's totals of training and restart time, corrected for a period without an operator.
+
+    If a restart began or ended in that period, its time is estimated from the iterations that were completed
+    meanwhile. `activity`, `iteration` and `rate` (iterations per second) describe the job now.
+    """
     rate = max(rate, account.rate)
     if rate <= 0 or {account.activity, activity} != {"Training", "Restarting"}:
         return account
@@ -116,7 +123,10 @@ def _activity(draft: PlanBuilder) -> Activity:
 
 
 def _is_uncounted(draft: PlanBuilder) -> bool:
-    """Whether the job is suspended, waits for its turn, or is past its training."""
+    """Whether the job's time counts neither as training nor as a restart.
+
+    That is so while the job is suspended or waits for a ResourceQuota, and once training is over.
+    """
     status = draft.status
     if not status.active or status.halting_since is not None or status.quota_wait is not None:
         return True
@@ -129,7 +139,7 @@ def _is_uncounted(draft: PlanBuilder) -> bool:
 
 
 def _stands_still(draft: PlanBuilder) -> bool:
-    """Whether training waits for a replica."""
+    """Whether training is held up because a replica is missing, starting or restarting."""
     if not draft.kind.needs_aggregator:
         has_new_pods = not all(member.seen for member in draft.status.members)
         return has_new_pods or draft.status.group.downtime is not None
@@ -139,12 +149,15 @@ def _stands_still(draft: PlanBuilder) -> bool:
 
 
 def _runs_without_response(draft: PlanBuilder) -> bool:
-    """Whether the aggregator runs and has responded before, but this backend has no answer from it."""
+    """Whether the aggregator is running and has answered status polls before, but does not do so now."""
     return draft.aggregator is None and draft.has_responded and draft.is_running(draft.aggregator_id)
 
 
 def _has_gradients(draft: PlanBuilder) -> bool:
-    """Whether enough of the current workers have sent a gradient. Their first step includes one-off setup."""
+    """Whether as many of the current workers as an iteration needs have each sent a gradient.
+
+    Time counts as training only from then on, because a worker's first step includes one-off setup.
+    """
     agg = draft.aggregator
     if agg is None:
         return False

@@ -63,7 +63,10 @@ def _has_enough_workers(draft: PlanBuilder) -> bool:
 
 
 def _has_enough_pods(draft: PlanBuilder) -> bool:
-    """Whether every pod that training needs has been created, if it is due. A DDP job needs only workers."""
+    """Whether all pods that the job needs to begin training have been created.
+
+    Shards do not count while they wait for the workers to get nodes. A DDP job needs only its workers.
+    """
     others = [id_ for id_ in draft.needed() if id_.role != "worker" and draft.kind.needs_aggregator]
     if shards_await_workers(draft):
         others = [id_ for id_ in others if id_.role != "shard"]
@@ -71,7 +74,7 @@ def _has_enough_pods(draft: PlanBuilder) -> bool:
 
 
 def _demand(draft: PlanBuilder) -> str:
-    """Return a digest of everything in the spec that decides whether the job fits."""
+    """Return a digest of everything in the spec that decides whether the job fits a ResourceQuota."""
     spec = draft.spec
     roles = (spec.aggregator, spec.chief, spec.shard, spec.worker)
     pods = [_resources(role.template if role is not None else None) for role in roles]
@@ -87,7 +90,11 @@ def _resources(template: dict[str, Any] | None) -> list[Any]:
 
 
 def _refreshed(draft: PlanBuilder, wait: QuotaWait) -> QuotaWait:
-    """Give a job that was scaled a new chance, and allow for a clock that was set back."""
+    """Return the job's state of waiting for a ResourceQuota, brought up to date.
+
+    If the job's size or resources were edited, its failed tries to fit no longer delay the next one. A start
+    time in the future, after the clock was set back, becomes the present.
+    """
     if (demand := _demand(draft)) != wait.demand:
         wait = structs.replace(wait, demand=demand, failed_tries=0, freed_at=None)
     return structs.replace(wait, since=min(wait.since, draft.now))
@@ -124,7 +131,11 @@ def _refusal(draft: PlanBuilder) -> str:
 
 
 def _begin_waiting(draft: PlanBuilder) -> None:
-    """Make a job wait that a quota has refused, or that would take the quota from a job that waits."""
+    """Make a new job begin to wait for a ResourceQuota, if it has to.
+
+    It has to if the quota has refused one of its pods, or if it has no pods yet and another waiting job, such
+    as an older one, may use the quota first.
+    """
     if refusal := _refusal(draft):
         _continue_try(draft, QuotaWait(refusal=refusal, demand=_demand(draft), since=draft.now, trying=True))
         return
@@ -139,7 +150,11 @@ def _begin_waiting(draft: PlanBuilder) -> None:
 
 
 def _continue_try(draft: PlanBuilder, wait: QuotaWait) -> None:
-    """Let the job keep its pods while the rest may be about to fit, and then give them back."""
+    """Continue a job's try to fit all of its pods into a ResourceQuota, or end it.
+
+    The job keeps the pods that it has while the missing ones may be about to fit. After that, it deletes them
+    and waits for its next try.
+    """
     namespace = draft.observed.namespace
     refusal = _refusal(draft)
     wait = structs.replace(wait, refusal=refusal or wait.refusal)
@@ -180,7 +195,11 @@ def _await_turn(draft: PlanBuilder, wait: QuotaWait) -> None:
 
 
 def _give_pods_back(draft: PlanBuilder) -> None:
-    """Stop all replicas. Their successors are allocated first, so that no exit counts as a failure."""
+    """Stop all replicas of a job that does not fit its ResourceQuota, to free the quota for other jobs.
+
+    The status first lists new replicas in their place, to be started later, so that no exit counts as a
+    failure.
+    """
     if not draft.replicas.keys().isdisjoint(draft.intended()):
         _allocate_successors(draft)
     for replica in _replicas_using_quota(draft):

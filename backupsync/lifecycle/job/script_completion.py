@@ -23,16 +23,20 @@ from backupsync.runtime.exit_codes import Exit, ExitKind, killed_by
 from backupsync.runtime.termination_message import out_of_memory_line
 
 _EVENT_DELAY_SECONDS: Final = 3.0
-"""A shorter wait emits no event."""
+"""How long a job must have waited for its scripts to exit after training before an event says so."""
 _LATE_ITERATIONS: Final = 2.0
-"""Extra grace period in iterations, so that a backup worker can finish a normal step."""
+"""The extra time, in iterations, that a worker gets to leave its training loop once training is complete. It
+lets a backup worker finish a step of normal length."""
 _FAILED_AFTER_LOOP: Final = "the script failed after its training loop on"
 _NOT_AWAITED: Final = "the job does not wait for this worker's code after the training loop"
 _RESULTS_KEPT: Final = "training is complete, and the model and the checkpoint are kept"
 
 
 def ends_with_scripts(draft: PlanBuilder) -> bool:
-    """Whether training succeeded and the scripts decide the outcome. Old aggregators lack `after_loop`."""
+    """Whether training has succeeded, and the job's outcome now depends on how its scripts exit.
+
+    It is false with an old aggregator, which does not report which workers have left their training loop.
+    """
     if draft.finished or draft.spec.program.target is None:
         return False
     agg = draft.last_aggregator_status
@@ -41,7 +45,7 @@ def ends_with_scripts(draft: PlanBuilder) -> bool:
 
 
 def wait_for_scripts(draft: PlanBuilder) -> None:
-    """Wait for the code after the loop, and finish the job when that code exits or is stopped."""
+    """Wait while the workers' scripts run their code after the training loop, and then finish the job."""
     if draft.status.phase == "Suspended":
         return  # the scripts run again when the job resumes
     if draft.status.scripts is None:
@@ -65,7 +69,10 @@ def _script_wait(draft: PlanBuilder) -> ScriptWait:
 
 
 def _track_script(draft: PlanBuilder, member: MemberIntent, *, reported: bool) -> None:
-    """Record that a worker has left its loop, and remove it from the members once its script has exited."""
+    """Record that a worker has left its training loop, and remove it from the job once it has exited.
+
+    `reported` says whether the aggregator lists the worker as having left its loop.
+    """
     replica = draft.replicas.get(member.id)
     exited = replica is not None and replica.phase == "Exited"
     if replica is not None and exited and replica.exit_code == Exit.SUCCESS:
@@ -81,7 +88,11 @@ def _track_script(draft: PlanBuilder, member: MemberIntent, *, reported: bool) -
 
 
 def _record_failure(draft: PlanBuilder, member: MemberIntent, replica: Replica | None) -> None:
-    """Keep the first failure. The other scripts continue, since one of them may be saving the result."""
+    """Record that a worker's script has failed after its training loop, unless another failed first.
+
+    `replica` is the worker's pod or process, or None if that is gone. The other scripts continue, since one
+    of them may be saving the result.
+    """
     who = name_of(member.id)
     state = _script_wait(draft)
     if replica is None or replica.phase != "Exited" or replica.exit is ExitKind.DISRUPTED:
@@ -154,7 +165,12 @@ def _wait(draft: PlanBuilder, awaited: list[MemberIntent]) -> None:
 
 
 def _suspend(draft: PlanBuilder, workers: str) -> None:
-    """Suspend the job if resuming it would only rerun the scripts, without further training."""
+    """Handle a request to suspend a job whose scripts are running the code after their training loops.
+
+    The job is suspended if resuming it would only rerun the scripts, without further training. Otherwise the
+    request is refused, except that a stop by the user or an eviction by a queue fails the job. `workers`
+    names the workers that are running that code, for the messages.
+    """
     progress = draft.status.progress
     wanted = requested_suspension(draft)
     completed = progress is not None and progress.reason == reasons.COMPLETED
@@ -218,9 +234,11 @@ def _finish(draft: PlanBuilder) -> None:
 
 
 def _kill_remaining(draft: PlanBuilder) -> None:
-    """Kill the remaining workers: on SIGTERM they would leave the loop and save non-final parameters.
+    """Kill the workers that are still in their training loop when the job finishes.
 
-    A pod that the aggregator has reached has the final ones, and gets more time so that its log is kept.
+    On SIGTERM they would leave the loop and save parameters that are not final. On a cluster, only the pods
+    that the aggregator has lost are killed here. The others have the final parameters, and get more time to
+    exit, which keeps their logs.
     """
     deletes = draft.spec.run_policy.clean_pod_policy != "None"
     for replica in draft.running_replicas("worker"):
@@ -229,7 +247,10 @@ def _kill_remaining(draft: PlanBuilder) -> None:
 
 
 def _report_not_awaited(draft: PlanBuilder, members: list[MemberIntent]) -> list[Remark]:
-    """Report the workers that the job did not wait for."""
+    """Return a warning that the job did not wait for these workers' code after the training loop.
+
+    The list is empty if there are no such workers.
+    """
     if not members:
         return []
     first = draft.replicas.get(members[0].id)
@@ -251,6 +272,10 @@ def _report_not_awaited(draft: PlanBuilder, members: list[MemberIntent]) -> list
 
 
 def _fail(draft: PlanBuilder, reason: reasons.Reason, message: str) -> None:
-    """Fail the job with the first failure, if there was one. The cause comes last, as in a traceback."""
+    """Fail a job whose training is complete, but whose scripts did not end well.
+
+    If a script has failed earlier, that failure replaces `reason` and `message`. The job's message ends with
+    the cause, as a traceback does.
+    """
     reason, message = _script_wait(draft).failure or (reason, message)
     draft.fail(reason, f"{_RESULTS_KEPT}, but {message}")

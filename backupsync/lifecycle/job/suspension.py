@@ -27,14 +27,18 @@ SUSPEND_REFUSED: Final = (
 
 
 def requested_suspension(draft: PlanBuilder) -> Halt:
-    """Return why the job should not run: "Stopped", "Suspended", or "" if it should run."""
+    """Return "Stopped" after Ctrl-C, "Suspended" if the spec or a queue suspends the job, or else ""."""
     if draft.observed.stop_requested:
         return "Stopped"
     return "Suspended" if draft.spec.run_policy.suspend or queued(draft) else ""
 
 
 def queued(draft: PlanBuilder) -> bool:
-    """Whether only a queue holds the job back. One without durable checkpoints runs until evicted."""
+    """Whether the job should be suspended because its Kueue queue holds it back, and not by its spec.
+
+    It is false for a running job that would lose its progress for lack of durable checkpoints, until the
+    queue evicts it.
+    """
     held = bool(draft.observed.held) and not draft.spec.run_policy.suspend
     suspending = draft.status.phase == "Suspended" or draft.status.halting_since is not None
     return held and (draft.observed.evicted or suspending or can_restart(draft))
@@ -79,7 +83,7 @@ def why_refused(draft: PlanBuilder) -> str:
 
 
 def resume(draft: PlanBuilder) -> None:
-    """Resume a suspended job with a new epoch, new worker attempts and reset crash counts."""
+    """Resume a suspended job with a new aggregator, new workers and reset crash counts."""
     if draft.status.phase != "Suspended":
         return
     message = "training resumes from the latest checkpoint"
@@ -97,7 +101,10 @@ def resume(draft: PlanBuilder) -> None:
 
 
 def end_suspension(draft: PlanBuilder) -> None:
-    """Mark the job as Pending, with a new epoch and without any backoff."""
+    """Mark a suspended job as Pending, and reset all restart backoffs.
+
+    If the job has had an aggregator, its attempt number in the status is raised, so that a new one starts.
+    """
     if draft.status.aggregator.attempt:
         allocate_epoch(draft)
     draft.status = map_histories(draft.status, reset_backoff)
@@ -105,7 +112,7 @@ def end_suspension(draft: PlanBuilder) -> None:
 
 
 def reopen(status: JobStatus) -> JobStatus:
-    """Return a finished job's status as if it had been stopped, so that the next plan resumes it."""
+    """Return a finished job's status as if the user had stopped it, so that the next reconcile resumes it."""
     return structs.replace(
         status,
         phase="Suspended",
@@ -119,7 +126,11 @@ def reopen(status: JobStatus) -> JobStatus:
 
 
 def _discard_progress(draft: PlanBuilder) -> str:
-    """Discard unsaved progress. Kueue suspends jobs at will, and users expect a restart as with a Job."""
+    """Reset a job that was suspended without durable checkpoints, so that it trains from the beginning.
+
+    Return the message for the event. Kueue suspends jobs at will, and users expect such a job to start over,
+    as a Kubernetes Job does.
+    """
     lost_iterations = draft.iteration
     chief = draft.status.chief
     draft.update_aggregator(iteration=0)
@@ -165,7 +176,10 @@ def _announce_checkpoint(draft: PlanBuilder, why: str) -> None:
 
 
 def request_suspension(draft: PlanBuilder) -> None:
-    """Ask the aggregator to suspend, or to stop if the user has stopped the job."""
+    """Ask the aggregator to end training, because the job is suspended or was stopped with Ctrl-C.
+
+    After Ctrl-C, it is also asked to exit.
+    """
     stopped = draft.status.halt == "Stopped"
     request_shutdown(draft, suspend=not stopped, stop=stopped)
 
@@ -194,7 +208,10 @@ def _wait_for_aggregator(draft: PlanBuilder, since: float) -> None:
 
 
 def _wait_for_chief(draft: PlanBuilder, since: float) -> None:
-    """Finish the suspension once the chief has exited and the aggregator has dismissed the workers."""
+    """Finish suspending a job once its chief, the process that runs the optimizer, has saved and exited.
+
+    It also waits for the aggregator to tell the workers to exit. `since` is when the suspension began.
+    """
     request_suspension(draft)
     until = since + draft.spec.run_policy.suspend_grace_seconds
     release_chief(draft, since, "the job is being suspended")
@@ -240,7 +257,10 @@ def _set_suspended(draft: PlanBuilder) -> None:
 
 
 def finish_suspending(draft: PlanBuilder, how: str, *, lossless: bool = True) -> None:
-    """Mark the job as Suspended. `how` says what it resumes from."""
+    """Mark the job as Suspended, and emit an event whose text `how` says what was saved or lost.
+
+    The event is a warning unless the suspension was `lossless`.
+    """
     _set_suspended(draft)
     draft.emit_event("Normal" if lossless else "Warning", reasons.SUSPENDED, f"the job is suspended: {how}")
 

@@ -49,7 +49,11 @@ _Step = Callable[[PlanBuilder], None]
 
 
 def job_kind(spec: JobSpec) -> JobKind:
-    """Return the kind of the job with this spec."""
+    """Return the reconcile steps and messages that are specific to this spec's kind of job.
+
+    The kinds differ in who runs the optimizer: the aggregator, a chief (a copy of the script), or DDP
+    workers.
+    """
     if spec.is_ddp:
         return _DDP
     return _CHIEF if spec.has_chief else _AGGREGATOR
@@ -106,7 +110,11 @@ def _is_stopping(draft: PlanBuilder) -> bool:
 
 
 def _run(draft: PlanBuilder, *steps: _Step) -> bool:
-    """Run the steps in order. Return False as soon as one of them finishes the job."""
+    """Run the `steps` of a reconcile in order, each of which adds to the plan `draft`.
+
+    Return False as soon as the job has succeeded or failed, else True. Steps that change the workers or start
+    pods are skipped while the job may not do that.
+    """
     for step in steps:
         if step in _MEMBERSHIP_STEPS and membership_is_frozen(draft):
             continue
@@ -223,7 +231,8 @@ _MEMBERSHIP_STEPS: Final = frozenset(
         membership.start_missing,
     )
 )
-"""The steps that a job omits while its aggregator refuses the desired state; see `job_key.py`."""
+"""The steps of a reconcile that add, remove or replace workers and shards. They are skipped while the
+aggregator rejects the operator's key, as it then cannot learn of such changes; see `job_key.py`."""
 _DDP_STEPS: Final = (
     completion.check_deadline,
     _set_start_time,
@@ -261,7 +270,8 @@ _START_STEPS: Final = frozenset(
         ddp_workers.start_workers,
     )
 )
-"""The steps that a job omits while it waits for its turn to try a ResourceQuota."""
+"""The steps of a reconcile that create pods. They are skipped while a job waits for its next try to fit a
+ResourceQuota."""
 
 _AGGREGATOR: Final = JobKind(
     reconcile=_reconcile_with_aggregator,

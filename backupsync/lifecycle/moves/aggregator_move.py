@@ -37,7 +37,10 @@ def why_aggregator_stays(draft: PlanBuilder) -> str:
 
 
 def move_aggregator(draft: PlanBuilder, cause: str) -> None:
-    """Move the aggregator off its node if that is safe. Call this in every plan; without a cause it stays."""
+    """Begin or continue to move the aggregator to another node, if that is safe.
+
+    Call this in every reconcile. `cause` says why it should move, and is empty if it should stay.
+    """
     _check_handover(draft)
     replica = draft.replicas.get(draft.aggregator_id)
     request = None
@@ -47,7 +50,10 @@ def move_aggregator(draft: PlanBuilder, cause: str) -> None:
 
 
 def _check_handover(draft: PlanBuilder) -> None:
-    """Cancel the move if the room is lost before the aggregator has stopped, or if it could not save."""
+    """Cancel the move of an aggregator that was asked to save and exit, if the move cannot succeed.
+
+    That is so if it could not save, or if the placeholder pod on its new node is lost before it has exited.
+    """
     handover = draft.status.handover
     desired = draft.status.desired
     agg = draft.aggregator
@@ -62,7 +68,10 @@ def _check_handover(draft: PlanBuilder) -> None:
 
 
 def _can_hand_over(draft: PlanBuilder) -> bool:
-    """Whether the aggregator trains and can save, and no replica with training state is being stopped."""
+    """Whether the aggregator can exit for a successor now without losing anything.
+
+    It must be training and able to save, and none of the job's pods that hold training state may be stopping.
+    """
     agg = draft.aggregator
     if agg is None or draft.observed.aggregator_overdue or not draft.status.begun:
         return False

@@ -12,11 +12,16 @@ from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.moves import POLICIES, Cause, Move, NewPod, Stage, TakeOver, Timing, Wait, Withdraw, advance
 
 BEYOND_QUOTA: Final = 1
-"""Number of new pods that a queued job may run beyond its quota."""
+"""The number of replacement pods that a job may run in addition to those for which its queue has reserved
+quota."""
 
 
 def observe_pod(draft: PlanBuilder, id_: ReplicaId, name: str, *, was_seen: bool = False) -> NewPod:
-    """Return the stage of a new pod. Only its way to take over knows when a running one is ready."""
+    """Return how far a replacement pod has got, from being requested to running.
+
+    A running pod has the stage LOADING, because only the caller knows when it is ready to take over. `name`
+    is what messages call the pod, and `was_seen` says that it has existed before.
+    """
     pod = draft.replicas.get(id_)
     if pod is None:
         if was_seen:
@@ -44,12 +49,18 @@ def _describe_problem(pod: Replica) -> str:
 
 
 def job_timing(draft: PlanBuilder) -> Timing:
-    """Return what the job's time limits are derived from."""
+    """Return the two times from which the time limits of a replacement pod are derived.
+
+    They are the job's `stragglers.surge.pendingSeconds`, and how long its workers have taken to start.
+    """
     return Timing(draft.spec.stragglers.surge.pending_seconds, measured_start(draft))
 
 
 def follow(draft: PlanBuilder, move: Move) -> Wait | TakeOver | Withdraw:
-    """Decide what happens to the new pods of a move, and requeue for its time limit."""
+    """Decide whether to wait for replacement pods, let them take over from the old ones, or cancel them.
+
+    For a wait, this schedules a reconcile at its time limit.
+    """
     decision = advance(move, job_timing(draft), draft.now)
     if isinstance(decision, Wait) and decision.until < math.inf:
         draft.requeue_at(decision.until)
@@ -71,7 +82,11 @@ def exceeds_quota(draft: PlanBuilder) -> bool:
 
 
 def blocked_replica(draft: PlanBuilder) -> ReplicaId | None:
-    """Return a pod that training needs and that finds no room. It has priority over all moves."""
+    """Return a pod that training waits for and that was rejected or is unschedulable, or None.
+
+    Such a pod needs the cluster's capacity more than the replacements for pods that only move to another
+    node.
+    """
     if not draft.kind.cannot_train(draft) or briefly_silent(draft):
         return None
     refused = refused_replicas(draft)
@@ -79,7 +94,7 @@ def blocked_replica(draft: PlanBuilder) -> ReplicaId | None:
 
 
 def describe_blocked_pod(draft: PlanBuilder) -> str:
-    """Say which pod that is, if there is one."""
+    """Say which rejected or unschedulable pod training is waiting for; empty if there is none."""
     blocked = blocked_replica(draft)
     return "" if blocked is None else f"training is waiting for {name_of(blocked)}, which cannot be scheduled"
 
@@ -91,11 +106,11 @@ def refused_replicas(draft: PlanBuilder) -> set[ReplicaId]:
 
 
 def on_terminating_node(draft: PlanBuilder, id_: ReplicaId) -> Replica | None:
-    """Return the replica if it is on a node with a termination notice."""
+    """Return the replica if it has not exited and its node is about to be removed, or else None."""
     replica = draft.replicas.get(id_)
     return replica if replica is not None and replica.notice and replica.phase != "Exited" else None
 
 
 def notice_text(replica: Replica) -> str:
-    """Describe the termination notice of a replica's node."""
+    """Say that a replica's node is about to be removed, and name the taint that announces it."""
     return f"node {replica.node} is about to be removed ({replica.notice})"

@@ -24,7 +24,11 @@ from backupsync.moves import Cause, Move, NewPod, Stage, Withdraw
 
 
 def drain_nodes(draft: PlanBuilder) -> None:
-    """Advance the migrations in progress, and start one for each worker on a terminating node."""
+    """Plan replacements for workers whose nodes are about to be removed, and update those in progress.
+
+    The changes go into `draft`, the plan of this reconcile. No replacement starts while it would exceed the
+    quota, or while a pod that training needs cannot start.
+    """
     if not draft.status.moves and not any(replica.notice for replica in draft.observed.replicas):
         return
     blocked = describe_blocked_pod(draft)
@@ -35,7 +39,11 @@ def drain_nodes(draft: PlanBuilder) -> None:
 
 
 def _advance_migration(draft: PlanBuilder, move: Migration, blocked: str) -> Migration | None:
-    """Return the updated migration, or None once it is complete or unnecessary."""
+    """Update a worker's move off a node that is about to be removed, and return its new state.
+
+    The result is None once the move is complete or unnecessary. `blocked`, unless empty, describes a pod that
+    training needs, for whose sake the replacement is cancelled.
+    """
     of_rank = {m.attempt: m for m in draft.status.members if m.rank == move.rank}
     if move.attempt not in of_rank:
         return None

@@ -24,14 +24,15 @@ class MoveRequest(NamedTuple):
     cause: str
     policy: Cause = Cause.NOTICE
     nodes: tuple[str, ...] | None = None
-    """The nodes to leave, if those are not all of theirs."""
+    """The nodes that the replicas must leave; None for the nodes of all replicas in the request."""
 
 
 def reserve_room(draft: PlanBuilder, role: Role, request: MoveRequest | None, *, can_stop: bool) -> bool:
-    """Advance the relocation of a role, and return True in the plan in which its replicas must be stopped.
+    """Reserve room on other nodes with idle placeholder pods, for the aggregator or for DDP workers.
 
-    Call this in every plan. `request` is None while the replicas should stay, and `can_stop` says whether
-    stopping them now would lose nothing.
+    Call this in every reconcile. It returns True once: when the room is ready and the old replicas must be
+    stopped. `request` is None while the replicas should stay, and `can_stop` says whether stopping them now
+    would lose nothing.
     """
     for earlier in draft.status.relocations:  # of every role, because one may hold up another
         _follow_replacement(draft, earlier)
@@ -57,19 +58,25 @@ def reserve_room(draft: PlanBuilder, role: Role, request: MoveRequest | None, *,
 
 
 def cancel_relocation(draft: PlanBuilder, relocation: Relocation, why: str) -> None:
-    """Give up the placeholders of replicas that keep running. `reserve_room` tries again after a backoff."""
+    """Cancel a move to other nodes: keep the replicas, and give up the pods that reserve room for them.
+
+    `reserve_room` tries again after a backoff.
+    """
     report_cancellation(draft, relocation.role, why, needed=True)
     _enter_stage(draft, structs.replace(relocation, placeholders=()), "Backoff")
 
 
 def placeholder_problem(draft: PlanBuilder, relocation: Relocation) -> str:
-    """Return why one of a relocation's placeholders holds no room, or an empty string."""
+    """Return why an idle pod that reserves room on another node for a move is broken; "" if none is."""
     pods = _observe_placeholders(draft, relocation)
     return next((f"{pod.name} {pod.detail}" for pod in pods if pod.stage is Stage.BROKEN), "")
 
 
 def release_placeholders(draft: PlanBuilder) -> None:
-    """Give up the placeholders whose successors this plan starts, and all moves once training ends."""
+    """Give up the idle pods that reserve room for moving replicas, as those replicas are now started.
+
+    Once the job is ending or being stopped, cancel all moves to other nodes.
+    """
     status = draft.status
     has_outcome = status.desired is not None and status.desired.outcome is not None
     ending = has_outcome or status.scripts is not None or draft.script_finished
@@ -87,7 +94,11 @@ def _intended_ids(draft: PlanBuilder, role: Role) -> list[ReplicaId]:
 
 
 def _follow_replacement(draft: PlanBuilder, relocation: Relocation) -> None:
-    """Update a relocation whose replicas were replaced for another reason, or whose successors have nodes."""
+    """Update or remove a stored move to other nodes, according to what has become of its replicas.
+
+    It is removed once the new replicas have nodes. If the old ones were replaced for another reason while
+    room was being reserved, their successors get that room.
+    """
     role = relocation.role
     current = _intended_ids(draft, role)
     replaced = any(id_.attempt != relocation.attempt for id_ in current)
@@ -101,12 +112,19 @@ def _follow_replacement(draft: PlanBuilder, relocation: Relocation) -> None:
 
 
 def _has_stopped_replicas(draft: PlanBuilder) -> bool:
-    """Whether another relocation has stopped its replicas, whose successors should get their room first."""
+    """Whether some move to other nodes has stopped its replicas, and their successors have no nodes yet.
+
+    Those should get their room before any further move stops replicas.
+    """
     return any(relocation.stage in ("Stopping", "Starting") for relocation in draft.status.relocations)
 
 
 def _assign_placeholders(draft: PlanBuilder, relocation: Relocation, request: MoveRequest) -> Relocation:
-    """Give each requested replica a placeholder. Notices may be added or withdrawn during a move."""
+    """Store and return `relocation` with one placeholder pod for each replica in `request`.
+
+    A placeholder reserves room on another node. Their number can change during a move, as nodes become or
+    cease to be marked for removal.
+    """
     scheduled = {placeholder.number for placeholder in draft.observed.placeholders if placeholder.node}
     scheduled_first = sorted(relocation.placeholders, key=lambda number: number not in scheduled)
     kept = scheduled_first[: len(request.replicas)]
@@ -127,7 +145,11 @@ def _assign_placeholders(draft: PlanBuilder, relocation: Relocation, request: Mo
 def _await_placeholders(
     draft: PlanBuilder, relocation: Relocation, request: MoveRequest, *, can_stop: bool
 ) -> bool:
-    """Return whether the replicas must stop now. Cancel a relocation that has failed or timed out."""
+    """Advance a move to other nodes, and return whether its old replicas must stop now.
+
+    They must once its placeholder pods have reserved room there, if `can_stop` says that stopping them loses
+    nothing. The move is cancelled if a placeholder has failed or timed out.
+    """
     relocation = _assign_placeholders(draft, relocation, request)
     pods = _observe_placeholders(draft, relocation)
     blocked = describe_blocked_pod(draft)
@@ -147,10 +169,11 @@ def _await_placeholders(
 
 
 def _observe_placeholders(draft: PlanBuilder, relocation: Relocation) -> list[NewPod]:
-    """A placeholder is ready once a successor could take its place.
+    """Return how far each placeholder pod of a move has got in reserving room on another node.
 
-    The aggregator's must run, which shows that its node can mount the checkpoints. A worker's image may take
-    longer to pull than a notice lasts, so its placeholder need only be scheduled.
+    The aggregator's placeholder is ready once it runs, which shows that its node can mount the checkpoints. A
+    worker's is ready once it is scheduled, because the old node may be removed before the image has been
+    pulled.
     """
     observed = {placeholder.number: placeholder for placeholder in draft.observed.placeholders}
     pods = []
@@ -173,7 +196,10 @@ def _subject(role: Role) -> str:
 
 
 def report_cancellation(draft: PlanBuilder, role: Role, why: str, *, needed: bool) -> None:
-    """Say why the replicas of a role stay. That is a warning if they still `needed` to move."""
+    """Emit an event that the move of a role's replicas to other nodes is cancelled, and why.
+
+    It is a warning if the move is still `needed`.
+    """
     message = f"the move of {_subject(role)} is cancelled because {why}"
     draft.emit_event("Warning" if needed else "Normal", reasons.MOVE_CANCELLED, message)
 

@@ -26,7 +26,10 @@ OVER_QUOTA: Final = "the namespace already uses more than its quota"
 
 
 def describe_wait(draft: PlanBuilder, candidate: MemberIntent) -> str:
-    """Return what keeps a new pod from getting a node, with the remedy, or an empty string."""
+    """Return what a straggler's new pod is waiting for, such as a node or quota, with the remedy.
+
+    The result is empty if nothing holds the pod up.
+    """
     replica = draft.replicas.get(candidate.id)
     if replica is not None:
         return ROOM_ON_ANOTHER_NODE if replica.reason == reasons.UNSCHEDULABLE else ""
@@ -49,7 +52,10 @@ def describe_quota_wait(refusal: str, obstacle: str) -> str:
 
 
 def free_quota_for_replacements(draft: PlanBuilder) -> None:
-    """Delete slow pods before their replacements exist, if only a quota refuses these and backups cover."""
+    """Delete slow workers' pods early if a ResourceQuota refuses the pods that are to replace them.
+
+    This is done only if the quota is the only obstacle, and backup workers keep the job training meanwhile.
+    """
     refusal = _quota_refusal(draft)
     if not refusal or _awaits_other_pod(draft) or describe_more_important_pod(draft):
         return
@@ -81,7 +87,11 @@ def _quota_refusal(draft: PlanBuilder) -> str:
 
 
 def _awaits_other_pod(draft: PlanBuilder) -> bool:
-    """Whether a worker is terminating, or another one from the slow node is being replaced first."""
+    """Whether a straggler's replacement should wait for another worker before it takes any quota.
+
+    It should while a worker is terminating, or while another worker from the same slow node is being
+    replaced.
+    """
     under_way = draft.status.stragglers.under_way
     slow_attempts = {} if under_way is None else under_way.attempts
     for member in draft.status.members:
@@ -112,7 +122,10 @@ def _why_slow_pod_stays(draft: PlanBuilder, rank: int, refusal: str) -> str:
 
 
 def _has_failed_candidate(draft: PlanBuilder) -> bool:
-    """Whether the latest pod of a rank has ended before it could take over. It is kept for its log."""
+    """Whether a worker's replacement has failed before it could take over.
+
+    Its pod can still be observed, because it is kept for its log.
+    """
     attempts = {member.rank: member.attempt for member in draft.status.members if not member.candidate}
     ended = (pod for pod in draft.observed.replicas if pod.id.role == "worker" and pod.phase == "Exited")
     failed = (pod.id for pod in ended if pod.exit in (ExitKind.RETRYABLE, ExitKind.PERMANENT))
@@ -120,7 +133,11 @@ def _has_failed_candidate(draft: PlanBuilder) -> bool:
 
 
 def _would_come_back(draft: PlanBuilder, rank: int) -> bool:
-    """Whether another worker has just tried in vain to leave this rank's node. That one tries again."""
+    """Whether a new pod for the slow worker `rank` would probably be scheduled on the same node again.
+
+    That is assumed if another slow worker on that node was replaced, and its new pod landed there again. It
+    is false for that other worker itself, which may try again.
+    """
     history = draft.status.stragglers
     pods = draft.replicas_of(m for m in draft.status.members if not m.candidate)
     node = next((f.node for f in history.break_even.follow_ups if f.rank == rank), "")
@@ -133,7 +150,7 @@ def _would_come_back(draft: PlanBuilder, rank: int) -> bool:
 
 
 def _dependable_ranks(draft: PlanBuilder) -> set[int]:
-    """Return the ranks that train, and whose nodes are not about to be removed."""
+    """Return the ranks of the workers that are training, on nodes that are not about to be removed."""
     progress = draft.status.progress
     reported = () if progress is None else progress.members
     live = {(member.rank, member.attempt) for member in reported if member.state == "Live"}
@@ -146,7 +163,10 @@ def _dependable_ranks(draft: PlanBuilder) -> set[int]:
 
 
 def _slower_ranks(draft: PlanBuilder, rank: int) -> set[int]:
-    """Return the ranks that are clearly slower than this one. Without it, the job would wait for them."""
+    """Return the ranks of the workers that are clearly slower than worker `rank`.
+
+    They are no use as its backups: if its pod were deleted, the job would have to wait for them.
+    """
     samples = draft.observed.samples
     if samples is None:
         return set()
@@ -162,7 +182,10 @@ def _slower_ranks(draft: PlanBuilder, rank: int) -> set[int]:
 
 
 def describe_more_important_pod(draft: PlanBuilder) -> str:
-    """Say which pod finds no room although it matters more than a straggler's replacement, if one does."""
+    """Say which pod lacks a node or quota, and matters more than a straggler's replacement.
+
+    The result is empty if there is no such pod.
+    """
     successors = {ReplicaId("worker", move.rank, move.successor) for move in draft.status.moves}
     missing = {m.id for m in draft.status.members if not m.candidate} if draft.is_redistributing else set()
     needed = blocked_replica(draft) or min((successors | missing) & refused_replicas(draft), default=None)
@@ -170,14 +193,23 @@ def describe_more_important_pod(draft: PlanBuilder) -> str:
 
 
 def retry_later(draft: PlanBuilder, ranks: Collection[int], waits_for: str = "") -> None:
-    """Under the break-even rule, let a replacement that is being withdrawn use no budget."""
+    """Record that a cancelled replacement of the slow `ranks` is tried again after a backoff.
+
+    The cancelled try does not count against `stragglers.budget`. `waits_for` says what the next try needs.
+    This does nothing unless the job's straggler rule is BreakEven, which replaces a worker once its slowness
+    has cost more time than a replacement would.
+    """
     if draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN:
         history = with_retry(draft.status.stragglers, ranks, draft.now)
         draft.update(stragglers=waiting_for(history, waits_for))
 
 
 def _candidates(draft: PlanBuilder) -> list[MemberIntent]:
-    """Return the new pods that the break-even rule has asked for, as far as their slow workers still run."""
+    """Return the new workers that are to replace stragglers, and start while those are still running.
+
+    The list is empty unless the job's straggler rule is BreakEven, which replaces a worker once its slowness
+    has cost more time than a replacement would.
+    """
     under_way = draft.status.stragglers.under_way
     is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
     if under_way is None or under_way.kind != "Surge" or not is_break_even:

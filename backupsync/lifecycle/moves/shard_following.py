@@ -24,7 +24,11 @@ from backupsync.moves import ROOM_SECONDS, Cause, Move, Withdraw
 
 
 def follow_workers(draft: PlanBuilder) -> None:
-    """Start to move one shard to a worker's node, if that frees a node or spreads the shards more evenly."""
+    """Start to move one shard to a worker's node, if that frees a node or spreads the shards more evenly.
+
+    The move is added to `draft`, the plan of this reconciliation. This applies only to a job with
+    `mirrorShards`, and only while it trains and no pod is being replaced.
+    """
     if not (draft.observed.shards_follow_workers and draft.spec.has_mirrors):
         return
     _forget_unreachable_nodes(draft)
@@ -44,7 +48,11 @@ def follow_workers(draft: PlanBuilder) -> None:
 
 
 def cancel_if_stuck(draft: PlanBuilder, shard: ShardIntent, *, leaving: bool) -> None:
-    """Give up a move whose pod does not start. With `leaving`, the shard now needs any other node."""
+    """Cancel a shard's move to a worker's node if the new pod does not start there.
+
+    This changes `draft`, the plan of this reconciliation. `leaving` says that the shard must now leave its
+    own node for another reason, and cannot wait for that particular node.
+    """
     candidate = candidate_for(draft, shard)
     if candidate is None or not candidate.requires_target:
         return
@@ -68,7 +76,11 @@ def cancel_if_stuck(draft: PlanBuilder, shard: ShardIntent, *, leaving: bool) ->
 
 
 def _is_settled(draft: PlanBuilder) -> bool:
-    """Whether the job trains with two copies of every part, and no pod is being replaced or rejected."""
+    """Whether the job is stable enough for an optional move of a shard.
+
+    It must be training with two copies of every part of the model. No pod may be in the middle of a
+    replacement, and the API server must not have refused to create any of the job's objects.
+    """
     agg = draft.aggregator
     status = draft.status
     if agg is None or agg.phase != "Training" or not draft.fails_over or draft.kind.cannot_train(draft):
@@ -84,7 +96,11 @@ def _is_settled(draft: PlanBuilder) -> bool:
 
 
 def _forget_unreachable_nodes(draft: PlanBuilder) -> None:
-    """Let shards return to a node on which one was lost only because the whole node was down."""
+    """Remove unreachable nodes from the nodes that shards avoid.
+
+    A shard on such a node was lost only because the whole node went down, so it may return once the node is
+    back.
+    """
     unreachable = {pod.node for pod in draft.observed.replicas if not pod.node_ready}
     for shard in draft.status.shards:
         avoid = tuple(node for node in shard.avoid if node not in unreachable)
@@ -93,7 +109,10 @@ def _forget_unreachable_nodes(draft: PlanBuilder) -> None:
 
 
 def _forget_vacated_nodes(draft: PlanBuilder) -> None:
-    """Keep the status small, and let a node be tried again if a worker returns to it."""
+    """Make each shard forget the nodes that it has tried to move to or has left, if they have no worker.
+
+    That keeps the status small, and lets a shard try a node again if a worker returns to it.
+    """
     workers = workers_per_node(draft)
     for shard in draft.current_shards:
         tried = tuple(node for node in shard.tried if node in workers)
@@ -103,7 +122,10 @@ def _forget_vacated_nodes(draft: PlanBuilder) -> None:
 
 
 def _better_node(draft: PlanBuilder, shard: ShardIntent) -> str:
-    """Return the node to which `shard` should move; empty if it should stay."""
+    """Return a worker's node to which `shard` should move; empty if it should stay.
+
+    It should move if its own node has no worker, or if the move spreads the shards more evenly.
+    """
     current = draft.replicas[shard.id].node
     workers = workers_per_node(draft)
     shards = other_shards_per_node(draft, shard)
@@ -122,7 +144,10 @@ def _better_node(draft: PlanBuilder, shard: ShardIntent) -> str:
 
 
 def _nodes_of_live_workers(draft: PlanBuilder) -> list[str]:
-    """Return the node of each worker that has joined. One that cannot start should draw no shard."""
+    """Return the node of each worker that has joined the aggregator.
+
+    Shards move only to these nodes, and not to that of a worker that cannot start.
+    """
     return [pod.node for pod in draft.running_replicas("worker") if draft.state_of(pod.id) == "Live"]
 
 

@@ -29,18 +29,19 @@ from backupsync.moves import MAX_RETRY_SECONDS, POLICIES, Cause, Move, Withdraw,
 from backupsync.spec.stragglers import StragglerMode
 
 _FOUND_NO_ROOM: Final = reasons.SHARD_MOVE_CANCELLED
-"""In `ShardIntent.told`, this marks a slow shard whose replacement has found no room."""
+"""The event reason that is stored among a slow shard's reported reasons (`ShardIntent.told`) to remember that
+its replacement has found no node or quota."""
 
 
 class _Reason(NamedTuple):
-    """Why a shard should move."""
+    """Why a parameter server shard should move to a new pod: the kind of cause, and a text for messages."""
 
     cause: Cause
     text: str
 
 
 def move_shards(draft: PlanBuilder) -> None:
-    """Report slow shards, start a move for each shard that needs one, and cancel useless ones."""
+    """Report slow shards, start a new pod for each shard that has to move, and cancel needless moves."""
     _report_slow(draft)
     for shard in draft.current_shards:
         cancel_if_stuck(draft, shard, leaving=_reason_to_move(draft, shard) is not None)
@@ -72,10 +73,11 @@ def move_shards(draft: PlanBuilder) -> None:
 
 
 def _describe_rival(draft: PlanBuilder, reason: _Reason | None) -> str:
-    """Say which pod that training needs could use the room of a shard's new pod, if there is one.
+    """Say which pod needs room more urgently than a moving shard's new pod; empty if none does.
 
-    A worker that the scheduler cannot place gains nothing from a shard that must leave its node. The shard
-    holds no GPU, and needs its new room anyway once that node has gone.
+    That is a rejected or unschedulable pod that training waits for. `reason` is why the shard moves. If its
+    node is about to be removed, an unschedulable worker does not come first. That worker would gain nothing,
+    as the shard holds no GPU, and needs its new room anyway once its node has gone.
     """
     blocked = blocked_replica(draft)
     is_unscheduled_worker = blocked is not None and blocked.role == "worker" and blocked in draft.replicas
@@ -108,7 +110,11 @@ def _withdraw(draft: PlanBuilder, shard: ShardIntent, candidate: ShardIntent, de
 
 
 def _reason_to_move(draft: PlanBuilder, shard: ShardIntent) -> _Reason | None:
-    """Return why a shard should move; None if it should stay."""
+    """Return why a shard should move to a new pod, or None if it should stay.
+
+    It should if its pod is being terminated, its node is lost or about to be removed, or it is slow and the
+    job replaces stragglers.
+    """
     replica = draft.replicas.get(shard.id)
     if replica is None or not draft.may_hold_state(shard.id):
         return None

@@ -25,15 +25,18 @@ from backupsync.stragglers.remediation_history import with_suspicion
 
 CONDITION: Final = "SlowAggregator"
 AGGREGATOR_LASTING_SECONDS: Final = 60.0
-"""The aggregator moves only after it has been slow for this long. A shorter slowdown may end by itself, as
-when another pod starts on the node. A slow worker is given longer, but no backup makes up for the
-aggregator meanwhile."""
+"""The least time for which the aggregator must have been slow before it moves to another node. A shorter
+slowdown may end by itself, as when another pod starts on the node. The wait is shorter than for a slow
+worker, because no backup covers for the aggregator meanwhile."""
 MIN_GAIN: Final = 0.5
-"""A move has helped if it has removed this share of the delay."""
+"""The fraction of a slow aggregator's delay that its move to another node must have removed to count as
+having helped."""
 REPORTED_CHANGE: Final = 1.5
-"""The condition gets new figures when they differ by this factor, because each change is an API write."""
+"""The factor by which a slow aggregator's timings must change before the condition SlowAggregator shows the
+new ones. Each update is an API write."""
 _SUSPICION_WEIGHT: Final = 1.0
-"""What a move adds to the suspicion of the node that it leaves. A move that did not help takes it back."""
+"""How much the move of a slow aggregator adds to the old node's suspicion score, by which new pods avoid slow
+nodes. It is subtracted again if the move did not help."""
 _EVIDENCE: Final[dict[SlowdownCause, str]] = {
     "throttling": "it is throttled by its CPU limit",
     "contention": "it waits for a CPU",
@@ -42,11 +45,12 @@ _EVIDENCE: Final[dict[SlowdownCause, str]] = {
 
 
 class _Decision(NamedTuple):
-    """What happens to a slow aggregator."""
+    """The decision whether a slow aggregator moves to another node, with a text that explains it."""
 
     text: str
     event: reasons.Reason | None = None
-    """The reason of the event that announces it, if it is more than a wait."""
+    """The reason of the event that announces a move of the aggregator, real or dry-run; None if the
+    aggregator stays for now."""
 
 
 def handle_slow_aggregator(draft: PlanBuilder) -> str:
@@ -69,7 +73,7 @@ def handle_slow_aggregator(draft: PlanBuilder) -> str:
 
 
 def move_price(draft: PlanBuilder) -> float:
-    """Return the seconds that a move is taken to cost."""
+    """Return the seconds of training that moving the aggregator to another node is assumed to cost."""
     is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
     configured_seconds = draft.spec.stragglers.replacement_seconds if is_break_even else None
     useless_moves = draft.status.slow_aggregator.useless_moves
@@ -82,7 +86,11 @@ def _update(draft: PlanBuilder, **changes: Any) -> None:
 
 
 def _follow_replacement(draft: PlanBuilder) -> None:
-    """Forget the slowdown of an earlier aggregator, and count its move once it has a successor."""
+    """Once a slow aggregator has been replaced, clear the status's record of its slowdown.
+
+    If it was moved to another node, count that move against `stragglers.budget`, and raise the old node's
+    suspicion score, by which new pods avoid slow nodes.
+    """
     oldest = draft.now - draft.spec.stragglers.budget.period_seconds
     _update(draft, moved_at=tuple(at for at in draft.status.slow_aggregator.moved_at if at > oldest))
     state = draft.status.slow_aggregator
@@ -128,7 +136,10 @@ def _handle_slowdown(draft: PlanBuilder, replica: Replica, timing: AggregatorTim
 
 
 def _record_if_new(draft: PlanBuilder, reason: reasons.Reason) -> bool:
-    """Return whether this slowdown has had no event with this reason, and note that it now has."""
+    """Note an event's `reason` in the status; return False if the aggregator's slowdown already has it.
+
+    Callers use this to emit each event only once per slowdown.
+    """
     emitted_reasons = draft.status.slow_aggregator.told
     if reason in emitted_reasons:
         return False
@@ -148,7 +159,10 @@ def _describe_delay(timing: AggregatorTiming) -> str:
 
 
 def _decide(draft: PlanBuilder, replica: Replica, timing: AggregatorTiming) -> _Decision:
-    """Decide what happens to a slow aggregator. The text has no figure that changes with each window."""
+    """Decide whether a slow aggregator moves to another node, with a text that explains the decision.
+
+    The text contains no figure that changes with each measurement, because it goes into a condition.
+    """
     if timing.cause == "throttling":
         return _Decision(f"it is not moved, as its node is not the cause; {_limit_remedy(draft, replica)}")
     if draft.observed.single_node:
@@ -184,7 +198,10 @@ def _exhausted_budget(draft: PlanBuilder) -> str:
 
 
 def _why_not_now(draft: PlanBuilder, timing: AggregatorTiming) -> str:
-    """Return why a move does not pay, or is not allowed yet; else an empty string."""
+    """Return why moving a slow aggregator to another node does not pay or is not allowed yet, or "".
+
+    `timing` is its latest measurement, which says how long it has been slow and what that has cost.
+    """
     price = move_price(draft)
     seconds_left = None if draft.status.progress is None else draft.status.progress.eta_seconds
     lost_share = timing.delay_seconds / timing.iteration_seconds if timing.iteration_seconds else 1.0
@@ -208,7 +225,11 @@ def _node_remedy(timing: AggregatorTiming) -> str:
 
 
 def _limit_remedy(draft: PlanBuilder, replica: Replica) -> str:
-    """Say where to raise the CPU limit. A pod may have been resized on purpose, which a move would undo."""
+    """Return advice on where to raise the CPU limit that throttles the aggregator.
+
+    The pod's limit may be below its template's. Someone may then have resized it on purpose, which a move to
+    another node would undo.
+    """
     in_template = cpu_limit_of(draft.spec.aggregator.template or {}, "aggregator")
     field = "resources.limits.cpu in spec.aggregator.template"
     if not replica.cpu_limit:
@@ -228,9 +249,10 @@ def _end_slowdown(draft: PlanBuilder, message: str) -> None:
 
 
 def _judge_move(draft: PlanBuilder, replica: Replica, move: AggregatorMove, timing: AggregatorTiming) -> None:
-    """Report whether a move has helped, by comparing the new aggregator with its predecessor.
+    """Report whether moving a slow aggregator has helped, by comparing the timings before and after.
 
-    One that is slow from its start has no faster past, so it never reports a slowdown and is not moved again.
+    `replica` is the new aggregator, and `timing` its measurement. An aggregator that is slow from its start
+    has no faster past to compare itself with. So it never reports a slowdown, and is not moved again.
     """
     before = move.timing
     if draft.spec.aggregation.total != move.workers:

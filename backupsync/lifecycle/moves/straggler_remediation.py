@@ -34,11 +34,13 @@ from backupsync.stragglers import (
 from backupsync.stragglers.types import BreakEvenHistory
 
 PAUSE_ANNOTATION: Final = "backupsync.dev/pause-stragglers"
-"""While this annotation on a job is "true", stragglers are not remediated."""
+"""The annotation on a job that pauses the remediation of stragglers while it is "true"."""
 OVERSUBSCRIBED_RATIO: Final = 0.2
-"""A machine is oversubscribed if its median worker waits for a CPU for more than this share of busy time."""
+"""The machine of a local run counts as oversubscribed if the median worker spends more than this fraction of
+its step time waiting for a CPU."""
 FOLLOW_UP_SECONDS: Final = 10.0
-"""The time between two looks at a new pod's speed. Metrics without a slow worker cause no reconcile."""
+"""The time between two reconciles that check whether a replaced or recovered worker stays fast. They need a
+timer, because metrics that show no slow worker trigger no reconcile."""
 _NO_RESULT_REASONS: Final = (
     reasons.NOT_JUDGED,
     reasons.SUSPENDED,
@@ -46,11 +48,14 @@ _NO_RESULT_REASONS: Final = (
     reasons.NOT_CONFIGURED,
     reasons.AGGREGATOR_SILENT,
 )
-"""Condition reasons that carry no detection result."""
+"""The reasons with which a straggler condition says that detection has not run or could not run."""
 
 
 def handle_stragglers(draft: PlanBuilder) -> None:
-    """Run straggler detection, emit its events and conditions, and apply its remediation."""
+    """Detect slow workers, report them in events and conditions, and plan their restart or replacement.
+
+    Workers are restarted or replaced only if `stragglers.mode` is Enforce and that is not paused.
+    """
     if is_enforcing(draft):
         free_quota_for_replacements(draft)
     if (remedy := assess_stragglers(draft)) is not None:
@@ -61,9 +66,11 @@ def handle_stragglers(draft: PlanBuilder) -> None:
 def assess_stragglers(
     draft: PlanBuilder, *, restarts_all: bool = False, no_restart: str = ""
 ) -> Remediation | None:
-    """Run detection, report its results, and return the remediation to apply.
+    """Run straggler detection, and return the restart or replacement of slow workers to apply, if any.
 
-    The keyword arguments are passed on as the fields of `JobView` with the same names.
+    Its results become events and conditions of the job. `restarts_all` says that replacing one worker
+    restarts all of them, as in a DDP job. `no_restart`, unless empty, says why the workers must not restart
+    now.
     """
     samples = _samples(draft)
     job = structs.replace(_job_view(draft, samples), restarts_all=restarts_all, no_restart=no_restart)
@@ -88,23 +95,30 @@ def assess_stragglers(
 
 
 def _awaits_lasting_recovery(history: StragglerHistory) -> bool:
-    """Whether the break-even rule waits to see that a worker, or the job, stays fast."""
+    """Whether straggler detection is still checking that a worker, or the whole job, stays fast.
+
+    This applies to the rule BreakEven, which weighs the time lost to a slow worker against the cost of
+    replacing it.
+    """
     recovers = any(record.told and not record.straggler for record in history.ranks)
     return recovers or bool(history.break_even.follow_ups or history.break_even.breaker_blocks)
 
 
 def is_paused(draft: PlanBuilder) -> bool:
-    """Whether the job's annotation pauses remediation."""
+    """Whether the job's `pause-stragglers` annotation keeps slow pods from being restarted or replaced."""
     return draft.job.metadata.annotations.get(PAUSE_ANNOTATION) == "true"
 
 
 def is_enforcing(draft: PlanBuilder) -> bool:
-    """Whether the job's mode and annotations allow it to stop a slow worker."""
+    """Whether the job may restart or replace slow pods: `stragglers.mode` is Enforce, and not paused."""
     return draft.spec.stragglers.mode is StragglerMode.ENFORCE and not is_paused(draft)
 
 
 def durable_history(history: StragglerHistory) -> StragglerHistory:
-    """Return the part of `history` to persist before acting. Lost window counters only delay detection."""
+    """Return the part of a job's straggler history that must be saved before a slow pod is acted on.
+
+    The counters of slow and fast metrics windows are left out, as losing them only delays detection.
+    """
     ranks = (
         structs.replace(
             record,
@@ -139,14 +153,18 @@ def durable_history(history: StragglerHistory) -> StragglerHistory:
 
 
 def _not_polled_yet(draft: PlanBuilder, samples: Samples) -> bool:
-    """Whether samples are missing only because this backend has not received a response yet."""
+    """Whether the metrics for straggler detection are missing only for the moment.
+
+    That is so if they have not been queried yet, as after the operator's restart, or if the aggregator has
+    only just stopped responding.
+    """
     if briefly_silent(draft):
         return True
     return draft.aggregator is not None and samples.reason == reasons.NOT_ASKED_YET
 
 
 def _has_result(draft: PlanBuilder, kind: str) -> bool:
-    """Whether a condition holds a detection result from while the job was running."""
+    """Whether the condition `kind` holds a result of straggler detection from while the job was running."""
     return any(c.type == kind and c.reason not in _NO_RESULT_REASONS for c in draft.status.conditions)
 
 
@@ -217,7 +235,11 @@ def _worker_view(draft: PlanBuilder, member: MemberIntent) -> MemberView:
 
 
 def is_oversubscribed(samples: Samples) -> bool:
-    """Whether the median worker on this machine waits for a CPU, or this cannot be ruled out."""
+    """Whether the machine of a local run has too few CPUs for its workers.
+
+    That is so if the median worker waits for a CPU for more than `OVERSUBSCRIBED_RATIO` of its step time, and
+    is assumed if the metrics lack that wait. Without usable metrics, the result is False.
+    """
     if samples.problem or not samples.workers:
         return False
     ratios = [
@@ -229,7 +251,10 @@ def is_oversubscribed(samples: Samples) -> bool:
 
 
 def _requeue_for_timeout(draft: PlanBuilder) -> None:
-    """Requeue for the timeout of the remediation in progress, in case no more metrics arrive."""
+    """Schedule a reconcile for when a straggler's restart or replacement times out.
+
+    Without it, the timeout would go unnoticed if no more metrics arrived.
+    """
     remediation = draft.status.stragglers.under_way
     timeout = draft.spec.stragglers.surge.pending_seconds
     if remediation is not None:

@@ -10,13 +10,20 @@ from backupsync.lifecycle.types import Replica, RuleChoice, StartTimer
 from backupsync.spec import Mode, StragglerRule
 
 CHECK_SECONDS: Final = 2.0
-"""An iteration causes no reconcile, so the timer looks for the first one again after this time."""
+"""While the start of new workers is being timed, the shortest pause between two checks for their first
+iteration. The checks need a timer, because an iteration triggers no reconcile."""
 CHECK_SHARE: Final = 0.1
-"""During a long start it waits for this share of the time so far instead, which bounds the timer's error."""
+"""To measure how long new workers take to start, the operator keeps checking for their first iteration. It
+pauses between two checks for this fraction of the time so far, or `CHECK_SECONDS` if that is longer. This
+bounds the relative error of the measurement."""
 
 
 def choose_rule(draft: PlanBuilder) -> None:
-    """Record which rule applies to the job, and why."""
+    """Record in the status by which rule the job decides to replace a slow worker, and why.
+
+    Threshold applies the limits in `stragglers.slow`. BreakEven weighs the time that the worker has cost the
+    job against the time that a replacement costs.
+    """
     choice = draft.status.straggler_rule
     if draft.status.aggregator.attempt == 0:
         choice = structs.replace(choice, is_new_job=True)
@@ -58,7 +65,7 @@ def time_pod_start(draft: PlanBuilder) -> None:
     """Time new workers from the moment that all have a node until the job has trained with them.
 
     Waiting for a queue, for capacity or for a fault to be fixed says nothing about the next start, and does
-    not count. Nor does the time for which the backend was down.
+    not count. Nor does the time for which the operator or the local runner was down.
     """
     timer = _advanced(draft, draft.status.start_timer)
     if timer.since is not None and timer.iteration is not None:
@@ -67,7 +74,11 @@ def time_pod_start(draft: PlanBuilder) -> None:
 
 
 def measured_start(draft: PlanBuilder) -> float:
-    """Return the seconds that a worker takes to start, also if a pending backup holds up the timer."""
+    """Return the seconds that the job's workers have taken to start; 0 if that is unknown.
+
+    If no complete start has been timed, as when a backup worker stays pending, this is the longest time that
+    a worker took to join.
+    """
     seconds_to_join = (history.start_seconds for history in draft.status.ranks)
     return draft.status.start_timer.seconds or max(seconds_to_join, default=0.0)
 
@@ -100,7 +111,10 @@ def _all_scheduled(draft: PlanBuilder) -> bool:
 
 
 def _is_under_way(replica: Replica) -> bool:
-    """Whether a replica runs, or starts on its node. Any other reason to be pending is a fault."""
+    """Whether a replica is running, or is starting normally on its node.
+
+    Pulling an image and running init containers are normal. Any other reason to be pending is a fault.
+    """
     if replica.phase == "Pending":
         return bool(replica.node) and replica.reason in ("", *SLOW_REASONS)
     return replica.phase == "Running"

@@ -20,7 +20,10 @@ from backupsync.lifecycle.types import Replica
 
 
 def evacuate_aggregator(draft: PlanBuilder) -> None:
-    """Move the aggregator off a node that has a notice or makes it slow, if it can be moved."""
+    """Plan in `draft` to move the aggregator off a node that is about to be removed or that makes it slow.
+
+    If it cannot leave a node that is about to be removed, an event says why.
+    """
     slowness = handle_slow_aggregator(draft)
     replica = on_terminating_node(draft, draft.aggregator_id)
     if replica is not None and draft.status.noticed_epoch != replica.id.attempt:
@@ -34,7 +37,10 @@ def evacuate_aggregator(draft: PlanBuilder) -> None:
 
 
 def report_chief_notice(draft: PlanBuilder) -> None:
-    """Report a notice for the chief's node."""
+    """Emit one event if the node of the job's chief is about to be removed.
+
+    The chief, which is the copy of the script that runs the optimizer, is not moved.
+    """
     if (chief := draft.status.chief) is None:
         return
     replica = on_terminating_node(draft, chief.id)
@@ -58,7 +64,11 @@ def _report_staying(draft: PlanBuilder, replica: Replica, because: str = "") -> 
 
 
 def evacuate_ddp_workers(draft: PlanBuilder) -> None:
-    """Report the notices for the workers' nodes, and move the workers if their script saves on SIGTERM."""
+    """Plan in `draft` an event and a move for the DDP workers whose nodes are about to be removed.
+
+    They are moved only if their script saves on SIGTERM, its checkpoints outlast the pods, and any Kueue
+    quota allows the new pods.
+    """
     request = _workers_to_move(draft)
     if request is not None:
         _report_worker_notices(draft, request)

@@ -20,20 +20,31 @@ from backupsync.runtime.exit_codes import NO_CHECKPOINT, Exit, ExitKind
 from backupsync.spec import WireSpec
 
 SILENCE_SECONDS = 30.0
-"""Minimum time without a response before a running aggregator is considered hung."""
+"""Minimum time without an answer to status polls before a running aggregator is considered hung."""
 POLL_GRACE_SECONDS = 10.0
-"""A shorter silence may only mean that a newly started backend has not polled the aggregator yet."""
+"""How long the operator or `backupsync run` may be without a status from the aggregator before it reports
+that the aggregator does not respond. A shorter silence may only mean that the operator or the command has
+just started, and has not polled yet."""
 _REPORT_SECONDS = 2.0
-"""The pause before the first unanswered poll, and the time to write the status."""
+"""How much earlier than `wire.timeoutSeconds` an aggregator that does not answer polls counts as silent, so
+that the job's status shows this within that timeout. It covers the pause before the first unanswered poll,
+and writing the status."""
 _MIN_OVERDUE_SHARE = 0.5
-"""Polls may go unanswered for at least this share of `timeoutSeconds`, however short that is."""
+"""The least time for which the aggregator may leave polls unanswered before it is reported as silent, as a
+fraction of `wire.timeoutSeconds`. The time is normally that timeout minus `_REPORT_SECONDS`, which would
+leave almost nothing of a very short timeout."""
 HANDOVER_SECONDS = 5.0
-"""How long a replaced aggregator that writes no checkpoint has to exit."""
+"""The termination grace period of a healthy aggregator that is replaced together with the chief, the process
+that runs the script's optimizer. Such an aggregator has no checkpoint to write, and only completes the
+trace."""
 _NO_DURABLE_CHECKPOINT = "there is no durable checkpoint to resume from"
 
 
 def allocate_epoch(draft: PlanBuilder) -> None:
-    """Allocate the next aggregator epoch and make it the current one."""
+    """Record a new aggregator in the job's status, numbered one above its predecessors.
+
+    That number is its attempt, or epoch. It becomes the current aggregator, and a later step starts it.
+    """
     draft.update_aggregator(attempt=draft.next_attempt(0, "aggregator"), seen=False)
     failures.track_silence(draft, draft.aggregator_id, silent=False)
 
@@ -45,7 +56,10 @@ def briefly_silent(draft: PlanBuilder) -> bool:
 
 
 def overdue_seconds(wire: WireSpec) -> float:
-    """Return how long polls may go unanswered, leaving time to report that within `timeoutSeconds`."""
+    """Return how long the aggregator may leave status polls unanswered before it is reported as silent.
+
+    This is a little less than `wire.timeoutSeconds`, so that the report appears within that timeout.
+    """
     return max(wire.timeout_seconds - _REPORT_SECONDS, _MIN_OVERDUE_SHARE * wire.timeout_seconds)
 
 
@@ -66,13 +80,16 @@ def durable(draft: PlanBuilder) -> bool:
 
 
 def has_durable_storage(draft: PlanBuilder) -> bool:
-    """Whether the owner of the checkpoints was started with storage that outlives it, or will be."""
+    """Whether the replica that writes the checkpoints has storage that outlives it.
+
+    If none has been started yet, the answer is for one that would be started now.
+    """
     started = draft.status.aggregator.durable
     return _durable_next(draft) if started is None else started
 
 
 def _durable_next(draft: PlanBuilder) -> bool:
-    """Whether checkpoints would outlive an aggregator or a chief that is started now."""
+    """Whether a replica that started now would write its checkpoints to storage that outlives it."""
     if draft.observed.durable is not None:
         return draft.observed.durable
     checkpoint = draft.spec.checkpoint
@@ -87,12 +104,19 @@ def start_replica(draft: PlanBuilder, id_: ReplicaId, reason: str) -> None:
 
 
 def can_restart(draft: PlanBuilder) -> bool:
-    """Whether all replicas can stop without losing the training progress."""
+    """Whether all replicas can stop without the job having to train again from the beginning.
+
+    That is so if its checkpoints are durable, or if it has completed no iteration yet.
+    """
     return durable(draft) or not draft.status.begun
 
 
 def _can_replace(draft: PlanBuilder) -> bool:
-    """Whether the current aggregator alone can stop without losing the training progress."""
+    """Whether the aggregator can be replaced without the job having to train again from the beginning.
+
+    That is so if the user's script holds the training state, the checkpoints are durable, or no iteration has
+    completed.
+    """
     return draft.kind.checkpoint_owner != "aggregator" or can_restart(draft)
 
 
@@ -157,7 +181,10 @@ def check_aggregator(draft: PlanBuilder) -> None:
 
 
 def mark_dismissed(draft: PlanBuilder) -> None:
-    """Record which workers were told to exit and have not joined the current aggregator after all."""
+    """Mark the workers that an aggregator has told to exit, so that their exits are not counted as crashes.
+
+    The mark is removed from a worker that joins the current aggregator instead of exiting.
+    """
     if draft.dismissed:
         draft.update(members=tuple(structs.replace(m, dismissed=True) for m in draft.status.members))
         return
@@ -182,7 +209,7 @@ def start_aggregator(draft: PlanBuilder) -> None:
 
 
 def stop_old_aggregators(draft: PlanBuilder) -> None:
-    """Stop the aggregators of earlier epochs, which the workers and the checkpoint directory reject."""
+    """Stop the aggregators that have been replaced. The workers and the checkpoint directory reject them."""
     # One that is replaced together with the chief is healthy, and gets time to complete the trace.
     chief = draft.status.chief
     grace = HANDOVER_SECONDS if chief is not None and not chief.seen else 0.0
@@ -192,7 +219,7 @@ def stop_old_aggregators(draft: PlanBuilder) -> None:
 
 
 def _has_handed_over(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether the aggregator has exited as it was asked to, and left nothing unsaved."""
+    """Whether an aggregator that was asked to move to another node has exited and left nothing unsaved."""
     if replica.exit is not ExitKind.ASKED or replica.exit_code != Exit.RESTART:
         return False
     if draft.kind.checkpoint_owner != "aggregator":
@@ -203,7 +230,11 @@ def _has_handed_over(draft: PlanBuilder, replica: Replica) -> bool:
 
 
 def _complete_move(draft: PlanBuilder, cause: str) -> None:
-    """Allocate the next epoch. A move is no failure, so it is not counted and has no backoff."""
+    """Allocate the next aggregator after the current one has exited in order to move to another node.
+
+    `cause` says why it moves, for the event. A move is not a failure, so it is not counted and has no
+    backoff.
+    """
     old = draft.aggregator_id
     allocate_epoch(draft)
     message = (
@@ -282,7 +313,11 @@ def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
 
 
 def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
-    """Replace a running aggregator that has stopped responding, if that is safe."""
+    """Replace a running aggregator that has not answered status polls for too long.
+
+    It is kept if its node is not ready and may recover, if it passes its readiness probe, or if the job would
+    have to train again from the beginning.
+    """
     name = name_of(replica.id)
     since = failures.track_silence(draft, replica.id, silent=draft.aggregator is None and draft.has_responded)
     if since is None:
@@ -303,7 +338,12 @@ def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
 
 
 def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> None:
-    """Count the aggregator's failure and allocate the next epoch, or fail the job at the backoff limit."""
+    """Count the aggregator's failure, and record its successor in the status.
+
+    `what` happened to it, such as "crashed", and the cause in `detail` go into the event. The job fails
+    instead if `backoffLimit` is exceeded, or if there is no checkpoint to resume from. A DDP job never fails
+    because of its aggregator.
+    """
     old = draft.aggregator_id
     draft.update_aggregator(iteration=max(draft.status.aggregator.iteration, draft.iteration))
     if not draft.kind.needs_aggregator:
@@ -327,7 +367,11 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
 
 
 def _describe_latest_checkpoint(draft: PlanBuilder) -> str:
-    """Name the checkpoint's iteration if later ones are missing, so that more is lost than usual."""
+    """Return the words for what a new aggregator resumes from, such as "the latest checkpoint".
+
+    If newer checkpoints could not be written, the text names the iteration of the last good one, and the
+    iterations that are lost.
+    """
     last = draft.last_aggregator_status or draft.status.progress
     if last is None or last.checkpoint_iteration is None:
         return "the beginning, as no checkpoint was reported"

@@ -28,7 +28,7 @@ _UNREACHABLE: Final = "node.kubernetes.io/unreachable"
 
 
 def update_desired(draft: PlanBuilder) -> None:
-    """Derive the desired state from the spec and the current workers and shards."""
+    """Update the desired state for the aggregator from the spec and the current workers and shards."""
     aggregation = draft.spec.aggregation
     members = tuple(DesiredMember(m.rank, m.attempt, m.candidate) for m in draft.status.members)
     current = draft.status.desired or Desired(
@@ -54,7 +54,10 @@ def update_desired(draft: PlanBuilder) -> None:
 
 
 def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:
-    """Return the spec's settings if they were edited while an aggregator that can apply them was running."""
+    """Return the settings to send to a running aggregator after the spec was edited.
+
+    The result is None if they have not been edited since it started, or if its version cannot apply them.
+    """
     agg = draft.aggregator
     current = draft.status.desired
     sent = current.settings if draft.has_responded and current is not None else None
@@ -68,10 +71,13 @@ def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:
 
 
 def _termination_notice(draft: PlanBuilder) -> str:
-    """Return the taints that announce a loss of training state, if this aggregator's version takes them.
+    """Return the node taints that threaten the training state, as a text for the aggregator.
 
-    SIGTERM may never follow: Karpenter does not evict a `do-not-disrupt` pod, even from a spot node, a
-    PodDisruptionBudget protects the shards, and a silent kubelet sends none.
+    The aggregator writes a checkpoint whenever this text changes to a new notice. It is empty if no state is
+    at risk, or if the aggregator's version does not support it.
+
+    Waiting for SIGTERM is not enough, as it may never come: Karpenter does not evict a `do-not-disrupt` pod,
+    even from a spot node, a PodDisruptionBudget protects the shards, and an unreachable kubelet sends none.
     """
     agg = draft.aggregator
     current = draft.status.desired
@@ -90,7 +96,11 @@ def _taint_of(replica: Replica) -> str:
 
 
 def _copies_of_state(draft: PlanBuilder) -> list[list[Replica]]:
-    """Return the replicas that have the aggregator's own state, and those that have each part."""
+    """Return, for each piece of the training state, the replicas that hold a copy of it.
+
+    The first list has only the aggregator, if it exists. If the aggregator writes the job's checkpoints, one
+    more list follows for each part of a sharded model, with the shards that hold that part.
+    """
     aggregator = draft.replicas.get(draft.aggregator_id)
     copies = [[] if aggregator is None else [aggregator]]
     if draft.kind.checkpoint_owner != "aggregator":
@@ -103,12 +113,16 @@ def _copies_of_state(draft: PlanBuilder) -> list[list[Replica]]:
 
 
 def is_removed_without_sigterm(replica: Replica) -> bool:
-    """Whether Kubernetes is deleting a pod whose kubelet cannot tell it so."""
+    """Whether Kubernetes is deleting a pod that gets no SIGTERM, because its node is unreachable or gone."""
     return replica.node_deleted or (replica.stopping and not replica.node_ready)
 
 
 def is_asked_to_leave(draft: PlanBuilder) -> bool:
-    """Whether the aggregator should save and exit, in place of a SIGTERM that cannot reach it."""
+    """Whether the aggregator must be asked to save and exit, because no SIGTERM will tell it to.
+
+    That is so if its pod is being deleted on a node that is unreachable or gone, provided that it still
+    responds and writes durable checkpoints.
+    """
     agg = draft.aggregator
     replica = draft.replicas.get(draft.aggregator_id)
     if agg is None or replica is None or agg.speaks < HANDOVER_VERSION:
@@ -141,7 +155,11 @@ def _is_waiting_for_pods(draft: PlanBuilder) -> bool:
 
 
 def request_shutdown(draft: PlanBuilder, *, suspend: bool = False, stop: bool = False) -> None:
-    """Ask the aggregator to suspend or stop, without changing its workers."""
+    """Ask the aggregator to shut down, without changing its list of workers.
+
+    `suspend` is for a job that is being suspended. With `stop`, the aggregator saves, tells the workers to
+    exit and exits itself, as after Ctrl-C. A flag that is already set stays set.
+    """
     old = draft.status.desired
     if old is not None:
         wanted = structs.replace(
@@ -151,13 +169,19 @@ def request_shutdown(draft: PlanBuilder, *, suspend: bool = False, stop: bool = 
 
 
 def report_outcome(draft: PlanBuilder, outcome: JobOutcome | None) -> None:
-    """Tell the aggregator of a DDP job how the job has ended."""
+    """Put a DDP job's success or failure into the desired state that is sent to its aggregator.
+
+    None clears the outcome, for a job that resumes.
+    """
     if draft.status.desired is not None:
         _set_desired(draft, structs.replace(draft.status.desired, outcome=outcome))
 
 
 def pass_on_progress(draft: PlanBuilder) -> None:
-    """Tell a DDP job's new aggregator, which has no checkpoint, how far its predecessor had counted."""
+    """Tell a DDP job's new aggregator how many iterations and examples its predecessor had counted.
+
+    It has no checkpoint from which to learn that.
+    """
     progress = draft.status.progress
     desired = draft.status.desired
     if progress is not None and desired is not None and not draft.has_responded:
@@ -165,13 +189,16 @@ def pass_on_progress(draft: PlanBuilder) -> None:
 
 
 def bump_generation(draft: PlanBuilder) -> None:
-    """Increment only the generation, so that a status that acknowledges it is newer than this plan."""
+    """Raise the generation of the aggregator's desired state without changing its content.
+
+    Any aggregator status that acknowledges the new generation is then known to be newer than this reconcile.
+    """
     if (old := draft.status.desired) is not None:
         draft.update(desired=structs.replace(old, generation=old.generation + 1))
 
 
 def send_desired(draft: PlanBuilder) -> None:
-    """Send the desired state until the current aggregator acknowledges it."""
+    """Send the aggregator its desired state (its workers and settings) until it acknowledges that."""
     desired = draft.status.desired
     agg = draft.aggregator
     if desired is None or agg is None or draft.desired_applied:
@@ -189,7 +216,10 @@ def send_desired(draft: PlanBuilder) -> None:
 
 
 def _set_desired(draft: PlanBuilder, wanted: Desired) -> None:
-    """Store the desired state, with a new generation if its content or the lease term has changed."""
+    """Store the desired state for the aggregator.
+
+    It gets a new generation if its content or the operator's leader election term has changed.
+    """
     old = draft.status.desired
     term = draft.observed.term
     if old is None:

@@ -16,7 +16,12 @@ _OUT_OF_SERVICE: Final = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecu
 
 
 def record_volume_holder(draft: PlanBuilder) -> None:
-    """Remember the unreachable node of a replaced aggregator or chief, until their successors run."""
+    """Record in the status the unreachable node of a replaced pod that mounts the checkpoint volume.
+
+    That pod ran the aggregator or the script's own optimizer. The volume may still be attached to the node,
+    which would explain why the new pod does not start. The record is cleared once the new pods run. `draft`
+    holds the observed pods and the status that this reconcile is building.
+    """
     current = [id_ for id_ in draft.intended() if id_.role in ROLES_WITH_CLAIM]
     pods = (pod for role in ROLES_WITH_CLAIM for pod in draft.running_replicas(role))
     node = next((pod.node for pod in pods if pod.id not in current and not pod.node_ready), "")
@@ -28,7 +33,11 @@ def record_volume_holder(draft: PlanBuilder) -> None:
 
 
 def describe_held_volume(draft: PlanBuilder, replica: Replica) -> str:
-    """Say which node holds a pending pod's volume, and what ends that; empty if no lost node does."""
+    """Say which unreachable node still has the pending pod `replica`'s volume, and how it gets released.
+
+    The node is read from the status in `draft`, the plan that this reconcile is building. The result is empty
+    if no such node holds the volume.
+    """
     holder = draft.status.volume_holder
     if holder is None or replica.id.role not in ROLES_WITH_CLAIM or replica.reason != FAILED_ATTACH:
         return ""

@@ -26,7 +26,8 @@ _LEAVING_CODES: Final[dict[int | None, str]] = {
     Exit.FENCED: "was rejected by the aggregator",
     Exit.UNAVAILABLE: "could not reach the aggregator",
 }
-"""The exit codes with which a chief leaves although its script has neither finished nor failed."""
+"""The exit codes with which the chief, the process that runs the script's optimizer, leaves although the
+script has neither finished nor failed. Each maps to the words for what happened."""
 
 
 def _chief(draft: PlanBuilder) -> ChiefIntent:
@@ -35,7 +36,10 @@ def _chief(draft: PlanBuilder) -> ChiefIntent:
 
 
 def allocate_chief(draft: PlanBuilder) -> None:
-    """Allocate the chief's next attempt and make it the current one."""
+    """Record a new chief, the process that runs the script's optimizer, in the job's status.
+
+    It gets the next attempt number, which tells it from its predecessors. A later step starts it.
+    """
     old = draft.status.chief
     history = draft.history(0, "chief")
     attempt = draft.next_attempt(0, "chief")
@@ -49,7 +53,10 @@ def allocate_chief(draft: PlanBuilder) -> None:
 
 
 def end_with_chief(draft: PlanBuilder) -> bool:
-    """Finish the job if the chief's script has ended. Return whether the decision must wait."""
+    """Let the job succeed or fail if the user's script has ended in the chief, which runs its optimizer.
+
+    Return True if the chief has exited, but the outcome must wait for the aggregator's final status.
+    """
     replica = draft.chief_replica
     if replica is None or replica.phase != "Exited" or not draft.status.active:
         return False
@@ -70,7 +77,10 @@ def _interrupted(replica: Replica) -> bool:
 
 
 def _script_failed(replica: Replica) -> bool:
-    """Whether the chief exited with an error of its own, which a restart would repeat."""
+    """Whether the user's script has failed in the chief, the process that runs its optimizer.
+
+    Only an error of the script's own counts, which a restart would repeat.
+    """
     if _interrupted(replica) or replica.exit is ExitKind.OUT_OF_MEMORY or has_unusable_gpu(replica):
         return False
     if replica.exit is ExitKind.PERMANENT:
@@ -123,7 +133,10 @@ def _awaits_final_status(draft: PlanBuilder, replica: Replica) -> bool:
 
 
 def check_chief(draft: PlanBuilder) -> None:
-    """Handle a loss or hang of the chief. This may fail the job."""
+    """Replace the chief, which runs the script's optimizer, if it has crashed, disappeared or hung.
+
+    This may fail the job instead. A job that has no chief yet gets its first one recorded in the status.
+    """
     if draft.status.chief is None:
         allocate_chief(draft)
         return
@@ -145,7 +158,12 @@ def check_chief(draft: PlanBuilder) -> None:
 
 
 def _record_progress(draft: PlanBuilder) -> None:
-    """Reset the backoff once the job has got further than before, and forget workers that have followed."""
+    """Reset the chief's failure counts once the job has trained far enough beyond its last failure.
+
+    The chief is the process that runs the script's optimizer. When it is replaced, the status lists the
+    workers that are expected to restart their scripts. This also removes from that list those that have
+    delivered a gradient to the new chief without a restart.
+    """
     chief = _chief(draft)
     agg = draft.aggregator
     if agg is None or not draft.chief_is_live:
@@ -182,7 +200,10 @@ def _handle_unusable_gpu(draft: PlanBuilder, replica: Replica) -> None:
 
 
 def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
-    """Replace a running chief that is frozen or that the aggregator has lost. A busy one has no deadline."""
+    """Replace the chief, which runs the script's optimizer, if it stays frozen or disconnected too long.
+
+    A chief that is connected but busy, for example evaluating, has no time limit.
+    """
     reported = draft.chief_status
     lost = reported is not None and reported.state == "Lost" and not draft.script_finished
     since = failures.track_silence(draft, replica.id, silent=lost or replica.frozen)
@@ -196,7 +217,11 @@ def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
 
 
 def _restart_scripts(draft: PlanBuilder) -> None:
-    """Restart every script with the new N. The backends refuse that, but may miss a short suspension."""
+    """Restart every copy of the user's script, as `aggregation.workers` (N) has changed.
+
+    Those are the workers and the chief, which runs the optimizer. The operator and `backupsync run` allow
+    that edit only while the job is suspended, but they may miss a short suspension.
+    """
     old = _chief(draft)
     workers = draft.spec.aggregation.workers
     _restart(draft)
@@ -213,7 +238,11 @@ def _restart_scripts(draft: PlanBuilder) -> None:
 
 
 def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> None:
-    """Count the chief's failure and allocate its next attempt, or fail the job at the backoff limit."""
+    """Count a failure of the chief, which runs the script's optimizer, and record a successor in the status.
+
+    `what` happened and the `detail` of its cause go into the messages, and `kind` tells a crash from a
+    disruption such as an eviction. If the crashes exceed `backoffLimit`, fail the job instead.
+    """
     old = _chief(draft)
     draft.update(chief=structs.replace(old, iteration=max(old.iteration, draft.iteration)))
     if not failures.record(draft, old.id, what, detail, kind):
@@ -228,7 +257,11 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
 
 
 def _restart(draft: PlanBuilder) -> None:
-    """Allocate the next chief, and a new aggregator unless the current one has had no chief."""
+    """Record in the job's status that the chief, which runs the script's optimizer, is to be replaced.
+
+    The aggregator is replaced too, if a chief has used it. The running workers are then expected to restart
+    their scripts for the new chief, and keep their pods.
+    """
     allocate_chief(draft)
     followers = (RestartIntent(rank=m.rank, attempt=m.attempt, start=m.starts) for m in draft.status.members)
     draft.update(chief=structs.replace(_chief(draft), followers=tuple(followers)))
@@ -239,7 +272,7 @@ def _restart(draft: PlanBuilder) -> None:
 
 
 def stop_old_chiefs(draft: PlanBuilder) -> None:
-    """Stop the chiefs that were replaced. One that can still run gets the time to save."""
+    """Stop any replaced chief (the process that runs the script's optimizer), giving it time to save."""
     for replica in draft.running_replicas("chief"):
         if replica.id != _chief(draft).id:
             grace = draft.spec.run_policy.suspend_grace_seconds
@@ -247,7 +280,11 @@ def stop_old_chiefs(draft: PlanBuilder) -> None:
 
 
 def start_chief(draft: PlanBuilder) -> None:
-    """Start the chief once its backoff has passed and the replicas that it replaces have exited."""
+    """Start the chief, the process that runs the script's optimizer, if it does not exist yet.
+
+    This waits until its restart backoff has passed, and the chiefs and aggregators that were replaced have
+    exited.
+    """
     chief = draft.status.chief
     if chief is None or chief.id in draft.replicas or aggregator_comes_first(draft):
         return
@@ -259,6 +296,10 @@ def start_chief(draft: PlanBuilder) -> None:
 
 
 def _predecessors(draft: PlanBuilder) -> list[ReplicaId]:
-    """Return the earlier chiefs that may still write, and the earlier aggregators that may still listen."""
+    """Return the replaced chiefs and aggregators that must exit before a new chief starts.
+
+    The chief is the process that runs the script's optimizer and saves its checkpoints. An old one may still
+    write them, and an old aggregator may still accept connections, unless its node is unreachable.
+    """
     aggregators = (r for r in draft.running_replicas("aggregator") if r.node_ready)
     return [r.id for r in (*draft.running_replicas("chief"), *aggregators) if r.id != draft.aggregator_id]

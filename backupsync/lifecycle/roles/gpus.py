@@ -18,7 +18,8 @@ from backupsync.spec import suggestions
 from backupsync.spec.pods import gpus_in
 
 _MAX_NODES: Final = 32
-"""At most this many nodes are remembered, to bound the size of the status and of each pod."""
+"""The most nodes without a usable GPU that are remembered, to bound the size of the status and of each
+pod."""
 
 
 def has_unusable_gpu(replica: Replica) -> bool:
@@ -48,7 +49,10 @@ def record_unusable_gpu(draft: PlanBuilder, replica: Replica) -> None:
 
 
 def fail_if_too_few_gpus(draft: PlanBuilder) -> None:
-    """Fail the job if the ranks that may still get a usable GPU cannot form a quorum."""
+    """Fail the job if too few workers for training remain that may still get a usable GPU.
+
+    A rank is given up once it has found no usable GPU more often than `backoffLimit` allows.
+    """
     aggregation = draft.spec.aggregation
     needed = draft.required_workers
     lacking = sum(_is_out_of_retries(draft, m) for m in draft.status.members if not m.candidate)
@@ -58,13 +62,19 @@ def fail_if_too_few_gpus(draft: PlanBuilder) -> None:
 
 
 def _is_out_of_retries(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether a rank has used up its retries. An attempt that is running may have found a usable GPU."""
+    """Whether a rank has found no usable GPU more often than backoffLimit allows.
+
+    It is false while the rank's current worker is running, as that one may have found a usable GPU.
+    """
     failures = draft.history(member.rank).gpu_failures
     return failures > draft.spec.run_policy.backoff_limit and not draft.is_running(member.id)
 
 
 def fail_without_gpu(draft: PlanBuilder, who: str) -> None:
-    """Fail the job because `who` has used up its retries."""
+    """Fail the job because no usable GPU was found in all attempts that backoffLimit allows.
+
+    `who` begins the failure message and says who found none, such as "the chief".
+    """
     limit = draft.spec.run_policy.backoff_limit
     message = (
         f"{who} found no usable GPU in {limit + 1} attempts (spec.runPolicy.backoffLimit is {limit}). Most "
@@ -74,7 +84,10 @@ def fail_without_gpu(draft: PlanBuilder, who: str) -> None:
 
 
 def describe_missing_gpus(draft: PlanBuilder) -> str:
-    """Return the latest GPU error if a rank or the chief has not trained since it had one; else empty."""
+    """Return the job's latest error about an unusable GPU, or an empty string if it is resolved.
+
+    It is resolved once every replica that could not use its GPU, or its successor, has trained since.
+    """
     histories = [draft.history(member.rank) for member in draft.status.members]
     if draft.status.chief is not None:
         histories.append(draft.status.chief.history)
@@ -88,7 +101,11 @@ def warn_of_idle_gpus(draft: PlanBuilder) -> None:
 
 
 def _warn_of_spread_under_karpenter(draft: PlanBuilder) -> None:
-    """Warn once. The warning stays while the workers have no nodes, or each lost node could repeat it."""
+    """Warn once that Karpenter may start a machine for each GPU worker, due to their default topology spread.
+
+    The warning is kept in the status even while no worker is on a Karpenter node. Otherwise its event could
+    be repeated after each lost node.
+    """
     if not draft.observed.spreads_gpu_workers:
         draft.remove_remark(reasons.SPREAD_ADDS_NODES)
     elif draft.observed.workers_on_karpenter:
@@ -113,7 +130,10 @@ def _warn_of_single_process(draft: PlanBuilder) -> None:
 
 
 def warn_of_shared_nodes(draft: PlanBuilder) -> None:
-    """Warn while GPU workers of a DDP job share a node. Judge only when all of them are scheduled."""
+    """Warn while GPU workers of a DDP job share a node, as NCCL then connects them through the network.
+
+    The check is made only once all workers are scheduled.
+    """
     workers = [draft.replicas.get(member.id) for member in draft.status.members]
     nodes = Counter(worker.node if worker else "" for worker in workers)
     if not nodes or "" in nodes:

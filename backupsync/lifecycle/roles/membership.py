@@ -47,7 +47,10 @@ def with_candidate(status: JobStatus, rank: int, avoid: tuple[str, ...] = ()) ->
 
 
 def with_restart(status: JobStatus, rank: int, start: int) -> JobStatus:
-    """Return `status` with an in-place restart requested. Raises ValueError if the rank has no worker."""
+    """Return `status` with a request that the process of worker `rank` restart in place.
+
+    `start` is the number of its in-place restarts so far. Raises ValueError if the rank has no worker.
+    """
     member = next((m for m in status.members if m.rank == rank and not m.candidate), None)
     if member is None:
         raise ValueError(f"rank {rank} has no worker to restart")
@@ -58,14 +61,21 @@ def with_restart(status: JobStatus, rank: int, start: int) -> JobStatus:
 
 
 def allocate_attempt(draft: PlanBuilder, rank: int) -> MemberIntent:
-    """Allocate the next attempt of `rank`. The caller adds it to the members."""
+    """Return a new worker for `rank`, with the next attempt number, and record that number as used.
+
+    The number tells a rank's successive workers apart. The caller adds the worker to `status.members`.
+    """
     attempt = draft.next_attempt(rank, "worker")
     draft.update_history(rank, attempts=attempt, commits_seen=0, lost_since=None, left_since=None)
     return MemberIntent(rank=rank, attempt=attempt)
 
 
 def replace_worker(draft: PlanBuilder, member: MemberIntent) -> MemberIntent:
-    """Replace `member` with its surge replica if it has one, otherwise with a new attempt."""
+    """Replace a worker in the status, and return its successor.
+
+    That is the replacement that was already started beside it, if there is one, and otherwise a new worker of
+    the same rank, which is yet to be started.
+    """
     candidate = next((m for m in draft.status.members if m.rank == member.rank and m.candidate), None)
     if candidate is None:
         successor = structs.replace(allocate_attempt(draft, member.rank), avoid=nodes_to_avoid(draft, member))
@@ -78,7 +88,10 @@ def replace_worker(draft: PlanBuilder, member: MemberIntent) -> MemberIntent:
 
 
 def give_way(draft: PlanBuilder, spare: MemberIntent, why: str) -> None:
-    """Stop a worker that training can do without, so that a pod of another role gets its room or quota."""
+    """Stop a worker that training can do without, so that a pod of another role gets its room or quota.
+
+    `why` completes the event's message "... is stopped because".
+    """
     if spare.candidate:
         draft.replace_member(spare)
     else:
@@ -101,7 +114,7 @@ def nodes_to_avoid(draft: PlanBuilder, member: MemberIntent) -> tuple[str, ...]:
 
 
 def drop_surplus(draft: PlanBuilder) -> None:
-    """Remove the highest ranks after N + b has shrunk."""
+    """Remove from the status all workers of rank `workers + backupWorkers` or more, after a scale-down."""
     total = draft.spec.aggregation.total
     surplus = [m for m in draft.status.members if m.rank >= total]
     for member in surplus:
@@ -110,7 +123,7 @@ def drop_surplus(draft: PlanBuilder) -> None:
 
 
 def fill_ranks(draft: PlanBuilder) -> None:
-    """Allocate a worker for every rank below N + b that has none."""
+    """Add a new worker to the status for every rank below `workers + backupWorkers` that has none."""
     taken = {m.rank for m in draft.status.members if not m.candidate}
     for rank in range(draft.spec.aggregation.total):
         if rank not in taken:
@@ -121,7 +134,10 @@ def fill_ranks(draft: PlanBuilder) -> None:
 
 
 def promote_candidates(draft: PlanBuilder) -> None:
-    """Promote each surge replica that the aggregator has promoted after its first complete gradient."""
+    """Make each replacement that has taken over from a worker the current worker of its rank.
+
+    The aggregator lets a replacement take over after its first complete gradient.
+    """
     if draft.aggregator is None:
         return
     for candidate in [m for m in draft.status.members if m.candidate]:
@@ -135,14 +151,17 @@ def promote_candidates(draft: PlanBuilder) -> None:
 
 
 def promote(draft: PlanBuilder, old: MemberIntent) -> None:
-    """Replace a worker whose surge replica has taken over."""
+    """Remove the worker `old` in favour of the replacement that has taken over, and emit an event."""
     successor = replace_worker(draft, old).id
     message = f"{name_of(successor)} has replaced attempt {old.attempt}"
     draft.emit_event("Normal", reasons.CANDIDATE_PROMOTED, message)
 
 
 def clear_finished_restarts(draft: PlanBuilder) -> None:
-    """Remove restart requests that are complete, or whose worker is gone."""
+    """Remove from the status the requests to restart a worker in place that are done or obsolete.
+
+    A request is obsolete if its worker no longer belongs to the job.
+    """
     agg = draft.aggregator
     starts = {} if agg is None else {(m.rank, m.attempt): m.start for m in agg.members}
     members = {(m.rank, m.attempt) for m in draft.status.members}
@@ -195,7 +214,11 @@ def finds_nodes_full(pod: Replica) -> bool:
 
 
 def _all_workers_have_nodes(draft: PlanBuilder) -> bool:
-    """Whether a gate holds no worker back, so that it belongs to a queue of single pods and not to a gang."""
+    """Whether every worker pod has been scheduled.
+
+    If so, a scheduling gate on a shard comes from a queue that admits single pods, and not from gang
+    scheduling.
+    """
     return all(pod.node for pod in draft.running_replicas("worker"))
 
 
@@ -220,7 +243,10 @@ def aggregator_comes_first(draft: PlanBuilder) -> bool:
 
 
 def stop_unwanted(draft: PlanBuilder) -> None:
-    """Stop replicas that are no longer members. A removed rank waits until the aggregator has released it."""
+    """Stop the workers that have been replaced, or removed by scaling down.
+
+    One that was scaled away keeps running until the aggregator has removed it from its list of workers.
+    """
     wanted = {member.id for member in draft.status.members}
     for replica in draft.running_replicas("worker"):
         if replica.id in wanted:
@@ -260,7 +286,7 @@ def prune_exited_pods(draft: PlanBuilder) -> None:
 
 
 def start(draft: PlanBuilder, intent: MemberIntent | ShardIntent) -> None:
-    """Start a worker or a shard."""
+    """Add an action to the plan that starts a worker or a shard, with the reason for that start."""
     reason = f"it replaces the previous {intent.id.role}"
     if isinstance(intent, MemberIntent) and intent.starts:
         reason = "it was asked to restart in place"

@@ -45,7 +45,9 @@ _NO_CLASS: Final = (
 )
 _HOST_PORTS: Final = "with hostNetwork, pods use the node's ports, so each node fits only"
 OVER_QUOTA_SECONDS = 20.0
-"""How long the aggregator, the chief or a shard must be over quota before each spare worker is stopped."""
+"""How long a ResourceQuota must have refused one of a job's pods other than a worker, such as the aggregator,
+before a worker that training can do without is stopped to free quota. The same pause precedes each further
+stop."""
 
 
 class PendingPod(NamedTuple):
@@ -53,14 +55,14 @@ class PendingPod(NamedTuple):
 
     name: str
     reason: reasons.Reason
-    """CamelCase; empty during a normal start."""
+    """Why the pod is pending, in CamelCase; empty during a normal start."""
     message: str
     pod: str = ""
     created: float | None = None
 
     @property
     def cause(self) -> str:
-        """Its reason, with the message if there is one."""
+        """The text `reason: message` on why the pod is pending, or only the reason if it has no message."""
         return f"{self.reason}: {self.message}" if self.message else self.reason
 
     def __str__(self) -> str:
@@ -68,7 +70,10 @@ class PendingPod(NamedTuple):
 
 
 def list_pending(draft: PlanBuilder) -> list[PendingPod]:
-    """Return the replicas that have not started and the rejected objects, those with a reason first."""
+    """Return the replicas that have not started, and the objects that the API server has rejected.
+
+    Those with a known reason come before those that are starting normally.
+    """
     return _by_severity(_hide_transient_reason(draft, pod) for pod in _not_started(draft))
 
 
@@ -104,15 +109,17 @@ def _not_started(draft: PlanBuilder) -> list[PendingPod]:
 
 
 def _straggler_replacements(draft: PlanBuilder) -> set[ReplicaId]:
-    """Return the new pods of the slow workers that the break-even rule is replacing."""
+    """Return the IDs of the new pods that replace slow workers under the straggler rule BreakEven."""
     slow_attempts = {f.rank: f.attempt for f in follow_ups_in_progress(draft.status.stragglers)}
     return {m.id for m in draft.status.members if m.id.attempt > slow_attempts.get(m.rank, m.id.attempt)}
 
 
 def _waits_only_for_replacements(draft: PlanBuilder) -> bool:
-    """Whether all that training lacks is the room that slow pods have given up. That must not fail a job.
+    """Whether a DDP job waits only for new pods that replace slow ones, and some still have no node.
 
-    It happens with placeholders, and if an earlier version has deleted a slow pod first.
+    That wait must not fail the job, which has given up the slow pods by choice. A slow pod is gone before its
+    replacement has a node if sleeping placeholder pods have reserved room for the replacement, or if an
+    earlier version of the operator has deleted it.
     """
     if not draft.spec.is_ddp:  # any other job gives up only the pods that it can do without
         return False
@@ -159,7 +166,10 @@ def _is_usual(pod: PendingPod) -> bool:
 
 
 def describe_pending(pending: list[PendingPod]) -> str:
-    """Describe the pending replicas in one line, grouping those with the same reason and message."""
+    """Describe the pending replicas in one line, grouping those with the same reason and message.
+
+    Those that are starting normally are mentioned only if no replica has a reason to report.
+    """
     reported = [pod for pod in pending if pod.reason]
     if not reported:
         return _describe_starting(pending)
@@ -229,9 +239,10 @@ def watch_pending(draft: PlanBuilder) -> None:
 
 
 def _seconds_to_begin_with_fewer(draft: PlanBuilder) -> float:
-    """Return how much later the pending deadline ends for a job that may not need its pending workers.
+    """Return the seconds to add to `pendingDeadlineSeconds` if the job may begin with fewer than N workers.
 
-    Such a job first waits for them, and its shards are created only afterwards.
+    Such a job first waits `belowQuorum.deadlineSeconds` for all N, and only then creates its parameter server
+    shards. For any other job, the result is 0.
     """
     if not draft.may_redistribute:
         return 0.0
@@ -244,12 +255,19 @@ def _seconds_to_begin_with_fewer(draft: PlanBuilder) -> float:
 
 
 def may_be_rejected(draft: PlanBuilder) -> bool:
-    """Whether a missing replica may have been rejected before this backend started."""
+    """Whether a pod is missing, and the newly started operator has not yet tried to create it.
+
+    The API server may have rejected that pod before the operator started.
+    """
     return draft.observed.untried and any(id_ not in draft.replicas for id_ in draft.intended())
 
 
 def below_quorum(draft: PlanBuilder) -> bool:
-    """Whether fewer workers are live than an iteration needs, or not the one that has the remaining data."""
+    """Whether training lacks workers: fewer are live than an iteration needs.
+
+    It is also true if the aggregator does not respond, or if only a missing worker can read the remaining
+    data.
+    """
     agg = draft.aggregator
     if agg is None or awaits_data_shard(draft):
         return True
@@ -260,13 +278,21 @@ def below_quorum(draft: PlanBuilder) -> bool:
 
 
 def awaits_data_shard(draft: PlanBuilder) -> bool:
-    """Whether enough workers are live, but the rest of the data is in a data shard that cannot move."""
+    """Whether training waits for one missing worker, although enough workers are live.
+
+    The remaining data is then in that worker's part of a streamed dataset, which no other worker can take
+    over. `draft` is the current reconcile's plan, which has the aggregator's status.
+    """
     agg = draft.aggregator
     return agg is not None and agg.reason == reasons.BELOW_QUORUM and agg.live_workers >= draft.quorum
 
 
 def lacks_replicas(draft: PlanBuilder) -> bool:
-    """Whether training lacks the aggregator, a running chief, a shard or workers."""
+    """Whether the job cannot train, for lack of its aggregator, enough workers, a shard or its chief.
+
+    A shard serves a part of the parameters, and the chief runs the script's optimizer. Not every job has
+    them.
+    """
     no_chief = draft.status.chief is not None and not draft.is_running(draft.status.chief.id)
     return below_quorum(draft) or no_chief or bool(draft.missing_shards)
 
@@ -304,7 +330,11 @@ def aggregator_over_quota(rejection: Rejection) -> bool:
 
 
 def free_quota_for_aggregator(draft: PlanBuilder) -> None:
-    """Stop one spare worker at a time while a quota rejects a replica of another role."""
+    """Stop workers to free quota if a ResourceQuota rejects one of the job's other pods.
+
+    Those are the aggregator, the parameter server shards, and the chief, which runs the script's optimizer.
+    Only workers that training can do without are stopped, one at a time.
+    """
     since = draft.status.pending_since
     refused = {rejection.replica for rejection in filter(aggregator_over_quota, draft.observed.rejections)}
     needed = [id_ for id_ in draft.needed() if id_ in refused and id_ not in draft.replicas]

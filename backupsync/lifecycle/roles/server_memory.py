@@ -18,7 +18,11 @@ _POD_NAMES: Final = {"aggregator": "the aggregator", "shard": "a shard"}
 
 
 def check_server_memory(draft: PlanBuilder) -> None:
-    """Record what the current aggregator says is needed, and warn while a pod has less."""
+    """Record the aggregator's estimate of the memory that it and the shards need.
+
+    Warn while the pod of the aggregator or of a shard has less memory than that, unless the model adds very
+    little to their base memory.
+    """
     needs = _reported_needs(draft)
     if needs is None:
         return
@@ -62,7 +66,10 @@ def was_killed_for_memory(replica: Replica) -> bool:
 
 
 def _reported_needs(draft: PlanBuilder) -> MemoryNeeds | None:
-    """An aggregator that is killed before it is polled leaves the values in its termination message."""
+    """Return the aggregator's estimate of the memory that it and the shards need, or None.
+
+    If the aggregator was killed before its status was read, the estimate comes from its termination message.
+    """
     status = draft.last_aggregator_status
     if status is not None and status.memory_needs is not None:
         return status.memory_needs
@@ -91,7 +98,10 @@ def _remedy(needs: MemoryNeeds) -> str:
 
 
 def _set_warning(draft: PlanBuilder, warning: Remark | None) -> None:
-    """Keep the warning in the status, and emit an event only if its values are new."""
+    """Store the warning about too little memory in the status, or remove it if `warning` is None.
+
+    An event is emitted only if the recommended values are new.
+    """
     remarks = draft.status.remarks
     if warning is None:
         draft.remove_remark(reasons.MEMORY_TOO_LOW)

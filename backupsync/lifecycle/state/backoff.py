@@ -12,30 +12,44 @@ from backupsync.moves import RESTART_BACKOFF
 
 POD_SECONDS = 10.0
 POD_CAP_SECONDS = 300.0
-"""Pods back off like those of a Job, since each start costs the scheduler, kubelet and registry work."""
+"""The longest delay before a crashed pod is replaced. Pods back off like those of a Kubernetes Job, since
+each start costs work for the scheduler, the kubelet and the registry."""
 RESET_SECONDS = 600.0
 RESET_GRADIENTS = 10
-"""Training that resets the crash count. One gradient is not enough: a program may crash after each."""
+"""The gradients that a replica must complete, besides training for `RESET_SECONDS`, before its crash count is
+reset. One is not enough, because a program may crash after each."""
 RESET_RULE = f"{RESET_SECONDS / 60:g} minutes of training with at least {RESET_GRADIENTS} gradients"
 FailureKind = Literal["crash", "loss", "eviction"]
-"""The kind of a failure. Only crashes count against `backoffLimit`; a loss is any other disruption."""
+"""The kind of a replica's failure. Only a "crash" counts against `backoffLimit`. A "loss" is any disruption
+other than an eviction, such as a deleted pod or a lost node."""
 _RANK = attrgetter("rank")
 
 
 def restart_delay(crashes: int, losses: int, *, pods: bool) -> float:
-    """Return the restart delay in seconds. For pods, crashes alone give 0, 10, 20, 40, ... 300."""
+    """Return the seconds before a restart, after so many crashes and disruptions (`losses`).
+
+    For pods, successive crashes without disruptions give 0, 10, 20, 40 and so on, up to 300.
+    """
     delay = RESTART_BACKOFF.after_tries(crashes + losses)
     pod_backoff = RESTART_BACKOFF._replace(first_seconds=POD_SECONDS, longest_seconds=POD_CAP_SECONDS)
     return max(delay, pod_backoff.after_tries(crashes)) if pods else delay
 
 
 def delay_after(history: RankHistory, *, pods: bool) -> float:
-    """Return the restart delay after these failures. One that is not counted as a crash delays like one."""
+    """Return the seconds before a replica with this failure history is restarted.
+
+    Failures to start delay it as crashes do, even if they are not counted as crashes. `pods` selects the
+    backoff for pods, which is longer than that for local processes.
+    """
     return restart_delay(max(history.crashes, history.start_failures), history.losses, pods=pods)
 
 
 def count_progress(history: RankHistory, now: float, gradients: int) -> RankHistory:
-    """Forget the disruptions of a replica that is training, and its crashes once it has trained enough."""
+    """Return the failure history of a replica that is training at the time `now`, with due resets made.
+
+    The count of disruptions is reset at once. That of crashes is reset after `RESET_SECONDS` of training, if
+    `gradients`, the number since the last crash, has reached `RESET_GRADIENTS`.
+    """
     since = now if history.trained_since is None else history.trained_since
     if history.crashes and (now < since + RESET_SECONDS or gradients < RESET_GRADIENTS):
         return structs.replace(history, losses=0, trained_since=since)
@@ -43,7 +57,7 @@ def count_progress(history: RankHistory, now: float, gradients: int) -> RankHist
 
 
 def history_of(status: JobStatus, rank: int, role: Role = "worker") -> RankHistory:
-    """Return the history of a role's `rank`, which is empty if it never had a replica."""
+    """Return the failure history of a role's `rank`, which is empty if it never had a replica."""
     if role == "aggregator":
         return status.aggregator.history
     if role == "chief":
@@ -59,12 +73,12 @@ def history_of(status: JobStatus, rank: int, role: Role = "worker") -> RankHisto
 def with_history(
     status: JobStatus, rank: int, role: Role = "worker", **changes: Unpack[RankHistoryChanges]
 ) -> JobStatus:
-    """Return `status` with fields of the history of a role's `rank` replaced."""
+    """Return `status` with fields replaced in the failure history of a role's `rank`."""
     return with_rank(status, structs.replace(history_of(status, rank, role), **changes), role)
 
 
 def with_rank(status: JobStatus, changed: RankHistory, role: Role = "worker") -> JobStatus:
-    """Return `status` with one history of `role` added or replaced."""
+    """Return `status` with `changed` stored as the failure history of its rank in `role`."""
     match role:
         case "aggregator":
             return structs.replace(status, aggregator=structs.replace(status.aggregator, history=changed))
@@ -78,14 +92,18 @@ def with_rank(status: JobStatus, changed: RankHistory, role: Role = "worker") ->
 
 
 def _with_entry(histories: tuple[RankHistory, ...], changed: RankHistory) -> tuple[RankHistory, ...]:
-    """Add or replace one of the histories, which are ordered by rank."""
+    """Return `histories`, which are ordered by rank, with the entry for `changed.rank` set to `changed`."""
     before = histories[: bisect_left(histories, changed.rank, key=_RANK)]
     after = histories[bisect_right(histories, changed.rank, key=_RANK) :]
     return (*before, changed, *after)
 
 
 def map_histories(status: JobStatus, change: Callable[[RankHistory], RankHistory]) -> JobStatus:
-    """Apply `change` to the histories of all ranks, all shards, the chief and the aggregator."""
+    """Return `status` with `change` applied to every failure history.
+
+    Those are the histories of all worker ranks, all shards, the aggregator, and the chief, which runs the
+    script's optimizer.
+    """
     ranks = tuple(map(change, status.ranks))
     shards = tuple(map(change, status.shard_histories))
     chief = status.chief
@@ -96,7 +114,10 @@ def map_histories(status: JobStatus, change: Callable[[RankHistory], RankHistory
 
 
 def count_failure(history: RankHistory, kind: FailureKind, now: float, *, pods: bool) -> RankHistory:
-    """Count one failure and set the backoff before the next start."""
+    """Return a replica's failure history with one more failure, and the backoff before its next start.
+
+    `pods` selects the backoff for pods, which is longer than that for local processes.
+    """
     if kind == "crash":
         history = structs.replace(
             history,
@@ -113,7 +134,10 @@ def count_failure(history: RankHistory, kind: FailureKind, now: float, *, pods: 
 
 
 def reset_backoff(history: RankHistory) -> RankHistory:
-    """Reset the crash count and the backoff, but keep the totals."""
+    """Return a replica's failure history without its restart delay and its counts of recent failures.
+
+    The totals over the job's lifetime are kept.
+    """
     return structs.replace(
         history,
         crashes=0,

@@ -35,7 +35,10 @@ def name_of(replica: ReplicaId) -> str:
 
 
 def truncate_middle(text: str, longest: int) -> str:
-    """Cut the middle out of `text` to fit `longest` characters. The start says who, and the end says why."""
+    """Cut the middle out of `text`, so that it fits in `longest` characters.
+
+    Both ends are kept, because a failure message names the replica first and the cause last.
+    """
     if len(text) <= longest:
         return text
     first_line, _, rest = text.partition("\n")
@@ -54,18 +57,22 @@ def truncate_middle(text: str, longest: int) -> str:
 
 
 def summarize_cause(message: str) -> str:
-    """Shorten a failure's message for the job's status. The cause comes first, except in a traceback."""
+    """Shorten a failure's message to its first and last line, to fit in the job's status.
+
+    A single line is cut at its end, because it gives the cause first. A traceback is cut in the middle,
+    because it gives the cause last.
+    """
     cut = truncate_middle if "\n" in message.strip() else shorten
     return cut(first_and_last_line(message), _CAUSE_LENGTH)
 
 
 def describe_size(workers: int, backups: int) -> str:
-    """Describe N and b: `2 workers and 1 backup worker`."""
+    """Describe a job's size, as in `2 workers and 1 backup worker`."""
     return f"{format_count(workers, 'worker')} and {format_count(backups, 'backup worker')}"
 
 
 def describe_lost_node(replica: Replica) -> str:
-    """Say what has become of the node of a replica that is lost with it."""
+    """Say whether a replica's lost node was removed or is unreachable."""
     return f"node {replica.node} {'was removed' if replica.node_deleted else 'is unreachable'}"
 
 
@@ -75,7 +82,11 @@ def on_node(node: str) -> str:
 
 
 def describe_exit(replica: Replica, memory_advice: str = SMALLER_BATCH) -> str:
-    """Return the end of a replica's termination message, prefixed with the signal or OOM kill, if any."""
+    """Say why a replica has exited, for an event or a failure message.
+
+    The text is the end of its termination message, with the signal or OOM kill, if any. `memory_advice` is
+    the remedy for a worker that has run out of memory.
+    """
     text = replica.message.strip()[-MESSAGE_LIMIT:]
     if replica.container:  # an init container failed, so advice about the program would mislead
         return text if text.startswith(replica.container) else f"{replica.container}: {text}"
@@ -99,7 +110,10 @@ def describe_exit(replica: Replica, memory_advice: str = SMALLER_BATCH) -> str:
 
 
 def memory_remedy(replica: Replica, worker_advice: str) -> str:
-    """Say what helps a replica that has run out of memory, with its pod's limit if it has one."""
+    """Return advice for a replica that has run out of memory, naming its memory limit if it has one.
+
+    `worker_advice` says how to lower the memory use if the replica is a worker.
+    """
     role = replica.id.role
     more_memory = "give it more memory"
     if limit := replica.memory.limit:
@@ -108,13 +122,19 @@ def memory_remedy(replica: Replica, worker_advice: str) -> str:
 
 
 def location_first(stack: str) -> str:
-    """Repeat the last line of a hung program's stack at the top, as event lists show only the first line."""
+    """Return a hung program's stack trace with its last line, which says where it is, repeated at the top.
+
+    Lists of events show only the first line. Any other text is returned unchanged.
+    """
     *before, last = stack.splitlines() or [""]
     return f"{last}\n{stack}" if before and last.startswith(HANG_PREFIXES) else stack
 
 
 def explain(lines: Iterable[str | Action], shutdown_request: str = SAVE_AND_EXIT) -> tuple[str, ...]:
-    """Return a plan's notes and actions as lines, in order and without duplicates."""
+    """Return the notes and actions of one reconcile as lines of text, in order and without duplicates.
+
+    `shutdown_request` is the wording for what an aggregator does when it is told to suspend or stop.
+    """
     merged: list[str | Action] = []
     for _, group in groupby(lines, _merge_key):
         merged.extend(_merge_lines(list(group)))
@@ -122,7 +142,10 @@ def explain(lines: Iterable[str | Action], shutdown_request: str = SAVE_AND_EXIT
 
 
 def _merge_key(line: str | Action) -> object:
-    """Return the key by which consecutive lines are merged."""
+    """Return the key by which consecutive notes and actions of a reconcile are merged into one line.
+
+    Starts or stops of workers or shards share a key if they differ only in the rank.
+    """
     if isinstance(line, Start | Stop) and line.replica.role in ("shard", "worker"):
         return type(line), line.replica.role, line.replica.attempt, line.reason
     return line
@@ -184,7 +207,10 @@ def _describe_action(line: str | Action, shutdown_request: str) -> str:
 
 
 def can_detect(settings: StragglerSpec, total: int, applied: StragglerRule = StragglerRule.THRESHOLD) -> bool:
-    """Return whether `total` workers are enough to compare each with its peers, under the `applied` rule."""
+    """Return whether `total` workers are enough for the straggler rule `applied` to find a slow one.
+
+    The rule BreakEven needs one other worker to compare with, and Threshold needs `settings.minimum_peers`.
+    """
     peers_needed = 1 if applied is StragglerRule.BREAK_EVEN else settings.minimum_peers
     return total > peers_needed
 

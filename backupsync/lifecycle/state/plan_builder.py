@@ -44,7 +44,8 @@ from backupsync.stragglers import Assessment
 from backupsync.stragglers.surges import abandon
 
 BUSY_CHIEF_SECONDS = 10.0
-"""A chief that is busy for longer is probably evaluating or saving."""
+"""How long the workers may wait for the chief, the process that runs the script's optimizer, before it is
+assumed to be evaluating or saving."""
 # Action order: the aggregator releases a rank before its replica stops, and stops free capacity for starts.
 _ORDER: tuple[type[Action], ...] = (EmitEvent, SendDesired, Stop, Start, Delete)
 _CONDITIONS = get_args(ConditionType)
@@ -64,10 +65,12 @@ def with_condition(
 
 
 class PlanBuilder:
-    """A plan under construction. It never leaves `plan`, so the planner stays a pure function.
+    """Collects the status, the actions and the explanation of one plan, and answers questions about the job.
 
-    `observed` is fixed, whereas each step sees the `status` that the steps before it have written. The
-    "current" aggregator, chief or worker is the attempt in that status, whose replica may not exist yet.
+    `plan`, the pure function that decides which of a job's pods to start and stop, creates one per call and
+    passes it to every step as `draft`. It never leaves that call, so it needs no lock. `observed` is fixed,
+    whereas each step sees the `status` that the steps before it have written. A "current" replica, such as
+    the current aggregator, is the one that this status names, and its pod may not exist yet.
     """
 
     def __init__(
@@ -95,19 +98,23 @@ class PlanBuilder:
 
     @property
     def get_model_command(self) -> str:
-        """The command that downloads this job's model."""
+        """The command line with which a user downloads this job's model."""
         name = self.job.metadata.name
         namespace = self.job.metadata.namespace or "default"
         return f"backupsync {self.kind.download_command} {name} -n {namespace}"
 
     @property
     def iteration(self) -> int:
-        """The latest known iteration."""
+        """The latest training iteration that an aggregator has reported; 0 if none has."""
         return 0 if self.status.progress is None else self.status.progress.iteration
 
     @property
     def required_workers(self) -> int:
-        """The number of workers with which training can begin."""
+        """The fewest workers with which training can begin now.
+
+        That is N, or N + b in a DDP job. It can be lower if `belowQuorum.policy` lets the job train with
+        fewer.
+        """
         aggregation = self.spec.aggregation
         if not self.kind.needs_aggregator:
             return aggregation.total
@@ -118,9 +125,11 @@ class PlanBuilder:
 
     @property
     def may_redistribute(self) -> bool:
-        """Whether the policy is Redistribute, and no aggregator has found that the workers cannot follow it.
+        """Whether the job may train with fewer than N workers by dividing the work among those it has.
 
-        This holds while no aggregator runs, and while a new one still waits for N workers.
+        That needs `belowQuorum.policy: Redistribute`. With that policy it is true unless an aggregator that
+        is training reports that the workers cannot divide the work. So it is true while no aggregator runs,
+        and while a new one still waits for N workers.
         """
         if not self.spec.aggregation.redistributes:
             return False
@@ -139,7 +148,7 @@ class PlanBuilder:
 
     @property
     def quorum(self) -> int:
-        """The number of live workers with which the latest aggregator trains."""
+        """The number of live workers needed to train, as last reported by an aggregator; N if none has."""
         progress = self.status.progress
         reported = 0 if progress is None else progress.fewest_workers or progress.required
         return reported or self.spec.aggregation.workers
@@ -152,17 +161,20 @@ class PlanBuilder:
 
     @property
     def chief_replica(self) -> Replica | None:
-        """The current chief's replica, if it exists."""
+        """The pod or process of the chief, which runs the script's own optimizer; None if there is none."""
         return None if self.status.chief is None else self.replicas.get(self.status.chief.id)
 
     @property
     def chief_status(self) -> ChiefStatus | None:
-        """The chief as the current aggregator reports it; None until one has connected."""
+        """What the current aggregator reports about the chief, which runs the script's own optimizer.
+
+        It is None until a chief has connected, and while the aggregator does not respond.
+        """
         return None if self.aggregator is None else self.aggregator.chief
 
     @property
     def chief_is_live(self) -> bool:
-        """Whether the current aggregator is connected to the current chief."""
+        """Whether the aggregator is connected to the current chief, which runs the script's optimizer."""
         chief = self.status.chief
         reported = self.chief_status
         if chief is None or reported is None:
@@ -171,20 +183,30 @@ class PlanBuilder:
 
     @property
     def awaits_chief(self) -> bool:
-        """Whether the aggregator has no chief to train with. It may then list no workers."""
+        """Whether training waits for the chief to connect or to reach its next training step.
+
+        The chief is the copy of the user's script that runs the optimizer. The aggregator's status may list
+        no workers during this wait.
+        """
         if self.status.chief is None or self.aggregator is None or self.script_finished:
             return False
         return self.aggregator.reason == WAITING_FOR_CHIEF or not self.chief_is_live
 
     @property
     def paused_by_chief(self) -> bool:
-        """Whether workers cannot deliver gradients because the chief is missing, evaluating or saving."""
+        """Whether workers cannot deliver gradients because the chief is missing, evaluating or saving.
+
+        The chief runs the script's optimizer, so no update happens without it.
+        """
         reported = self.chief_status
         return self.awaits_chief or (reported is not None and reported.busy_seconds > BUSY_CHIEF_SECONDS)
 
     @property
     def script_finished(self) -> bool:
-        """Whether the chief has told the current aggregator that its script has finished."""
+        """Whether the chief's script has finished, according to the current aggregator.
+
+        The chief is the process that runs the script's optimizer. It is false for a job without one.
+        """
         progress = self.status.progress
         reported = progress is not None and progress.phase == "Succeeded"
         return self.status.chief is not None and reported and self.has_responded
@@ -196,7 +218,10 @@ class PlanBuilder:
 
     @property
     def aggregator(self) -> AggregatorStatus | None:
-        """The current aggregator's status. A status from an earlier epoch is ignored."""
+        """The current aggregator's status; None if it does not respond.
+
+        A status from an earlier aggregator is ignored.
+        """
         agg = self.observed.aggregator
         return agg if agg is not None and agg.epoch == self.status.aggregator.attempt else None
 
@@ -207,7 +232,7 @@ class PlanBuilder:
 
     @property
     def last_aggregator_status(self) -> AggregatorStatus | None:
-        """The current aggregator's status, or its final status if it has exited."""
+        """The current aggregator's status, or its final one if it has exited; None if there is neither."""
         replica = self.replicas.get(self.aggregator_id)
         final = None if replica is None or replica.phase != "Exited" else replica.final
         if final is not None and final.epoch == self.status.aggregator.attempt:
@@ -215,11 +240,15 @@ class PlanBuilder:
         return self.aggregator
 
     def report_on(self, worker: MemberIntent | ReplicaId) -> MemberStatus | None:
-        """Return what the current aggregator reports about this attempt of a worker, if it lists it."""
+        """Return what the current aggregator reports about a worker.
+
+        The result is None if the aggregator does not respond, or does not list this very worker. A
+        predecessor or successor with the same rank does not count.
+        """
         return None if self.aggregator is None else self._worker_reports.get((worker.rank, worker.attempt))
 
     def state_of(self, worker: MemberIntent | ReplicaId) -> str:
-        """Return the state in that report, such as Live, Lost or Fenced; empty if there is none."""
+        """Return the state that the aggregator reports for a worker, such as Live or Lost; empty if none."""
         report = self.report_on(worker)
         return "" if report is None else report.state
 
@@ -230,14 +259,14 @@ class PlanBuilder:
 
     @property
     def desired_applied(self) -> bool:
-        """Whether the current aggregator has applied the desired state."""
+        """Whether the current aggregator has acknowledged the latest worker list and settings sent to it."""
         desired = self.status.desired
         agg = self.aggregator
         return agg is not None and desired is not None and agg.applied >= desired.order
 
     @property
     def dismissed(self) -> bool:
-        """Whether the current aggregator has finished and told its workers to exit."""
+        """Whether the current aggregator has ended or suspended training, and told its workers to exit."""
         replica = self.replicas.get(self.aggregator_id)
         progress = self.status.progress
         if self.last_aggregator_status is not None and self.last_aggregator_status.reason == TERMINATED:
@@ -255,12 +284,12 @@ class PlanBuilder:
         return progress is not None and progress.epoch == self.status.aggregator.attempt
 
     def running_replicas(self, role: Role) -> list[Replica]:
-        """Return the replicas of `role` that have not exited, ordered by rank and attempt."""
+        """Return the replicas of `role` that have not exited, ordered by rank, then oldest first."""
         alive = (r for r in self.replicas.values() if r.id.role == role and r.phase != "Exited")
         return sorted(alive, key=lambda replica: replica.id)
 
     def replicas_of(self, workers: Iterable[MemberIntent]) -> list[Replica]:
-        """Return the replicas of these workers, as far as they exist."""
+        """Return the observed pods or processes of these workers, leaving out those that have none."""
         return [self.replicas[worker.id] for worker in workers if worker.id in self.replicas]
 
     def is_running(self, id_: ReplicaId) -> bool:
@@ -269,25 +298,35 @@ class PlanBuilder:
         return replica is not None and replica.phase == "Running"
 
     def intended(self, *, candidates: bool = True) -> list[ReplicaId]:
-        """Return the replicas that should exist: the aggregator, the chief, the shards and the workers."""
+        """Return the IDs of all of the job's pods or processes that should exist, according to its status.
+
+        With `candidates=False`, replacements that have not taken over yet are left out.
+        """
         chief = () if self.status.chief is None else (self.status.chief.id,)
         shards = (s.id for s in self.status.shards if candidates or not s.candidate)
         workers = (m.id for m in self.status.workers if candidates or not m.candidate)
         return [self.aggregator_id, *chief, *shards, *workers]
 
     def needed(self) -> list[ReplicaId]:
-        """Return the intended replicas for which training may be waiting."""
+        """Return the IDs of the replicas that should exist and whose absence may hold up training.
+
+        This leaves out replacements that have not taken over. It also leaves out all shards while training
+        could continue without one, because another would take over its weights.
+        """
         return [id_ for id_ in self.intended(candidates=False) if id_.role != "shard" or not self.fails_over]
 
     @property
     def fails_over(self) -> bool:
-        """Whether the current aggregator has every part of the model served, even if shards are lost."""
+        """Whether the job's shards can take over from each other, and none of the weights are lost.
+
+        It is false while the aggregator does not respond.
+        """
         agg = self.aggregator
         return agg is not None and bool(agg.parts) and agg.reason != SHARD_LOST
 
     @property
     def current_shards(self) -> list[ShardIntent]:
-        """The shard of each index, without candidates."""
+        """The parameter server shards that should exist, except replacements that have not taken over yet."""
         return [shard for shard in self.status.shards if not shard.candidate]
 
     @property
@@ -302,12 +341,18 @@ class PlanBuilder:
 
     @property
     def aggregator_has_shards(self) -> bool:
-        """Whether the current aggregator responds, and has not given up the last copy of any part."""
+        """Whether the aggregator responds, and has not lost any weights through the loss of a shard.
+
+        It can also be true in a job without shards.
+        """
         return self.aggregator is not None and self.aggregator.reason != SHARD_LOST
 
     @property
     def silent_shards(self) -> list[ReplicaId]:
-        """The shards that are silent, while the current aggregator waits for a last copy among them."""
+        """The unresponsive shards for which the current aggregator is holding up training.
+
+        It waits only if one of them has the last copy of a part of the model. Otherwise the list is empty.
+        """
         silence = None if self.aggregator is None else self.aggregator.shard_silence
         if silence is None or silence.has_ended or not self.aggregator_has_shards:
             return []
@@ -315,7 +360,7 @@ class PlanBuilder:
 
     @property
     def missing_shards(self) -> list[int]:
-        """The indexes for which the current aggregator has no shard that answers, so that it cannot train."""
+        """The indexes of the parameter server shards that hold up training because they do not respond."""
         if self.silent_shards:
             return sorted({shard.rank for shard in self.silent_shards})
         if self.fails_over:
@@ -324,7 +369,10 @@ class PlanBuilder:
         return [shard.index for shard in self.current_shards if shard.index not in connected]
 
     def may_hold_state(self, shard: ReplicaId) -> bool:
-        """Whether removing the shard could cost the iterations since the latest checkpoint."""
+        """Whether a shard may hold weights or optimizer state that training still uses.
+
+        Removing it could then cost the iterations since the latest checkpoint.
+        """
         if not self.is_running(self.aggregator_id):
             return False
         if self.aggregator is None:
@@ -332,51 +380,61 @@ class PlanBuilder:
         return self.aggregator_has_shards and self.shard_states.get(shard) in ("Live", "Leaving")
 
     def set_shard(self, shard: ShardIntent) -> None:
-        """Add or replace the shard with this index and attempt."""
+        """Add `shard` to the status's list of shards that should exist, or update its entry there.
+
+        A shard and its replacement have the same index, but separate entries.
+        """
         self.remove_shard(shard)
         self.update(shards=tuple(sorted((*self.status.shards, shard), key=lambda s: (s.index, s.attempt))))
 
     def remove_shard(self, shard: ShardIntent) -> None:
-        """Remove the shard with this index and attempt."""
+        """Remove `shard` from the status's list of shards that should exist.
+
+        A predecessor or replacement with the same index stays listed.
+        """
         self.update(shards=tuple(other for other in self.status.shards if other.id != shard.id))
 
     @takes_fields_of(JobStatus)
     def update(self, **changes: Any) -> None:
-        """Replace fields of the status."""
+        """Replace fields of the job status that this plan will store."""
         self.status = structs.replace(self.status, **changes)
 
     @takes_fields_of(AggregatorIntent)
     def update_aggregator(self, **changes: Any) -> None:
-        """Replace fields of the aggregator's stored state."""
+        """Replace fields of `status.aggregator`, the job status's record of its latest aggregator."""
         self.update(aggregator=structs.replace(self.status.aggregator, **changes))
 
     def history(self, rank: int, role: Role = "worker") -> RankHistory:
-        """Return the history of a role's `rank`."""
+        """Return the failure counts and timers of a role's `rank`, which carry over to its replacements."""
         return history_of(self.status, rank, role)
 
     def update_history(self, rank: int, role: Role = "worker", **changes: Unpack[RankHistoryChanges]) -> None:
-        """Replace fields of the history of a role's `rank`."""
+        """Replace fields of the stored failure counts and timers of a role's `rank`."""
         self.status = with_history(self.status, rank, role, **changes)
 
     def next_attempt(self, rank: int, role: Role) -> int:
-        """Return an attempt above all that were allocated or are observed for a role's `rank`."""
+        """Return an unused attempt number for a new replica of a role's `rank`.
+
+        That number tells a replica from those that it replaces. It is above all that were allocated or are
+        observed.
+        """
         last = self.aggregator_id.attempt if role == "aggregator" else self.history(rank, role).attempts
         observed = [id_.attempt for id_ in self.replicas if id_.rank == rank and id_.role == role]
         return max([last, *observed]) + 1
 
     def replace_member(self, old: MemberIntent, *new: MemberIntent) -> None:
-        """Replace the worker `old` with `new`, or remove it."""
+        """Replace the worker `old` in the status with those in `new`, or remove it if none is given."""
         kept = (m for m in self.status.members if m != old)
         self.update(members=tuple(sorted((*kept, *new), key=lambda m: (m.rank, m.attempt))))
 
     def find_condition(self, kind: ConditionType) -> JobCondition | None:
-        """Return a condition, if it is set."""
+        """Return the job's condition of the type `kind`, or None if it is not set."""
         return next((c for c in self.status.conditions if c.type == kind), None)
 
     def condition(
         self, kind: ConditionType, value: ConditionStatus, reason: reasons.Reason, message: str = ""
     ) -> None:
-        """Set a condition."""
+        """Set the condition of the type `kind` in the job status that this reconcile will store."""
         wanted = JobCondition(type=kind, status=value, reason=reason, message=message)
         self.update(conditions=with_condition(self.status.conditions, wanted, self.now))
 
@@ -385,13 +443,16 @@ class PlanBuilder:
         self.update(conditions=tuple(c for c in self.status.conditions if c.type != kind))
 
     def warn_once(self, remark: reasons.Remark) -> None:
-        """Keep a warning in the status and emit it as an event, unless the status has one with its reason."""
+        """Add the warning `remark` to the job's status, and emit it as an event.
+
+        Does nothing if the status already has a warning with the same `reason`.
+        """
         if all(earlier.reason != remark.reason for earlier in self.status.remarks):
             self.set_remark(remark)
             self.emit_event("Warning", remark.reason, remark.message)
 
     def set_remark(self, remark: reasons.Remark) -> None:
-        """Keep a warning in the status, in place of an earlier one with its reason."""
+        """Add the warning `remark` to the job's status, replacing any that has the same `reason`."""
         self.remove_remark(remark.reason)
         self.update(remarks=(*self.status.remarks, remark))
 
@@ -400,12 +461,12 @@ class PlanBuilder:
         self.update(remarks=tuple(remark for remark in self.status.remarks if remark.reason != reason))
 
     def note(self, text: str) -> None:
-        """Add a line to the explanation."""
+        """Add a line to the plan's explanation of its decisions."""
         self._explanation.append(text)
 
     @property
     def is_empty(self) -> bool:
-        """Whether the plan has no actions or notes so far."""
+        """Whether this reconcile has planned no action, and added no note to its explanation, so far."""
         return not self._explanation
 
     def requeue_at(self, at: float) -> None:
@@ -419,16 +480,20 @@ class PlanBuilder:
         return self.now < at
 
     def add_action(self, action: Action) -> None:
-        """Add an action, and its reason to the explanation."""
+        """Plan an action, such as starting a pod, and add its reason to the explanation of this reconcile."""
         self._actions.append(action)
         self._explanation.append(action)
 
     def starts(self, role: Role) -> bool:
-        """Whether the plan starts a replica of `role`."""
+        """Whether this reconcile has so far planned to start a pod or process of `role`."""
         return any(isinstance(action, Start) and action.replica.role == role for action in self._actions)
 
     def stop(self, replica: Replica, reason: str, grace_seconds: float = STOP_GRACE_SECONDS) -> None:
-        """Stop `replica` unless it is already terminating. Force-delete it if its node is lost."""
+        """Plan to stop the pod or process `replica`, unless it is already terminating.
+
+        `reason` goes into the plan's explanation. A pod on a lost node is force-deleted, even if it is
+        terminating.
+        """
         if any(isinstance(a, Stop) and a.replica == replica.id for a in self._actions):
             return
         if replica.node_lost:
@@ -439,7 +504,11 @@ class PlanBuilder:
             self.add_action(Stop(replica.id, reason, grace_seconds))
 
     def stop_sidecars(self, replica: Replica, reason: str) -> None:
-        """End a pod in which only sidecars still run. If its container has failed, keep it for its log."""
+        """Plan to end a pod in which only sidecars still run. `reason` goes into the plan's explanation.
+
+        The pod is kept for its log if its main container has failed, its node is ready, and it is not already
+        terminating. Otherwise it is deleted.
+        """
         has_failed = replica.exit in (ExitKind.RETRYABLE, ExitKind.PERMANENT, ExitKind.OUT_OF_MEMORY)
         if has_failed and replica.node_ready and not replica.stopping:
             self.add_action(Stop(replica.id, reason, STOP_GRACE_SECONDS, keep_pod=True))
@@ -447,7 +516,10 @@ class PlanBuilder:
             self.stop(replica, reason)
 
     def emit_event(self, kind: Literal["Normal", "Warning"], reason: reasons.Reason, message: str) -> None:
-        """Emit an event. Call this only on transitions."""
+        """Plan to emit a Kubernetes-style event for the job.
+
+        Call this only when something changes, or every reconcile would repeat the event.
+        """
         self.add_action(EmitEvent(kind, reason, message))
 
     def succeed(self, reason: reasons.Reason, message: str) -> None:
@@ -479,14 +551,14 @@ class PlanBuilder:
         self.condition("Failed" if phase == "Succeeded" else "Succeeded", "False", reasons.FINISHED)
 
     def clear_members(self) -> None:
-        """Remove all workers and shards, and all restarts, migrations and remediations in progress."""
+        """Remove all workers and shards from the status, with any restart or replacement in progress."""
         history = abandon(self.status.stragglers, self.now)
         self.update(members=(), shards=(), restarts=(), moves=(), stragglers=history)
         self.update(pending_since=None, quota_wait=None)  # the job no longer waits for them
         self.update(group=structs.replace(self.status.group, replacement=None, downtime=None))
 
     def plan(self) -> Plan:
-        """Return the plan, with its actions in execution order."""
+        """Return the result of this reconcile: the new status, and the actions in execution order."""
         ordered = sorted(self._actions, key=lambda action: _ORDER.index(type(action)))
         requeue = None if self._requeue_at is None else max(0.0, self._requeue_at - self.now)
         return Plan(
@@ -499,38 +571,49 @@ class PlanBuilder:
 
 
 class SuspensionSteps(NamedTuple):
-    """The parts of a suspension that depend on who saves the job's progress."""
+    """The functions for suspending a job, which differ with the kind of process that saves its checkpoint."""
 
     announce: Callable[[PlanBuilder, str], None]
-    """Emits the event that starts it, given its cause."""
+    """Emits the event that says that the job is being suspended, given the cause of the suspension."""
     wait: Callable[[PlanBuilder, float], None]
-    """Runs in each plan, given the time of the start, until it calls `finish_suspending`."""
+    """Advances a job's suspension, given the Unix time at which that began. It is called in each reconcile
+    until it calls `finish_suspending`."""
     message: str
-    """The message of the Suspended condition until then."""
+    """The message of the Suspended condition while the job suspends."""
     allowed: Callable[[PlanBuilder], bool]
-    """Whether the job may be suspended. A stop by the user and an eviction by a queue do not ask."""
+    """Returns whether the job may be suspended, which it may not if it could not resume. The answer is
+    ignored if the user stops the job or a queue evicts it."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobKind:
-    """What depends on who holds the training state. The defaults apply when the aggregator does."""
+    """The reconcile steps and messages that differ between the three kinds of job.
+
+    The kinds differ in who holds the training state: the aggregator, a chief (a copy of the script that runs
+    the optimizer), or the workers of a DDP job. The defaults are for the first kind.
+    """
 
     reconcile: Callable[[PlanBuilder], None]
-    """Runs the steps that end, suspend or run the job."""
+    """Decides, in each reconcile of a job of this kind, which actions finish it, suspend it or keep it
+    training."""
     checkpoint_owner: Role = "aggregator"
     """The role that holds the training state and writes the checkpoints."""
     keeps_checkpoints: Callable[[PlanBuilder], bool]
-    """Whether a new owner could resume from the checkpoints."""
+    """Returns whether training could resume from the checkpoints if the replica that writes them were
+    replaced."""
     cannot_train: Callable[[PlanBuilder], bool]
     """Whether a replica that training needs is missing."""
     readiness: Callable[[PlanBuilder], ConditionValue | None]
-    """Returns the condition Ready of a job that should train, or None to keep the last one."""
+    """Returns the value of the Ready condition for a job that should be training, or None to leave the
+    condition as it is."""
     suspension: SuspensionSteps
     needs_aggregator: bool = True
-    """Whether the aggregator's failures can fail the job."""
+    """Whether training needs the aggregator, so that its failures can fail the job. It is False for a DDP
+    job."""
     # The other fields are parts of messages.
     aggregator_origin: str = ""
-    """What a new aggregator resumes from, if not from a checkpoint."""
+    """The words in the event about a restarted aggregator that say what it resumes from, such as the
+    parameters held by the process that runs the script's optimizer; empty if it resumes from a checkpoint."""
     why_aggregator_left: str = "was asked to exit by something other than BackupSync"
     shutdown_request: str = SAVE_AND_EXIT
     download_command: str = "get-model"

@@ -17,33 +17,42 @@ DRAIN_SECONDS = 10.0
 
 
 class Start(Struct, frozen=True, tag=True):
-    """Create the process or pod unless it is running. One that exited with code 75 is restarted in place."""
+    """A planned action: create a replica's process or pod, unless it is running.
+
+    A local process that has exited with code 75, which asks for a restart, is started again as the same
+    replica, not as a replacement.
+    """
 
     replica: ReplicaId
     reason: str
 
 
 class Stop(Struct, frozen=True, tag=True):
-    """Terminate the process or pod, and kill it after the grace period, which counts from the first Stop."""
+    """A planned action: terminate a replica's process or pod, and kill it after a grace period.
+
+    If several plans stop the same replica, the grace period counts from the first of them.
+    """
 
     replica: ReplicaId
     reason: str
     grace_seconds: float = STOP_GRACE_SECONDS
     force: bool = False
-    """Delete a pod on a lost node without waiting for confirmation, even if it is already terminating."""
+    """Whether to force-delete the pod, even if it is already terminating. It is set for a pod on a lost node,
+    where no kubelet would confirm the deletion."""
     keep_pod: bool = False
-    """End the pod's containers, within the pod's own grace period, but keep the pod for its log."""
+    """Whether to end only the pod's containers, within the pod's own grace period, and keep the pod for its
+    log."""
 
 
 class SendDesired(Struct, frozen=True, tag=True):
-    """Send the complete desired state to the aggregator."""
+    """A planned action: send the aggregator the job's complete desired state, such as its workers."""
 
     desired: Desired
     reason: str
 
 
 class EmitEvent(Struct, frozen=True, tag=True):
-    """Emit an event for the job."""
+    """A planned action: emit an event for the job."""
 
     kind: Literal["Normal", "Warning"]
     reason: reasons.Reason
@@ -51,7 +60,7 @@ class EmitEvent(Struct, frozen=True, tag=True):
 
 
 class Delete(Struct, frozen=True, tag=True):
-    """Delete the finished job and everything of it that is not retained."""
+    """A planned action: delete the finished job, and those of its resources that are not retained."""
 
     reason: str
 
@@ -60,13 +69,16 @@ Action = Start | Stop | SendDesired | EmitEvent | Delete
 
 
 class Plan(Struct, frozen=True, kw_only=True):
-    """The result of a reconcile: persist `status` first, then execute `actions`."""
+    """What one reconcile has decided for a job: its new `status`, and `actions` such as starting a pod.
+
+    The status must be persisted before the actions are executed.
+    """
 
     actions: tuple[Action, ...]
     status: JobStatus
     requeue_after: float | None = None
     """Seconds until the next reconcile; None to wait for a change."""
     explanation: tuple[str, ...] = field(default_factory=tuple)
-    """One line per decision, including decisions not to act."""
+    """The decisions of one reconcile in words, one line each, including decisions not to act."""
     assessment: Assessment | None = None
     """The result of straggler detection; None if it did not run."""

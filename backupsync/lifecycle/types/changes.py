@@ -10,14 +10,18 @@ _First = TypeVar("_First")
 def takes_fields_of(
     _struct: Callable[_Fields, object],
 ) -> Callable[[Callable[[_First], None]], Callable[Concatenate[_First, _Fields], None]]:
-    """Declare that a function's `**changes` are the fields of a struct, all of which have defaults."""
+    """Return a decorator that tells mypy that a function's `**changes` are the fields of `_struct`.
+
+    All of those fields must have defaults. At run time, the decorator changes nothing.
+    """
     return lambda function: cast("Callable[..., None]", function)
 
 
 class RankHistoryChanges(TypedDict, total=False):
-    """New values for fields of `RankHistory`, except its rank, which has no default and never changes.
+    """Keyword arguments that give new values for the fields of `RankHistory`.
 
-    A test keeps the two equal.
+    `rank` is left out, because it has no default and never changes. A test checks that the two classes have
+    the same fields otherwise.
     """
 
     attempts: int

@@ -13,11 +13,15 @@ from backupsync.stragglers import Samples
 
 Role = Literal["aggregator", "chief", "shard", "worker"]
 NODE_RESTARTED = "NodeRestarted"
-"""The `disruption` of a replica whose node went down without warning and is back."""
+"""The value of `Replica.disruption` for a pod that has ended because its node went down without warning, and
+has since come back."""
 
 
 class ReplicaId(Struct, frozen=True, order=True):
-    """Identifies one process or pod by role, rank and attempt. A shard's rank is its index."""
+    """Identifies one process or pod by role, rank and attempt.
+
+    The attempt is a number that rises with each replacement. A shard's rank is its index.
+    """
 
     role: Role
     rank: int
@@ -25,45 +29,55 @@ class ReplicaId(Struct, frozen=True, order=True):
 
 
 class Replica(Struct, frozen=True, kw_only=True):
-    """The observed state of a process or pod."""
+    """The observed state of one of a job's processes or pods.
+
+    The code that decides what to start and stop may quote the termination or pending `message`, but never
+    searches its text. It decides by the properties that classify the message, such as `facts`.
+    """
 
     id: ReplicaId
     phase: Literal["Pending", "Running", "Exited"]
     exit: ExitKind | None = None
     exit_code: int | None = None
     message: str = ""
-    """The termination message (such as the user's traceback), or why it is pending."""
+    """The termination message (such as the user's traceback), or why the replica is pending."""
     reason: str = ""
-    """CamelCase reason for the message, such as Unschedulable, ImagePullBackOff or Evicted."""
+    """The CamelCase reason why the replica is pending or has ended, such as Unschedulable, ImagePullBackOff
+    or Evicted."""
     starts: int = 0
     stopping: bool = False
-    """It is already terminating, so the planner does not stop it again."""
+    """Whether the replica is already terminating, so that it need not be stopped again."""
     disruption: str = ""
-    """CamelCase reason for an external termination (eviction, preemption, node shutdown)."""
+    """The CamelCase reason for an external termination, such as an eviction, a preemption or a node shutdown;
+    empty if there was none."""
     lingers: bool = False
-    """It has exited, but sidecars keep its pod running."""
+    """Whether the replica has exited, but sidecars keep its pod running."""
     ready: bool | None = None
-    """The result of the kubelet's probe; None without a probe."""
+    """Whether the pod passes its readiness probe; None if it has no probe."""
     node: str = ""
-    """Empty for a process, and for a pod that is not scheduled yet."""
+    """The node's name; empty for a process, and for a pod that is not scheduled yet."""
     node_ready: bool = True
     node_lost: bool = False
-    """Its node has been unreachable for longer than nodeLostGraceSeconds, or was deleted."""
+    """Whether the replica's node has been unreachable for longer than nodeLostGraceSeconds, or was
+    deleted."""
     node_deleted: bool = False
-    """The backend has seen its Node, which has been deleted since."""
+    """Whether the Node object of the replica's node has been deleted since the operator saw it."""
     notice: str = ""
-    """Key of the taint that announces its node's termination, if any."""
+    """The key of the taint that announces that the replica's node will be removed; empty if there is none."""
     frozen: bool = False
-    """A signal has kept its process stopped for a long time (local processes only)."""
+    """Whether a signal, such as SIGSTOP, has kept the process stopped for at least 30 seconds (local
+    processes only)."""
     final: AggregatorStatus | None = None
-    """The final status that an exited aggregator left behind."""
+    """The final status that an exited aggregator left behind; None if it left none, and for any other
+    replica."""
     pod: str = ""
     """The pod's name; empty for a process."""
     created: float | None = None
     container: str = ""
-    """The init container that blocks it or has failed, such as `init container fetch`."""
+    """The init container that blocks the pod or has failed, such as `init container fetch`; empty if there is
+    none."""
     broken_sidecars: tuple[str, ...] = ()
-    """Sidecars that are not running while it is, each with a reason."""
+    """Sidecars that are not running while the main container is, each with a reason."""
     cpu_limit: str = ""
     """The CPU limit of an aggregator's container, such as `500m`; empty if it has none."""
     memory: ContainerMemory = ContainerMemory()
@@ -95,47 +109,60 @@ class Rejection(Struct, frozen=True, kw_only=True):
 
 
 class Observed(Struct, frozen=True, kw_only=True):
-    """Everything that a backend observes in one reconcile.
+    """Everything that the operator or `backupsync run` observes of a job in one reconcile.
 
-    An exited replica must be reported until the plan drops it. Otherwise it counts as having disappeared.
+    It is the input of the planner, the pure function that decides what to start and stop. A replica that has
+    exited must stay listed until the planner no longer expects it, or it is taken to have disappeared.
     """
 
     replicas: tuple[Replica, ...] = ()
     removed: tuple[Replica, ...] = ()
-    """The last state of replicas that were stopped and removed, perhaps before a plan saw their exit."""
+    """The last state of replicas that were stopped and removed, perhaps before a reconcile saw them exit."""
     placeholders: tuple[Placeholder, ...] = ()
     aggregator: AggregatorStatus | None = None
-    """The running aggregator's latest status, if it responds."""
+    """The running aggregator's latest status; None if it does not respond."""
     last_answer: AggregatorStatus | None = None
-    """The latest status of any aggregator, which may have arrived since the last plan and before a crash."""
+    """The latest status that any of the job's aggregators has returned; None if there is none. It may have
+    arrived after the last reconcile, from an aggregator that has crashed since."""
     awaits_first_poll: bool = False
-    """The backend has only just begun to poll the aggregator, so a missing status says nothing yet."""
+    """Whether polling of the aggregator's status has only just begun, so that a missing status does not yet
+    mean that the aggregator is down."""
     aggregator_overdue: bool = False
-    """It has not responded for `overdue_seconds`, so `aggregator` is old if it is set. Affects only Ready."""
+    """Whether the aggregator has left its status polls unanswered for `overdue_seconds`. The status in the
+    field `aggregator`, if there is one, is then out of date. This does not cause the aggregator to be
+    replaced."""
     stop_requested: bool = False
-    """The user pressed Ctrl-C."""
+    """Whether the user has pressed Ctrl-C."""
     held: str = ""
-    """The queue's reason for holding the job back; empty if it may run."""
+    """Why the job's queue (Kueue) does not admit it; empty if the job may run."""
     evicted: bool = False
-    """The queue has revoked the job's quota, so the job must stop even if it loses its progress."""
+    """Whether the job's Kueue queue has revoked its quota, so that the job must stop even if it loses its
+    progress."""
     quota: bool = False
-    """A queue has reserved quota for exactly the job's workers and shards."""
+    """Whether a Kueue queue has reserved quota for exactly the job's workers and shards. This is not about a
+    ResourceQuota."""
     term: int = 0
-    """Term of the operator's lease; always 0 for the local backend."""
+    """The operator's leader election term, from its Lease; always 0 in a local run."""
     pods: bool = False
-    """Replicas are pods: cleanPodPolicy applies, and a new aggregator need not wait for the old address."""
+    """Whether the replicas are pods rather than local processes. With pods, cleanPodPolicy applies, and a new
+    aggregator need not wait for the old one to release its address."""
     durable: bool | None = None
-    """Whether checkpoints outlive the aggregator, or the chief if any; None to derive it from the spec."""
+    """Whether the checkpoints survive the loss of the process that writes them. That is the aggregator or,
+    with `program.chief`, the copy of the script that runs the optimizer. None means that this is derived from
+    the spec."""
     shared_storage: bool = False
-    """The aggregator writes to storage that is known to be reachable from other nodes."""
+    """Whether the aggregator writes to storage that is known to be reachable from other nodes."""
     place: str = ""
-    """A description of where checkpoints are stored, for the Accepted condition."""
+    """A description of where checkpoints are stored, for the message of the condition `Accepted` in the job's
+    status."""
     losing: str = ""
-    """Why the existing checkpoints will be lost despite the spec; normally empty."""
+    """Why the job's existing checkpoints will be lost although its spec asks for durable storage, for example
+    because its PVC is being deleted. Normally empty."""
     resume_advice: str = ""
-    """How to continue the job if it fails; empty if that is impossible, and for the local backend."""
+    """Advice on how to resume the job from its checkpoint, which is added to the message if the job fails.
+    Empty if the job cannot be resumed, and in a local run."""
     rejections: tuple[Rejection, ...] = ()
-    """Objects that could not be created on the last try."""
+    """The job's objects that the API server refused when the operator last tried to create them."""
     namespace: NamespaceJobs = NamespaceJobs()
     """The jobs with which this one may share a ResourceQuota."""
     samples: Samples | None = None

@@ -11,47 +11,58 @@ from msgspec import Struct
 from backupsync.formatting import list_names
 
 RETRY_SECONDS: Final = (15.0, 30.0, 60.0, 120.0)
-"""The pauses after consecutive failed tries; the last one repeats. They matter only if the quota is raised or
-pods of other workloads end, which the operator cannot see. Each try creates and deletes pods."""
+"""The pauses after a job's consecutive failed tries to fit its pods into a ResourceQuota; the last pause
+repeats. A job retries at once when another BackupSyncJob frees quota. So these timers matter only if the
+quota is raised or pods of other workloads end, which the operator cannot see. Each try creates and deletes
+pods."""
 TERMINATION_SECONDS: Final = 60.0
-"""How long the next try waits for pods that were given back. A pod on a lost node may never disappear."""
+"""After a job has failed to fit a ResourceQuota and deleted its pods, how long the next try waits for those
+pods to disappear. A pod on a lost node may never do so."""
 HEAD_START_SECONDS: Final = 10.0
-"""How long freed quota is left to a job that has trained and lacks pods. It retries twice in this time."""
+"""How long freed ResourceQuota is reserved for a job that has already trained and lacks pods, before jobs
+that have not started may try. Such a job retries its pods twice in this time."""
 RESTART_SECONDS: Final = 600.0
-"""How long no job tries while one that has trained is replacing pods. That covers a long save and the longest
-restart backoff, and keeps a job that is stuck from blocking the namespace."""
+"""The longest time for which jobs that wait for a ResourceQuota hold back while a job that has already
+trained replaces its pods. It covers a long save and the longest restart backoff, and keeps a job that is
+stuck from blocking the namespace."""
 
 
 class QuotaWait(Struct, frozen=True, kw_only=True):
     """The state of a job that has never trained and does not fit a ResourceQuota yet."""
 
     refusal: str
-    """The API server's latest message, which names the quota."""
+    """The API server's latest message that a pod exceeds a ResourceQuota. It names that quota."""
     demand: str
-    """A digest of what the job needs. Jobs with the same digest fit under the same conditions."""
+    """A digest of the job's pod counts and resources. Jobs with the same digest fit a ResourceQuota under the
+    same conditions."""
     since: float
-    """When its current try began, or its last one ended."""
+    """The Unix time at which the job's current try to create its pods began, or its last one ended."""
     trying: bool = False
-    """It may create pods now."""
+    """Whether the job is now creating its pods to see if they fit the ResourceQuota. It is False while the
+    job waits, without pods, for its next try."""
     failed_tries: int = 0
     freed_at: float | None = None
-    """`NamespaceJobs.freed_at` at the end of its last try; None if it has yet to make a complete one."""
+    """When quota had last been freed in the namespace (`NamespaceJobs.freed_at`), as of the end of the job's
+    last try to create its pods. None if the job has yet to complete a try."""
     includes_shards: bool = False
-    """The workers have fitted and the shards have not, so a try creates both together."""
+    """Whether the job's workers have fitted into the quota but its shards have not. Each further try then
+    creates workers and shards together."""
 
 
 class NamespaceJob(Struct, frozen=True, kw_only=True):
-    """What other jobs need to know about a job."""
+    """A summary of one job, from which the jobs of a namespace decide who may use a ResourceQuota next."""
 
     name: str
     created: float
     pods: int = 0
-    """The number of its pods that count against a quota: those that have not ended."""
+    """The number of the job's pods that count against a quota: those that have not ended."""
     wait: QuotaWait | None = None
     interrupted: bool = False
-    """It has trained, and cannot continue because a pod is refused. It keeps its other pods."""
+    """Whether the job has trained, and cannot continue because one of its pods is refused. It keeps its other
+    pods, and is the first to be offered freed quota."""
     restarting_since: float | None = None
-    """Since when it has trained but lacks workers, whose quota is free until their pods are created."""
+    """The Unix time since which a job that has already trained lacks worker pods; None if it lacks none.
+    Their quota is unused until the new pods are created."""
 
     @property
     def seniority(self) -> tuple[float, str]:
@@ -63,39 +74,53 @@ class NamespaceJobs(Struct, frozen=True, kw_only=True):
     """The jobs with which a job may share a ResourceQuota."""
 
     created: float = 0.0
-    """When the job itself was created."""
+    """The Unix time at which the job that is being reconciled was created. It shows which of the namespace's
+    other jobs are older, and so come first for a ResourceQuota."""
     others: tuple[NamespaceJob, ...] = ()
     freed_at: float = 0.0
-    """When a job last gave up pods, other than after a failed try."""
+    """The Unix time at which a job in the namespace last freed quota by giving up pods. Pods that a job
+    deletes after a failed try to fit the quota do not count."""
     pod_ended_at: float = 0.0
-    """The same, including the pods of failed tries."""
+    """The Unix time at which a job in the namespace last gave up pods, including pods that it deleted after a
+    failed try to fit the quota."""
 
 
 def has_new_chance(wait: QuotaWait, namespace: NamespaceJobs) -> bool:
-    """Whether a job has not made a complete try since quota was last freed."""
+    """Whether quota has been freed since a job that waits for a ResourceQuota last tried to fit.
+
+    It is also true for a job that has not completed any try to create its pods.
+    """
     return wait.freed_at != namespace.freed_at
 
 
 def retry_at(wait: QuotaWait, namespace: NamespaceJobs) -> float:
-    """Return the Unix time from which a job wants to try again; 0 if it has a new chance."""
+    """Return the Unix time from which a job that waits for a ResourceQuota wants to try again.
+
+    It is 0, meaning at once, if the job has not completed a try since quota was last freed.
+    """
     if has_new_chance(wait, namespace):
         return 0.0
     return wait.since + RETRY_SECONDS[min(wait.failed_tries, len(RETRY_SECONDS)) - 1]
 
 
 def occupies_quota(job: NamespaceJob, now: float) -> bool:
-    """Whether a waiting job is trying, or the pods of its last try are still terminating."""
+    """Whether a job that waits for a ResourceQuota is using some of it at the moment.
+
+    That is so while it tries to create its pods, and for at most `TERMINATION_SECONDS` while the pods of its
+    last try are terminating.
+    """
     if job.wait is None:
         return False
     return job.wait.trying or (job.pods > 0 and now < job.wait.since + TERMINATION_SECONDS)
 
 
 def job_ahead(own: NamespaceJob, namespace: NamespaceJobs, now: float) -> NamespaceJob | None:
-    """Return a job that goes before the waiting job `own`, if there is one.
+    """Return a job that may use the ResourceQuota before the waiting job `own`, or None.
 
-    A job that is restarting keeps its quota. Freed quota is offered to interrupted jobs, and then to the
-    oldest waiting job. A job that has failed since then is passed over, so one that never fits blocks only
-    the younger jobs that need the same.
+    A job that is restarting its workers keeps its quota. Freed quota is offered first to jobs that have
+    trained and lack a pod, and then to the oldest waiting job. A job that has failed to fit since quota was
+    last freed is passed over. So a job that never fits blocks only the younger jobs that need the same
+    resources.
     """
     assert own.wait is not None
     for job in namespace.others:

@@ -28,77 +28,104 @@ RelocationStage = Literal["Reserving", "Stopping", "Starting", "Backoff"]
 
 
 class MemberIntent(Struct, frozen=True, kw_only=True):
-    """A worker, identified by rank and attempt, that should exist."""
+    """The record of a worker that should exist, as stored in the job's status.
+
+    The worker is identified by its rank and its attempt, a number that rises with each replacement.
+    """
 
     rank: int
     attempt: int
     candidate: bool = False
     seen: bool = False
-    """Its replica has been observed. If it is missing now, it has disappeared and needs a new attempt."""
+    """Whether the worker's pod or process has ever been observed. If it has been and is missing now, it has
+    disappeared and must be replaced."""
     joined: bool = False
-    """It has joined an aggregator. If the current one does not know it, it has become unresponsive."""
+    """Whether the worker has ever joined an aggregator. If it has, but the current aggregator does not list
+    it, the worker counts as unresponsive."""
     joined_start: int = 0
-    """Its number of in-place restarts when it last joined."""
+    """How often the worker's process had been restarted in place, without a new pod, when it last joined the
+    aggregator."""
     starts: int = 0
-    """The number of in-place restarts that it should have had by now."""
+    """The number of in-place restarts of the worker's process that the operator has asked for or already
+    counted. A higher observed number means that there is a new restart to handle."""
     running_since: Timestamp | None = None
-    """Since when it has been running without joining; None before it runs and after it joins."""
+    """The Unix time since which the worker has been running without joining the aggregator; None before it
+    runs and after it joins."""
     dismissed: bool = False
-    """An externally terminated aggregator told it to exit, so its exit is not a crash."""
+    """Whether an aggregator has told the worker to exit although the job continues, as when that aggregator
+    was terminated externally. The worker's exit is then not a crash."""
     after_loop: bool = False
-    """Training is over and its script has left the loop, so the job waits for it."""
+    """Whether training is over and the worker's script is running the code after its training loop, for which
+    the job waits."""
     avoid: tuple[str, ...] = ()
-    """Nodes that its pod should avoid. For a straggler's surge replica, avoiding the first is required."""
+    """Nodes that the worker's pod should avoid if it can. If the pod starts beside a straggler to replace it,
+    it must not run on the first of them."""
     pod_attempt: int = 0
-    """In a DDP job, the attempt in which its pod was created, if that is not `attempt`."""
+    """In a DDP job, each restart of the ranks is a new attempt, and a pod can outlast several. This is the
+    attempt in which the worker's pod was created; 0 means the worker's current `attempt`."""
     supervised: bool = False
-    """In a DDP job, its pod can restart its ranks. A pod that is created with this waits for their start."""
+    """In a DDP job, whether the worker's pod runs a supervisor, which can restart the ranks without a new
+    pod. A pod that is created with this flag starts its ranks only when the operator tells it to."""
 
     @property
     def id(self) -> ReplicaId:
-        """The ID of its pod or process."""
+        """The ID of the worker's pod or process."""
         return ReplicaId("worker", self.rank, self.pod_attempt or self.attempt)
 
 
 class ShardIntent(Struct, frozen=True, kw_only=True):
-    """A shard, identified by index and attempt, that should exist."""
+    """The record of a parameter server shard that should exist, as stored in the job's status.
+
+    The shard is identified by its index and its attempt, a number that rises with each replacement.
+    """
 
     index: int
     attempt: int
     candidate: bool = False
-    """It is the target of a move, and takes over once it has received the state."""
+    """Whether this shard is a replacement that runs beside the old shard of its index, and takes over once it
+    has received that shard's weights and optimizer state."""
     seen: bool = False
     joined: bool = False
-    """It has connected to an aggregator."""
+    """Whether the shard has ever connected to an aggregator, even if it is disconnected now."""
     silent_since: Timestamp | None = None
-    """Since when it has been running without a connection to the current aggregator."""
+    """Since when the shard has been running without a connection to the current aggregator; None while it is
+    not."""
     leaves: str = ""
-    """The node on which its pod must not run."""
+    """The node that the shard was moved away from, and on which its pod must not run; empty for none."""
     avoid: tuple[str, ...] = ()
-    """Nodes that its pod should avoid if it can."""
+    """Nodes that the shard's pod should avoid if it can."""
     moves: int = 0
-    """The number of candidates that were allocated to take over from it."""
+    """How many replacements have been started to take over from this shard. It determines the backoff before
+    the next one."""
     moved_at: Timestamp | None = None
-    """When its latest candidate was allocated or given up."""
+    """When the latest replacement for this shard was requested or given up; None if there was none."""
     told: tuple[str, ...] = ()
-    """Reasons of the events that were emitted since it became slow."""
+    """The reasons of the events that were emitted since the shard became slow, so that none is repeated.
+    Empty while the shard is not slow."""
     follows_workers: bool = False
-    """The planner chooses its node. False for the pod of an earlier operator, which an upgrade must keep."""
+    """Whether the shard is deliberately placed on a node that runs one of the job's workers. It is False for
+    a pod that an earlier version of the operator has created, so that an upgrade leaves that pod as it is."""
     target: str = ""
-    """The worker's node that its pod prefers."""
+    """The node, chosen among those of the job's workers, that the shard's pod prefers; empty for none."""
     requires_target: bool = False
-    """Its pod may run only there, because it was started to follow a worker."""
+    """Whether the shard's pod must run on the node `target`, and does not only prefer it. That is so if the
+    pod was created to move the shard beside a worker on that node."""
     tried: tuple[str, ...] = ()
-    """The workers' nodes to which it is moving or could not move."""
+    """The workers' nodes to which the shard has tried to move in order to run beside a worker, including the
+    target of a move in progress. They are not tried again."""
 
     @property
     def id(self) -> ReplicaId:
-        """Its replica ID."""
+        """The ID of the shard's pod or process."""
         return ReplicaId("shard", self.index, self.attempt)
 
 
 class RestartIntent(Struct, frozen=True, kw_only=True):
-    """A requested in-place restart, which is complete once the worker's starts exceed `start`."""
+    """A request that a worker's process restart in place, inside its current pod.
+
+    `start` is the worker's number of in-place restarts before the request, which is complete once that number
+    has risen.
+    """
 
     rank: int
     attempt: int
@@ -111,84 +138,117 @@ class Migration(Struct, frozen=True, kw_only=True):
     rank: int
     attempt: int
     successor: int
-    """Attempt of its surge replica; 0 during the backoff after a failed one."""
+    """The attempt number (which rises with each replacement) of the new pod that starts on another node to
+    take over from the worker; 0 during the backoff after such a pod has failed."""
     at: Timestamp
-    """When the surge replica was allocated, or the backoff began."""
+    """When a new pod was requested for the worker whose node is about to be terminated, or when the backoff
+    after a failed one began."""
     tries: int = 1
     running_since: Timestamp | None = None
-    """When the surge replica was first seen to run."""
+    """When the new pod for the worker whose node is about to be terminated was first seen running; None until
+    then."""
 
 
 class Relocation(Struct, frozen=True, kw_only=True):
-    """A move of replicas that must stop before their successors start: the aggregator, or DDP workers.
+    """The stored state of a move of the aggregator, or of DDP workers, to other nodes.
 
-    DDP workers move this way only if their image is too old for a `Replacement` with pods.
+    These replicas must stop before their successors start, so placeholder pods first reserve room for them.
+    DDP workers move this way only if their image is too old to start new pods beside the old ones.
     """
 
     role: Role
     attempt: int
-    """The attempt that moves; in the stage Starting, that of the successors."""
+    """The attempt number, which rises with each replacement, of the aggregator or DDP workers that are being
+    moved to other nodes. Once their successors are being started (stage Starting), it is that of the
+    successors."""
     stage: RelocationStage
     since: Timestamp
-    """When the stage began."""
+    """When the move to other nodes entered its current `stage`, such as Reserving or Backoff."""
     cause: str = ""
     nodes: tuple[str, ...] = ()
-    """The nodes that the replicas leave."""
+    """The nodes that the moving replicas, the aggregator or DDP workers, are to leave."""
     placeholders: tuple[int, ...] = ()
-    """The numbers of the placeholder pods that should exist, one for each replica on `nodes`."""
+    """The numbers of the placeholder pods that should exist. Each reserves room on another node for one of
+    the replicas that move."""
     tries: int = 1
 
 
 class RankHistory(Struct, frozen=True, kw_only=True):
-    """The counters of a rank, a shard, the chief or the aggregator, over all of its attempts."""
+    """The failure counts and timers of a worker rank, a shard, the chief or the aggregator.
+
+    They outlast the replacement of its pod or process. The chief is the process that runs the script's own
+    optimizer.
+    """
 
     rank: int
     attempts: int = 0
-    """The highest attempt allocated for this rank, counting from 1."""
+    """The highest attempt number allocated for this rank. Attempts count from 1, and each replacement is a
+    new one."""
     crashes: int = 0
-    """Crashes that count against backoffLimit, until the rank has trained for a while without one."""
+    """The number of crashes that count against backoffLimit. It is reset once the rank has trained for a
+    while without a crash."""
     trained_since: Timestamp | None = None
-    """When the first gradient after the last crash was seen."""
+    """When the rank's first gradient after its last crash was seen. Enough training from then on resets its
+    crash count. None before that gradient, and once the count is reset."""
     trained_gradients: int = 0
     pardoned: bool = False
-    """The mini-batch that caused crashes has been skipped, so the next gradient resets the count."""
+    """Whether the rank's next gradient resets its crash count at once. It is set when the aggregator skips a
+    mini-batch, because that mini-batch may have caused the crashes."""
     crashes_total: int = 0
     crash_node: str = ""
-    """The node of its latest crash; empty for a process."""
+    """The node of the rank's latest crash; empty if it has not crashed, and in a local run."""
     commits_seen: int = 0
-    """The current attempt's COMMIT count at the last reconcile."""
+    """How many gradients the rank's current worker had delivered to the aggregator at the last reconcile."""
     retry_at: Timestamp = 0.0
-    """The rank is not restarted before this time (exponential backoff)."""
+    """The Unix time before which a failed replica is not started again (exponential backoff)."""
     losses: int = 0
-    """Consecutive disruptions. They delay the next start but do not count against backoffLimit."""
+    """The number of the replica's consecutive disruptions, such as a deleted pod or a lost node. They delay
+    the next start, but do not count against backoffLimit."""
     losses_total: int = 0
-    """All disruptions other than evictions: deletions, lost nodes, an unreachable aggregator."""
+    """The total number of the rank's disruptions other than evictions, such as a deleted pod, a lost node or
+    an unreachable aggregator. It is never reset."""
     evictions: int = 0
-    """All evictions, preemptions and node shutdowns."""
+    """The total number of the rank's evictions, preemptions and node shutdowns. It is never reset."""
     gpu_failures: int = 0
-    """Consecutive attempts that could not use their GPU. They also count as disruptions."""
+    """How many of the rank's pods in a row could not use their GPU. They also count as disruptions, and not
+    as crashes."""
     start_failures: int = 0
-    """Consecutive attempts that failed before they could train, although earlier workers could."""
+    """How many of the rank's new workers in a row have failed before their first gradient, in a job that had
+    already trained."""
     restarts_total: int = 0
-    """All in-place restarts, requested or not."""
+    """The total number of times that the rank's worker was restarted in place, without a new pod, whether on
+    request or after a crash."""
     hung_attempt: int = 0
-    """The attempt whose hang was counted as a crash. The crash is undone if its node turns out to be lost."""
+    """Which of the rank's successive workers (its attempt number, from 1) was stopped because it hung, until
+    its exit has been examined; 0 for none. The hang was counted as a crash, which is taken back if the
+    worker's node turns out to have been down."""
     late_attempt: int = 0
-    """The attempt that was stopped before it joined. Its log is reported, and no crash is counted."""
+    """Which of the rank's successive workers (its attempt number, from 1) was stopped before it had joined
+    the aggregator; 0 for none. The end of its log is yet to be reported in an event, and no crash is
+    counted."""
     start_seconds: float = 0.0
-    """Seconds from its last start until it joined."""
+    """The seconds that the rank's latest worker took from running to joining the aggregator; 0 if none has
+    joined."""
     lost_since: Timestamp | None = None
-    """Since when it has not responded although its replica runs (frozen or disconnected)."""
+    """Since when the rank has not responded although its replica runs (frozen or disconnected); None while it
+    responds."""
     left_since: Timestamp | None = None
-    """When it was first seen to have exited while the job was still running."""
+    """When the rank's current replica was first seen to have exited while the job was still running; None
+    until then. It times the wait for the aggregator to say whether training is over."""
     pod_attempt: int = 0
-    """In a DDP job, the attempt in which the pod of its latest attempt was created; 0 for `attempts`."""
+    """In a DDP job, each restart of the ranks is a new attempt, and a pod can outlast several. This is the
+    attempt in which the rank's latest pod was created; 0 means the rank's latest attempt, `attempts`."""
     replaced_pod: tuple[int, int] = (0, 0)
-    """In a DDP job, the first and the last attempt that the pod before that one has run."""
+    """In a DDP job, the numbers of the first and the last attempt that ran in the rank's previous pod; (0, 0)
+    if there is none. Each restart of the ranks is an attempt, and a pod can outlast several."""
 
     @property
     def latest_pod(self) -> int:
-        """The attempt in the name of the pod of its latest attempt."""
+        """The attempt number that the rank had when its latest pod was created, as in that pod's name.
+
+        The rank's attempt number rises with each replacement, and with each restart of a DDP job's ranks,
+        even if that keeps the pod.
+        """
         return self.pod_attempt or self.attempts
 
 
@@ -199,78 +259,104 @@ class CrashNode(Struct, frozen=True, kw_only=True, omit_defaults=True):
     rank: int
     attempt: int = 0
     steps: int = 0
-    """The steps that this attempt had completed."""
+    """The training steps that the worker of the latest crash on this node had completed since its start."""
     at: Timestamp
     previous_at: Timestamp
-    """The time of the crash before it; `at` if there was none."""
+    """The time of the crash on this node before the latest one. If there was none, it equals `at`, the time
+    of the latest."""
     crashes: int = 0
-    """Reset when the rank recovers on this node, or the node becomes suspected."""
+    """The number of worker crashes on this node. It is reset when the crashed rank trains successfully on
+    this node again, or when the node becomes suspected of being faulty."""
     unexplained: int = 0
-    """How many of the latest crashes had no known cause, such as a lack of memory."""
+    """How many of the latest consecutive crashes on this node may be the node's fault, because nothing else,
+    such as a lack of memory, explains them."""
     trained_since: Timestamp | None = None
-    """Since when a later attempt of the rank has been training."""
+    """Since when a later worker at the rank that crashed on this node has been training; None while none
+    is."""
     suspected: bool = False
 
 
 class AggregatorIntent(Struct, frozen=True, kw_only=True):
-    """The job's latest aggregator. A field is stored only if `FLAT_FIELDS` lists it."""
+    """What is stored between reconciles about the job's latest aggregator.
+
+    A field is persisted only if `FLAT_FIELDS` in `stored_status.py` lists it.
+    """
 
     attempt: int = 0
-    """Its epoch; 0 before the first start."""
+    """The aggregator's attempt number, which rises with each replacement and which the protocols call its
+    epoch; 0 before the first start."""
     seen: bool = False
     history: RankHistory = RankHistory(rank=0)
     iteration: int = 0
-    """The highest iteration at which an aggregator exited. Only progress beyond it resets the crash count."""
+    """The highest iteration at which one of the job's aggregators has failed or was lost. Only training
+    beyond it resets the crash counts of the aggregator and the shards."""
     durable: bool | None = None
-    """Whether checkpoints outlive the most recently started aggregator, or chief; None if unknown."""
+    """Whether the most recently started process that writes checkpoints has storage that outlives it; None if
+    that is unknown. That process is the aggregator or, with `program.chief`, the copy of the script that runs
+    the optimizer."""
 
 
 class AggregatorMove(Struct, frozen=True, kw_only=True):
-    """The move of a slow aggregator, from its request until it is known to have helped."""
+    """The move of a slow aggregator to another node, from its request until its effect is known."""
 
     node: str
-    """The node that it leaves."""
+    """The node that the aggregator leaves."""
     timing: AggregatorTiming
     workers: int
-    """N + b at that time."""
+    """The job's number of workers, including backup workers, when the aggregator's move was requested. If it
+    has changed since, the timings before and after the move cannot be compared."""
     successor: int = 0
-    """The attempt that has taken over; 0 until then."""
+    """Which of the job's successive aggregators (its attempt number, from 1) has taken over after the move; 0
+    until one has."""
 
 
 class SlowAggregatorState(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What was reported and done about a slow aggregator."""
+    """The stored record of a slow aggregator: the events emitted about it, and its moves to other nodes."""
 
     attempt: int = 0
-    """The attempt that the next three fields are about; 0 if there is none."""
+    """Which of the job's successive aggregators (its attempt number, from 1) is being tracked: one that is
+    slow, or one that has replaced a slow one and has yet to be compared with it. 0 if there is none."""
     reported: AggregatorTiming | None = None
-    """The figures in the condition, while it is slow."""
+    """The timings that the condition SlowAggregator shows; None while the aggregator is not slow."""
     told: tuple[str, ...] = ()
-    """Reasons of the events that were emitted about this slowdown."""
+    """The reasons of the events that were emitted about the aggregator's current slowdown, so that none is
+    repeated."""
     move: AggregatorMove | None = None
     moved_at: tuple[Timestamp, ...] = ()
-    """The times of the moves within `stragglers.budget.periodSeconds`."""
+    """The times at which the aggregator was moved for being slow, within the last
+    `stragglers.budget.periodSeconds`."""
     useless_moves: int = 0
 
 
 class ChiefIntent(Struct, frozen=True, kw_only=True):
-    """The job's latest chief. It is started with `resume` if the job has `begun`."""
+    """The stored state of the job's latest chief, the process that runs the script's optimizer.
+
+    If the job has already completed an iteration, a new chief is told to resume from the script's checkpoint.
+    """
 
     attempt: int
     workers: int
-    """The value of `aggregation.workers` from which its script derives the length of an epoch."""
+    """The value of `aggregation.workers` (N) when this chief, the copy of the script that runs the optimizer,
+    was allocated. The script derives the length of an epoch from N, so the chief and the workers restart if N
+    changes."""
     seen: bool = False
     history: RankHistory = RankHistory(rank=0)
-    """The failures of all attempts."""
+    """The failure counts of the chief, the process that runs the script's optimizer. They are kept when it is
+    replaced."""
     iteration: int = 0
-    """The highest iteration at which a chief was lost. Only progress beyond it resets the crash count."""
+    """The highest iteration at which the process that runs the script's optimizer (the chief) has failed or
+    was lost, over all its replacements. Only training beyond it resets the chief's crash count."""
     noticed: bool = False
-    """The termination notice of its node has been reported."""
+    """Whether an event has already reported that the node of the chief, the pod that runs the script's
+    optimizer, is about to be removed."""
     followers: tuple[RestartIntent, ...] = ()
-    """Workers that trained with an earlier chief. They restart themselves when they meet this one."""
+    """The workers that trained with an earlier chief, the process that runs the script's optimizer. Each
+    restarts its own script in place when it meets the new chief, and that restart does not count as a
+    crash."""
 
     @property
     def id(self) -> ReplicaId:
-        """Its replica ID."""
+        """The ID of the pod or process that runs the script's optimizer (the chief)."""
         return ReplicaId("chief", 0, self.attempt)
 
 
@@ -278,159 +364,213 @@ class Replacement(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """New pods for some workers of a DDP job, which start while the old ones still hold their nodes."""
 
     purpose: Literal["Straggler", "Notice", "Restart"]
-    """Restart: the ranks have stopped anyway, so the workers move only if there is room at once."""
+    """Why some DDP workers get new pods: they are slow (Straggler), their nodes are about to be removed
+    (Notice), or all of the job's ranks are restarting anyway (Restart). With Restart, they move only if other
+    nodes have room at once."""
     cause: str
     ranks: tuple[int, ...]
     nodes: tuple[str, ...] = ()
-    """The nodes on which the new pods must not run."""
+    """The nodes that the DDP workers are leaving, on which their new pods must not run."""
     avoid: tuple[str, ...] = ()
-    """Those that they should avoid if they can."""
+    """The nodes that the DDP workers' new pods should avoid if they can, such as those of recent crashes."""
     pods: tuple[MemberIntent, ...] = ()
-    """One for each rank, except during a backoff and with placeholders."""
+    """The new pods, one for each DDP worker that is being replaced. It is empty during the backoff after a
+    failed try, and if idle placeholder pods reserve room on other nodes instead."""
     must_leave: tuple[int, ...] = ()
-    """The ranks that crash so often that staying would fail the job."""
+    """The ranks of the DDP workers that crash so often that keeping their current pods would fail the job.
+    Their pods may be deleted before the new ones have a node."""
     stage: Literal["Starting", "Stopping", "Backoff"] = "Starting"
-    """Stopping: the ranks have been asked to stop once their step has ended."""
+    """How far the replacement of DDP workers is: the new pods are starting (Starting), the old ranks have
+    been asked to stop after their current step (Stopping), or a try has failed (Backoff)."""
     since: Timestamp
-    """When the stage began."""
+    """When the replacement of DDP workers entered its current `stage`: Starting, Stopping or Backoff."""
     tries: int = 1
 
 
 class Downtime(Struct, frozen=True, kw_only=True):
-    """The time for which a restart keeps a DDP job from training."""
+    """A period in which a restart of its ranks keeps a DDP job from training, with its cause."""
 
     since: Timestamp
     cause: str
     later_cause: str = ""
-    """That of the latest restart, if there has been another one since."""
+    """The cause of the DDP job's latest restart, if it has restarted again before training resumed; otherwise
+    empty."""
 
 
 class GroupCrash(Struct, frozen=True, kw_only=True):
     """A crash that has restarted the workers of a DDP job."""
 
     iterations: int
-    """The iterations that the attempt had completed."""
+    """The number of iterations that a DDP job's workers had completed between their latest start or restart
+    and the crash."""
     rank: int | None = None
-    """The worker that has failed; None if several have, or if it is unknown."""
+    """The rank of the DDP worker that has crashed; None if several have, or if it is unknown."""
 
 
 class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The state that the workers of a DDP job share.
+    """What is stored between reconciles about a DDP job's workers, which always restart together.
 
-    The first six fields outlast a restart. The others describe the current attempt.
+    Each start or restart is one attempt. The counts of restarts and interruptions, the crashes and the record
+    of failed saves outlast a restart. The other fields describe the current attempt.
     """
 
     restarts: int = 0
-    """Restarts of all workers that count against backoffLimit. Training gives them back."""
+    """The number of restarts of a DDP job's workers that count against backoffLimit. It goes down by one for
+    every `REFUND_SECONDS` of training, unless the script keeps crashing at the same point."""
     refund_from: float | None = None
-    """The job's `running_seconds` from which the training that gives back the next one is counted."""
+    """Every `REFUND_SECONDS` of training takes one off a DDP job's restarts that count against backoffLimit.
+    This is the job's total training time, in seconds, at which the current such period began; None while none
+    is being counted."""
     crashes: tuple[GroupCrash, ...] = ()
-    """The latest crashes, the oldest first."""
+    """The DDP job's last few crashes, the oldest first. They show whether the script always fails at the same
+    point."""
     interruptions: int = 0
-    """Evictions and other interruptions since the job last trained. They count only until it trains again."""
+    """The number of a DDP job's restarts for external causes, such as evictions, that came before it had
+    trained since its previous start. They count against backoffLimit until it completes another iteration."""
     unsaved_attempt: int = 0
-    """The latest attempt that has crashed, hung or failed to save, and has been reported."""
+    """The latest attempt (start or restart) of a DDP job's workers that is known to have ended without saving
+    a checkpoint, because it crashed, hung or failed to save; 0 for none. No failed save is reported again for
+    it."""
     awaits_save_error: bool = False
-    """That report names only a lost connection, and gives way to one that names the cause."""
+    """Whether the warning about a DDP job's latest failed checkpoint save names only a lost connection
+    between ranks. If another worker then reports the real error, that replaces the warning."""
     iteration: int = 0
-    """The job's iteration when they were allocated."""
+    """The iteration that the DDP job had reached when its workers last started or restarted."""
     retry_at: Timestamp = 0.0
     succeeded: tuple[int, ...] = ()
-    """The ranks of the workers that have exited with 0, whose pods may be deleted before the job ends."""
+    """The ranks of the DDP workers whose script has succeeded. They are stored because their pods may be
+    deleted before the job ends."""
     finished: tuple[int, ...] = ()
-    """Those whose script had returned before anything terminated them, so that losing them is harmless."""
+    """The ranks of the DDP workers whose script has returned by itself, without being terminated, even if
+    their pods still run. Losing such a pod does not restart the job."""
     reported: str = ""
-    """The reason of the event that was emitted for the current hang, if any."""
+    """The reason of the event that was emitted for the DDP job's current hang, so that it is not repeated;
+    empty if there is none."""
     follows_hang: bool = False
-    """The previous attempt hung or lost a rank, so the others are blocked and cannot use a grace period."""
+    """Whether the DDP job's latest restart follows a crash, a hang or a lost node. The old ranks are then
+    blocked and cannot save, so they get only a short grace period."""
     abandoned: tuple[int, ...] = ()
-    """The workers of the previous attempt that were silent."""
+    """The ranks of the DDP workers that had stopped responding before or during the latest restart. Their old
+    pods are killed without a grace period."""
     exited_at: Timestamp | None = None
-    """When the failure of a rank was first observed."""
+    """When the failure of a DDP rank was first observed; None if none has failed since the last restart. It
+    times the wait for the other workers to exit, which shows which rank failed first."""
     closing_since: Timestamp | None = None
-    """Since when the job has been waiting only for the aggregator's final status."""
+    """Since when a DDP job that is ending or being suspended has been waiting only for the aggregator's final
+    status; None before then."""
     in_place: bool = False
-    """The attempt runs in supervised pods, which start their ranks only when they are told to."""
+    """Whether the DDP job's latest restart reuses existing pods. A supervisor process in each pod then starts
+    the ranks only when the operator tells it to."""
     started_at: Timestamp | None = None
-    """When they were told to."""
+    """When a DDP job's pods were told to start their ranks again, in a restart that keeps the pods; None
+    until then."""
     previous_attempt: int = 0
-    """The latest earlier attempt whose ranks may have started."""
+    """The number of the last attempt (start or restart of the DDP workers) before the current one in which
+    the ranks may have been started; 0 for none."""
     unreachable_since: Timestamp | None = None
-    """Since when the start has been waiting for an aggregator that can pass it on."""
+    """Since when a DDP job that restarts its ranks inside their pods has been waiting for a reachable
+    aggregator, which must relay the order to start the ranks; None if it is not waiting."""
     failed_first: int | None = None
-    """The worker whose crash or hang has ended the previous attempt."""
+    """The rank of the DDP worker whose crash or hang caused the latest restart, if that worker has kept its
+    pod; otherwise None."""
     stop_requests: int = 0
-    """How often the ranks were asked to stop once their step has ended."""
+    """How often a DDP job's ranks were asked to stop after their current step, so that a slow worker could be
+    replaced. The count also identifies the latest request."""
     replacement: Replacement | None = None
     downtime: Downtime | None = None
-    """Set from a restart until the next iteration."""
+    """The period in which the DDP job is not training, from a restart until the next iteration; None at any
+    other time."""
 
     @property
     def awaits_start(self) -> bool:
-        """Whether the pods have yet to be told to start the ranks of the current attempt."""
+        """Whether a DDP job restarts inside its pods, and has yet to tell them to start the ranks."""
         return self.in_place and self.started_at is None
 
 
 class ScriptWait(Struct, frozen=True, kw_only=True):
-    """The state of a job that has finished training and waits for the code after the scripts' loops."""
+    """The state of a job that has finished training, and waits for its workers' scripts to exit.
+
+    The scripts may still run code after their training loops.
+    """
 
     since: Timestamp
     announced: bool = False
     failure: tuple[reasons.Reason, str] | None = None
-    """Reason and message of the first script that failed."""
+    """The reason and the message of the first failure of a worker's script after its training loop; None if
+    there was none."""
     empty_loop: str = ""
-    """The first failure of a script whose loop ran no step. It counts only if no script succeeds."""
+    """A description of the first script failure on a worker whose training loop ran no step; empty if there
+    was none. It fails the job only if the script succeeds on no worker."""
     one_succeeded: bool = False
     closing_since: Timestamp | None = None
-    """Since when the job has been waiting only for the aggregator's final status."""
+    """Since when the job, having finished waiting for its workers' scripts, has been waiting only for the
+    aggregator's final status; None before then."""
 
 
 class JobKey(Struct, frozen=True, kw_only=True):
-    """The key that a job's pods hold."""
+    """What the operator stores about the authentication key that a job's pods got from their Secret."""
 
     id: str = ""
-    """Its `Observed.key_id`; empty until that is known, if an earlier version has started the job."""
+    """The ID of the authentication key that the job's pods hold, to compare with that of the operator's key,
+    `Observed.key_id`. For a job that an earlier version of the operator has started, it is empty until the
+    aggregator has accepted a request."""
     renewed: bool = False
-    """It is not in the job's first Secret, but in one whose name ends with `id`."""
+    """Whether the job has been given a new authentication key since it started. The name of that key's Secret
+    ends with `id`, unlike that of the job's first Secret."""
     refused: bool = False
-    """The aggregator refuses the operator, although `id` does not show a difference."""
+    """Whether the aggregator rejects the operator's requests as unauthenticated, although the operator's key
+    is not known to have changed. That happens if the job's Secret was replaced."""
     restarts_from: int | None = None
-    """The iteration at which a restart with a new key began; None unless one is in progress."""
+    """The iteration at which the job began to restart with a new authentication key; None unless such a
+    restart is in progress."""
 
 
 class RuleChoice(Struct, frozen=True, kw_only=True):
-    """The rule for stragglers that applies to a job."""
+    """Which rule decides when a job's slow workers are replaced (Threshold or BreakEven), and why."""
 
     rule: StragglerRule = StragglerRule.THRESHOLD
     reason: str = ""
-    """Why, as a clause that can follow `because`; empty before the first plan."""
+    """Why the job uses `rule` (Threshold or BreakEven) to decide when slow workers are replaced, as a clause
+    that can follow `because`; empty before the first reconcile."""
     is_new_job: bool = False
-    """False if a version without the break-even rule has started the job."""
+    """Whether the job was started by a version of BackupSync that has the straggler rule BreakEven. An older
+    job keeps the rule Threshold by default."""
     lacks_metrics: bool = False
-    """The latest usable samples came from an aggregator that does not measure losses."""
+    """Whether the latest usable metrics came from an aggregator that is too old to measure the time that slow
+    workers cost, which the rule BreakEven needs."""
 
 
 class StartTimer(Struct, frozen=True, kw_only=True):
     """Measures how long a job's workers take to start."""
 
     seconds: float = 0.0
-    """The latest result; 0 before the first."""
+    """The seconds that the latest start of new workers took, from when all of them were scheduled until the
+    job had completed an iteration with them; 0 before the first."""
     pull_seconds: float = 0.0
-    """The part of it in which pods pulled their images and ran their init containers."""
+    """The seconds of the workers' latest start in which pods pulled their images and ran their init
+    containers. They are included in `seconds`."""
     pulling_seconds: float = 0.0
-    """That part of the start that is being timed, so far."""
+    """The seconds spent so far on pulling images and running init containers for the workers that are
+    starting now."""
     is_pulling: bool = False
-    """Whether a pod was still doing that in the last plan."""
+    """Whether, at the last reconcile, the pod of a starting worker was still pulling its image or running its
+    init containers."""
     timed_attempts: int = 0
-    """The sum of the workers' attempts at that time, which changes with every new worker."""
+    """The sum of the workers' attempt numbers, which rise with each replacement, at the last start that was
+    measured. Every new worker changes that sum, which shows that there is a new start to measure."""
     since: Timestamp | None = None
-    """Since when the new workers have had their nodes."""
+    """When all the workers that are starting now had been scheduled, which begins the timing of their start;
+    None while no start is being timed."""
     iteration: int | None = None
-    """The iteration at which all of them had joined."""
+    """The job's iteration when all new workers had joined the aggregator; None until they have. The timing of
+    their start ends with the next iteration."""
 
     @property
     def load_seconds(self) -> float:
-        """The part of the latest result that remains if a pod has been prepared while the job trains."""
+        """The seconds that the workers' latest start took, without image pulls and init containers.
+
+        A new pod still needs this long if it has pulled its image and run its init containers in advance.
+        """
         return max(0.0, self.seconds - self.pull_seconds)
 
 
@@ -464,43 +604,58 @@ class JobCondition(Struct, frozen=True, kw_only=True):
 
 
 class VolumeHolder(Struct, frozen=True):
-    """An unreachable node to which the volume of a replaced aggregator or chief may still be attached."""
+    """An unreachable node to which the volume of a replaced pod may still be attached.
+
+    That pod is the aggregator, or the chief, which runs the script's optimizer and saves its checkpoints.
+    """
 
     node: str
     since: Timestamp
-    """When that pod was replaced."""
+    """When the pod whose volume is still attached to the unreachable node was replaced. Kubernetes detaches
+    the volume by force some minutes later."""
 
 
 class JobStatus(Struct, frozen=True, kw_only=True):
-    """The planner's stored state of one job."""
+    """Everything that the operator, or `backupsync run`, stores about one job between reconciles.
+
+    It says which pods or processes should exist, and has their failure counts and timers.
+    """
 
     phase: JobPhase = "Pending"
     conditions: tuple[JobCondition, ...] = ()
     members: tuple[MemberIntent, ...] = ()
     ranks: tuple[RankHistory, ...] = ()
     shards: tuple[ShardIntent, ...] = ()
-    """Ordered by index and attempt. An index has one entry, and a second one during a move."""
+    """The parameter server shards that should exist, ordered by index and then from old to new. Each index
+    has one entry, and a second one while a replacement starts beside the old shard."""
     shard_histories: tuple[RankHistory, ...] = ()
-    """Like `ranks`, with a shard's index as the rank."""
+    """The failure counts and timers of each shard, with the shard's index in the field `rank`."""
     slow_shard_moves: tuple[tuple[int, Timestamp], ...] = ()
-    """Index and time of each move of a slow shard within `stragglers.budget.periodSeconds`."""
+    """The shard's index and the time of each move of a slow shard to another node, within the last
+    `stragglers.budget.periodSeconds`."""
     chief: ChiefIntent | None = None
-    """None before the first start, and without `program.chief`. It is kept when the job stops or ends."""
+    """The stored state of the current chief, the process that runs the script's optimizer. None before the
+    first start, and without `program.chief`. It is kept when the job stops or ends."""
     group: WorkerGroup = WorkerGroup()
-    """Used only in a DDP job."""
+    """The stored state of a DDP job's workers as a whole, such as their count of restarts. Other jobs do not
+    use it."""
     aggregator: AggregatorIntent = AggregatorIntent()
     slow_aggregator: SlowAggregatorState = SlowAggregatorState()
     key: JobKey = JobKey()
     restarts: tuple[RestartIntent, ...] = ()
     moves: tuple[Migration, ...] = ()
     relocations: tuple[Relocation, ...] = ()
-    """At most one for each role."""
+    """The moves of replicas to other nodes, on which idle placeholder pods first reserve room: at most one
+    for the aggregator, and one for the workers of a DDP job."""
     last_placeholder: int = 0
-    """The highest number that a placeholder pod has had."""
+    """The highest number given so far to a placeholder, a pod that reserves room on a node for a replica that
+    will move there. It is stored so that no pod name is used twice."""
     noticed_nodes: tuple[str, ...] = ()
-    """The nodes of a DDP job's workers whose termination notice was reported."""
+    """The nodes of a DDP job's workers for which an event has already reported that they are about to be
+    removed."""
     noticed_epoch: int = 0
-    """The aggregator epoch for which a node termination notice was reported, or 0."""
+    """Which of the job's successive aggregators (its attempt number, from 1) was reported in an event to be
+    on a node that is about to be removed; 0 for none. This keeps the event from being repeated."""
     stragglers: StragglerHistory = StragglerHistory()
     straggler_rule: RuleChoice = RuleChoice()
     start_timer: StartTimer = StartTimer()
@@ -517,42 +672,55 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     observed_at: Timestamp | None = None
     completion_time: float | None = None
     pending_since: Timestamp | None = None
-    """Since when training has been waiting for pods that cannot start."""
+    """Since when training has been waiting for pods that cannot start; None while it is not.
+    `pendingDeadlineSeconds` counts from this time."""
     last_failure: str = ""
-    """What happened to the replica that failed last, for as long as training waits."""
+    """A description of the latest failure of a replica, which the condition Ready gives as the cause while
+    training waits; empty once training can continue."""
     pending_told: tuple[str, ...] = ()
-    """Reasons already reported for the pods that are currently pending."""
+    """The reasons of the events that were already emitted about the pods that are pending now, so that none
+    is repeated."""
     volume_holder: VolumeHolder | None = None
     quota_wait: QuotaWait | None = None
-    """Set while a ResourceQuota keeps the job from starting."""
+    """The job's state while a ResourceQuota keeps it from starting; None at any other time."""
     suspend_refused: bool = False
-    """A suspension was refused because there would be no checkpoint to resume from."""
+    """Whether a suspension was refused because there would be no checkpoint to resume from."""
     evaluation_problem: str = ""
     """The last reported evaluation error; empty if the latest evaluation succeeded."""
     remarked: tuple[str, ...] = ()
-    """Reasons of the aggregator's warnings that were already emitted as events."""
+    """The reasons of the aggregator's warnings that were already emitted as events, so that none is
+    repeated."""
     left_out: int = 0
-    """The number of mini-batches that the aggregator had skipped at the last reconcile."""
+    """The number of mini-batches that the aggregator had left out of training at the last reconcile, as it
+    does with one on which workers keep crashing."""
     fault: str = ""
-    """Digest of the last worker error before the job's first gradient, if any."""
+    """A digest of the latest error with which a worker crashed before the job's first gradient; empty if
+    there was none. The same error a second time shows that the program is broken."""
     crash_nodes: tuple[CrashNode, ...] = ()
-    """The node of the latest crash comes first."""
+    """The nodes on which workers have crashed, that of the latest crash first."""
     nodes_without_gpu: tuple[str, ...] = ()
-    """Nodes on which a pod could not use its GPU. Later workers and chiefs avoid them if they can."""
+    """Nodes on which a pod could not use its GPU. Later pods that run the user's code avoid them if they
+    can."""
     gpu_problem: str = ""
-    """The name and the error of the latest such pod."""
+    """The name, node and error of the latest pod that could not use its GPU; empty if there was none."""
     memory_needs: MemoryNeeds | None = None
-    """The latest estimate of any aggregator, which outlives one that is killed for memory."""
+    """The memory that the aggregator and the shards need, as last estimated by an aggregator. It is stored so
+    that it is still known after the aggregator is killed for lack of memory."""
     scripts: ScriptWait | None = None
-    """Set while the job waits for its scripts to exit."""
+    """The job's state while training is over and it waits for the workers' scripts to exit; None at any other
+    time."""
     remarks: tuple[Remark, ...] = ()
-    """The planner's own warnings, such as those about how the scripts exited."""
+    """The warnings for the user that come from reconciling the job, and not from its aggregator, such as
+    those about how the scripts exited."""
     origin: str = ""
-    """For a job restored from a backup, the UID under which its checkpoints are stored."""
+    """For a job restored from a backup, the UID of the original job, under which its checkpoints are stored;
+    empty for any other job."""
     restored_as: str = ""
-    """The UID of such a job, or of one that resumes an earlier job, when the operator last adopted it."""
+    """For a job that was restored from a backup or resumes an earlier job, the UID of its own BackupSyncJob
+    object; empty for any other job. If the object has another UID later, the job has been restored again."""
     progress: AggregatorStatus | None = None
-    """The aggregator's last status, kept so that a finished job still shows its metrics."""
+    """The aggregator's last status, kept so that a finished job still shows its metrics; None until an
+    aggregator has responded."""
 
     @property
     def active(self) -> bool:
@@ -561,7 +729,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
 
     @property
     def trained(self) -> bool:
-        """Whether the final model is written, even if a script still runs or has failed since."""
+        """Whether training has succeeded, even if a worker's script still runs or has failed since."""
         return self.phase == "Succeeded" or (self.progress is not None and self.progress.phase == "Succeeded")
 
     @property
@@ -571,17 +739,17 @@ class JobStatus(Struct, frozen=True, kw_only=True):
 
     @property
     def workers(self) -> tuple[MemberIntent, ...]:
-        """All workers that should have a pod: the members, and in a DDP job their replacements."""
+        """All workers that should have a pod, including replacements that have not taken over yet."""
         replacement = self.group.replacement
         return self.members if replacement is None else (*self.members, *replacement.pods)
 
     def relocation(self, role: Role) -> Relocation | None:
-        """Return the relocation of a role's replicas, if there is one."""
+        """Return the stored move of a role's replicas to other nodes, or None if there is none."""
         return next((relocation for relocation in self.relocations if relocation.role == role), None)
 
     @property
     def handover(self) -> Relocation | None:
-        """The relocation for which the current aggregator has been asked to hand over, if any."""
+        """The aggregator's move to another node, while it is being asked to save and exit; otherwise None."""
         relocation = self.relocation("aggregator")
         if relocation is None or relocation.stage != "Stopping":
             return None
@@ -594,7 +762,10 @@ class JobStatus(Struct, frozen=True, kw_only=True):
 
     @property
     def parts(self) -> tuple[PartStatus, ...]:
-        """Where the parts of the model are, while the job trains with shards that can fail over."""
+        """For each portion of the model's parameters, which shard serves it and which keeps a second copy.
+
+        It is empty unless the job is training with shards that can take over from each other.
+        """
         last = self.progress
         if last is None or last.epoch != self.aggregator.attempt or not self.shards:
             return ()

@@ -18,11 +18,15 @@ FLAT_FIELDS: Final = {
     "aggregator_durable": "durable",
     "aggregator_silent_since": "history.lost_since",
 }
-"""The path of each stored field within `JobStatus.aggregator`. Its other fields are not stored."""
+"""Maps each top-level `aggregator_*` field of the persisted status to its attribute path within
+`JobStatus.aggregator`. Attributes that are not listed here are not persisted."""
 
 
 def flatten_aggregator(status: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the stored form of a serialized `JobStatus`. Omitted fields stay omitted."""
+    """Convert a serialized `JobStatus` to the form that is persisted.
+
+    Its nested `aggregator` becomes top-level `aggregator_*` fields. Omitted fields stay omitted.
+    """
     stored = dict(status)
     aggregator = stored.pop("aggregator", {})
     values = aggregator | {f"history.{name}": value for name, value in aggregator.get("history", {}).items()}
@@ -30,7 +34,10 @@ def flatten_aggregator(status: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def nest_aggregator(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a stored status in the form that converts to a `JobStatus`."""
+    """Gather the `aggregator_*` fields of a persisted status into a nested `aggregator` mapping.
+
+    The result can be converted to a `JobStatus`.
+    """
     aggregator: dict[str, Any] = {"history": {"rank": 0}}
     for name, path in FLAT_FIELDS.items():
         if name in stored:

@@ -11,39 +11,52 @@ from backupsync.control_api import AggregatorStatus
 from backupsync.lifecycle import structs
 
 Activity = Literal["Uncounted", "Training", "Restarting"]
-"""Uncounted: the job is starting, queued, suspended or over."""
+"""What a job does with its time. Uncounted means that the job is starting, queued, suspended or over."""
 
 
 class TimeAccount(Struct, frozen=True, kw_only=True):
-    """How a job has spent its time until `since`, and what it has been doing since then."""
+    """Running totals of a job's time for training, waiting for slow workers, and restarts.
+
+    The totals reach up to the Unix time `since`, and `activity` is what the job has been doing since then.
+    """
 
     activity: Activity = "Uncounted"
     since: float = 0.0
     running_seconds: float = 0.0
-    """The time in the activity Training, which includes the waiting for slow workers."""
+    """The total time that the job has spent training, including the waiting for slow workers, but not
+    restarts or suspensions."""
     restart_seconds: float = 0.0
     slow_worker_seconds: float = 0.0
     hidden_seconds: float = 0.0
     epoch: int = 0
-    """The aggregator whose totals the next two fields hold."""
+    """Which of the job's successive aggregators (its attempt number, from 1) reported the time lost to slow
+    workers that was last added to the job's time totals. It is not a pass over the data."""
     reported_slow_worker_seconds: float = 0.0
     reported_hidden_seconds: float = 0.0
     term: int = 0
-    """The operator's term at `since`. Nobody has watched the job between two terms."""
+    """The operator's leader election term when the job's time totals were last updated. If it has changed
+    since, there may have been a gap in which no operator watched the job."""
     iteration: int = 0
-    """The job's iteration at `since`."""
+    """The job's iteration when the totals were last updated, at the time `since`."""
     rate: float = 0.0
     """Iterations per second when the job last trained."""
     trained_epoch: int = 0
-    """The latest aggregator that has trained."""
+    """Which of the job's successive aggregators (its attempt number, from 1) was the latest to train. Another
+    number shows that a new aggregator has resumed, and may have to repeat iterations."""
     reached_iteration: int = 0
-    """How far that one has got."""
+    """The last iteration reported by the latest aggregator that has trained. It is kept until a new
+    aggregator trains, to tell how many iterations that one has to repeat."""
     computed_offset: int = 0
-    """Added to it, this gives the iterations of `running_seconds`, including those that were lost."""
+    """How many more iterations the job has computed in its counted training time than the iteration that it
+    has reached (`reached_iteration`). Iterations that were lost in a restart and had to be repeated add to
+    it."""
     repeated_seconds: float = 0.0
 
     def advanced(self, now: float) -> Self:
-        """Add the time until `now` to the current activity."""
+        """Return a copy of the totals that reaches up to `now`.
+
+        The time since the last update is added to training or to restarts, whichever the job was doing.
+        """
         seconds = max(0.0, now - self.since)
         if self.activity == "Training":
             return structs.replace(self, since=now, running_seconds=self.running_seconds + seconds)
@@ -52,9 +65,10 @@ class TimeAccount(Struct, frozen=True, kw_only=True):
         return structs.replace(self, since=now)
 
     def with_reported(self, progress: AggregatorStatus | None) -> Self:
-        """Add what the aggregator has attributed to slow workers since its last status.
+        """Return a copy of the totals with the newly reported time lost to slow workers added.
 
-        A new aggregator begins at zero or at the totals of a checkpoint, so only its increases count.
+        `progress` is the aggregator's status. A new aggregator begins at zero or at the totals of a
+        checkpoint, so only the increases after its first report count.
         """
         if progress is None or progress.epoch < self.epoch:
             return self
@@ -82,5 +96,8 @@ class TimeAccount(Struct, frozen=True, kw_only=True):
         )
 
     def interrupted(self) -> Self:
-        """Return the account of a job that has not run since `since`, because all its replicas were lost."""
+        """Return a copy of a job's time totals that will not count the time since their last update.
+
+        It is for a job none of whose pods or processes remain, as when `backupsync run` resumes it.
+        """
         return structs.replace(self, activity="Uncounted")

@@ -58,25 +58,30 @@ _OVER_REQUEST: Final = ("has larger consumption of", "exceeds its request")
 
 class _Failure(NamedTuple):
     worker: ReplicaId | None
-    """The worker at fault, if it is known."""
+    """The DDP worker at fault; None if it is unknown."""
     message: str
     kind: FailureKind = "loss"
     reason: reasons.Reason = reasons.DDP_WORKER_LOST
     consequence: int = 0
-    """0 for a cause, 1 for a timeout, and 2 for a lost connection, which a timeout causes in turn."""
+    """How likely it is that this failure only follows from another: 0 for a root cause, 1 for a timeout, and
+    2 for a lost connection, which another rank's timeout can cause."""
     time: float = 0.0
-    """When a rank failed; 0 for a failure of the worker itself, which no other worker can have caused."""
+    """The Unix time at which one of the worker's training processes failed, by which the first failure is
+    found. It is 0 if the worker as a whole failed, as in an eviction, which no other worker can have caused,
+    and infinity if the worker only stopped because of another process."""
     rank: RankFailure | None = None
     hung: bool = False
     counts: bool = True
-    """False for an interruption, which neither the script nor its pod has caused."""
+    """Whether the restart after this failure counts against backoffLimit. It is False for an interruption,
+    such as an eviction, which neither the script nor its pod has caused."""
     silent: tuple[int, ...] = ()
-    """The workers whose supervisors do not answer."""
+    """The ranks of the workers whose supervisor, the process that restarts the ranks inside a pod, does not
+    answer."""
     keeps_pods: bool = True
 
 
 def check_success(draft: PlanBuilder) -> JobOutcome | None:
-    """Record which workers have exited with 0, and return the outcome once all of them have."""
+    """Record which DDP workers have succeeded, and return the job's success once all have, or else None."""
     members = draft.status.members
     has_started = not draft.status.group.awaits_start  # until then, an exit belongs to an earlier attempt
     replicas = current_attempts(draft).values() if has_started else ()
@@ -90,7 +95,10 @@ def check_success(draft: PlanBuilder) -> JobOutcome | None:
 
 
 def _has_succeeded(replica: Replica) -> bool:
-    """A pod that is stopped also exits with 0, and the termination message that says so may be lost."""
+    """Whether a DDP worker's script has succeeded: it has exited with 0, and its pod was not stopped.
+
+    A pod that is stopped also exits with 0, and the termination message that says so may be lost.
+    """
     was_stopped = bool(replica.pod) and (replica.stopping or replica.exit is ExitKind.DISRUPTED)
     return replica.exit_code == Exit.SUCCESS and not was_stopped
 
@@ -125,7 +133,10 @@ def _lost_after_finishing(draft: PlanBuilder) -> Iterator[int]:
 
 
 def check_failures(draft: PlanBuilder) -> JobOutcome | None:
-    """After a failure, restart all workers, or else return the outcome with which the job fails."""
+    """Restart all workers of a DDP job if one has failed or hung.
+
+    If they cannot be restarted, return the outcome with which the job fails. In all other cases, return None.
+    """
     all_failures = list(_failures(draft))
     first = min(all_failures, key=lambda failure: (failure.consequence, failure.time), default=None)
     first = (_overdue_hang(draft) or _stalled_restart(draft)) if first is None else _root_cause(draft, first)
@@ -163,7 +174,7 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
 
 
 def _follows_crash_in_other_pod(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether the job's previous crash was on the same node, but in another pod."""
+    """Whether a DDP job's previous crash was on the node of the crashed `replica`, but in another pod."""
     previous = next(iter(draft.status.crash_nodes), None)
     if previous is None or previous.node != replica.node or not previous.crashes:
         return False
@@ -174,9 +185,12 @@ def _follows_crash_in_other_pod(draft: PlanBuilder, replica: Replica) -> bool:
 def _failing_workers(
     draft: PlanBuilder, crashed: list[int], failing_node: str
 ) -> tuple[dict[int, str], bool]:
-    """Return why each worker that keeps failing should get a new pod, and whether staying would fail the job.
+    """Choose the DDP workers that keep failing, and should get new pods in the coming restart.
 
-    Call this before the restart. All workers leave `failing_node`, as each move costs a restart.
+    Return the reason for each of their ranks, and whether keeping their pods would fail the job. Call this
+    before the restart. `crashed` are the ranks that have just crashed. `failing_node`, unless empty, is a
+    node on which two pods have crashed in a row. All its workers are chosen together, as each move costs a
+    restart.
     """
     group = draft.status.group
     had_trained = has_trained(draft)
@@ -198,7 +212,7 @@ def _failing_workers(
 
 
 def _restart(draft: PlanBuilder, failure: _Failure) -> None:
-    """Restart in the pods that have survived."""
+    """Add a restart of all workers of a DDP job to the plan `draft`, reusing the pods that are usable."""
     group = draft.status.group
     attempts = current_attempts(draft)
     silent = {worker.rank for worker in hangs.silent_workers(draft)} if failure.hung else set()
@@ -224,7 +238,11 @@ def _restart(draft: PlanBuilder, failure: _Failure) -> None:
 
 
 def _stalled_restart(draft: PlanBuilder) -> _Failure | None:
-    """Return why ranks that were told to start inside their pods will not train, although none has failed."""
+    """Return a failure if DDP ranks that were restarted inside their pods never begin to train, or None.
+
+    No rank has failed in that case: a pod does not answer, or no iteration has completed within
+    `pendingDeadlineSeconds`.
+    """
     group = draft.status.group
     if group.started_at is None or has_trained(draft) or group.finished or group.succeeded:
         return None
@@ -251,7 +269,10 @@ def _describe_worker(draft: PlanBuilder, worker: ReplicaId) -> str:
 
 
 def _with_possible_edit(draft: PlanBuilder, failure: _Failure) -> _Failure:
-    """Add the likely cause if a script that has trained before fails to do so after a restart."""
+    """Return `failure` with a likely cause added, if a script that trained before fails after a restart.
+
+    The cause is that the program was edited, or that something it reads is unavailable.
+    """
     has_not_trained_again = draft.status.begun and draft.iteration <= draft.status.group.iteration
     if not has_not_trained_again or failure.reason not in (reasons.SCRIPT_FAILED, reasons.PROGRAM_REFUSED):
         return failure
@@ -284,7 +305,11 @@ def _hang_failure(draft: PlanBuilder, hang: Hang, until: str) -> _Failure:
 
 
 def _root_cause(draft: PlanBuilder, first: _Failure) -> _Failure:
-    """Replace the failure of a rank that was only waiting with that of the rank that it waited for."""
+    """Return the failure that has caused `first`, the earliest failure observed in a DDP job.
+
+    If that rank failed only while it waited for another, the rank that it waited for is blamed. If that one
+    is unknown, no worker is.
+    """
     rank_failure = first.rank
     if rank_failure is None:
         return first
@@ -326,7 +351,10 @@ def _awaits_other_workers(draft: PlanBuilder, first: _Failure) -> bool:
 
 
 def _outcome(draft: PlanBuilder, failure: _Failure, replica: Replica | None) -> JobOutcome | None:
-    """Return how the job fails, or None if the workers can be restarted."""
+    """Return the outcome with which a DDP job fails after `failure`, or None if its workers may restart.
+
+    `replica` is the pod or process of the worker at fault; None if that is unknown or gone.
+    """
     resumes = draft.spec.program.resumes
     begun = draft.status.begun
     permanent = replica is not None and replica.exit is ExitKind.PERMANENT
@@ -346,7 +374,7 @@ def _outcome(draft: PlanBuilder, failure: _Failure, replica: Replica | None) -> 
 
 
 def _never_ran(replica: Replica) -> bool:
-    """Whether the worker failed before its script started, so that a restart loses nothing."""
+    """Whether a DDP worker failed before its script started, so that a restart loses nothing."""
     return has_unusable_gpu(replica) or (replica.phase != "Running" and replica.exit_code is None)
 
 

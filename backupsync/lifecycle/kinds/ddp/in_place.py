@@ -19,11 +19,13 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent
 
 AGGREGATOR_WAIT_SECONDS: Final = 0.75 * SUPERVISOR_WAIT_SECONDS
-"""How long a restart waits for an aggregator. The planner gives up before the supervisors do."""
+"""How long a restart of DDP ranks inside their pods waits for an aggregator to relay the order to start.
+After that, all pods are replaced. It is shorter than the time for which the pods themselves wait for an
+aggregator."""
 
 
 def waits_in_old_pod(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether a worker has yet to start its ranks, in a pod that has run earlier ones."""
+    """Whether a DDP worker has kept its pod through a restart, and has yet to start its new ranks."""
     group = draft.status.group
     return group.awaits_start and member.id.attempt <= group.previous_attempt
 

@@ -12,16 +12,22 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types.status import GroupCrash
 
 REFUND_SECONDS: Final = 6 * 3600.0
-"""So much training gives back one restart. That allows for four crashes a day, while a broken script still
-fails within hours."""
+"""The training time after which one of a DDP job's restarts no longer counts against backoffLimit. That
+allows for four crashes a day, while a broken script still fails within hours."""
 REPEATED_CRASHES: Final = 3
-"""So many crashes after the same number of iterations are no coincidence."""
+"""How many crashes of a DDP job, each the same number of iterations after a start, show that its script fails
+at the same point every time. Training then no longer lowers the job's count of restarts."""
 ITERATION_TOLERANCE: Final = 1
-"""The report of the last iteration may be lost with the rank that crashes."""
+"""By how many iterations two crashes of a DDP job may differ, and still count as being at the same point. The
+report of the last iteration may be lost with the rank that crashes."""
 
 
 def refund_restarts(draft: PlanBuilder) -> None:
-    """Lower the count of restarts by those that the job's training has earned."""
+    """Lower a DDP job's count of restarts by one for every `REFUND_SECONDS` that it has trained.
+
+    The count is in `draft.status`, the job's next status. It is not lowered while the script keeps crashing
+    after the same number of iterations.
+    """
     crashing_iteration = _crashing_iteration(draft)
     if crashing_iteration is not None and _iterations_of_attempt(draft) > crashing_iteration:
         update_group(draft, crashes=())
@@ -40,7 +46,10 @@ def refund_restarts(draft: PlanBuilder) -> None:
 
 
 def remember_crash(draft: PlanBuilder, rank: int | None) -> None:
-    """Record a crash of the current attempt. `rank` is the worker that has failed, if only one has."""
+    """Record a DDP job's crash in its next status, with the iterations since its workers last started.
+
+    `rank` is the worker that has failed, or None if several have or it is unknown.
+    """
     crash = GroupCrash(iterations=_iterations_of_attempt(draft), rank=rank)
     update_group(draft, crashes=(*draft.status.group.crashes, crash)[-REPEATED_CRASHES:])
 
@@ -51,9 +60,11 @@ def _iterations_of_attempt(draft: PlanBuilder) -> int:
 
 
 def _crashing_iteration(draft: PlanBuilder) -> int | None:
-    """Return the iteration of an attempt by which it will crash, if the last crashes agree on one.
+    """Return the most iterations that a DDP script completes if it always crashes at the same point.
 
-    If each hit only one worker, and another one each time, the cause is periodic but not in the script.
+    This upper bound counts from a start of the ranks. It is None if the job's status in `draft` has too few
+    crashes, or if the last ones came at different points. It is also None if each hit a different worker,
+    because the script is then not the cause.
     """
     crashes = draft.status.group.crashes
     ranks = {crash.rank for crash in crashes} - {None}

@@ -18,7 +18,11 @@ from backupsync.lifecycle.types.actions import DRAIN_SECONDS
 
 
 def decided_outcome(draft: PlanBuilder) -> JobOutcome | None:
-    """Return the outcome of an earlier plan, if the job is only waiting for its aggregator."""
+    """Return the success or failure that an earlier reconcile has decided for a DDP job that is still active.
+
+    A job with a decided outcome stays active only until its aggregator has completed the trace. The result is
+    None before the decision, and once the job is no longer active.
+    """
     desired = draft.status.desired
     return desired.outcome if desired is not None and draft.status.active else None
 
@@ -51,7 +55,10 @@ def _awaits_aggregator(draft: PlanBuilder, phase: str) -> bool:
 
 
 def stop_finished(draft: PlanBuilder) -> None:
-    """Stop the replicas of a finished job. The aggregator cannot tell a script to exit."""
+    """Stop the pods or processes of a finished DDP job.
+
+    The workers are stopped directly, because the aggregator cannot tell a DDP script to exit.
+    """
     desired = draft.status.desired
     if desired is not None and desired.outcome is None:  # a deadline has passed
         failed = next(c for c in draft.status.conditions if c.type == "Failed")
@@ -64,7 +71,10 @@ def stop_finished(draft: PlanBuilder) -> None:
 
 
 def _end_pods(draft: PlanBuilder) -> None:
-    """End the running workers without deleting their logs. A pod that does not end in time is deleted."""
+    """End the running workers of a finished DDP job, but keep their pods for their logs.
+
+    A pod that does not end in time is left for the caller to delete.
+    """
     grace = draft.spec.run_policy.suspend_grace_seconds
     until = (draft.status.completion_time or draft.now) + grace + POD_DRAIN_SECONDS
     for replica in draft.running_replicas("worker"):
@@ -108,7 +118,11 @@ def _wait_for_workers(draft: PlanBuilder, since: float) -> None:
 
 
 def _conclude_loss(draft: PlanBuilder, since: float) -> tuple[bool, str]:
-    """Return the same as `_describe_loss`, once the workers that were stopped at `since` have exited."""
+    """Return whether a DDP job's suspension has kept its progress, and a text that says what was lost.
+
+    Call it once the workers have exited. `since` is the time at which they were told to stop. It also warns
+    if the script's save has used up the grace period.
+    """
     attempt = draft.history(0).attempts
     saves = saves_on_sigterm(draft.spec, draft.status)
     exited_at = draft.status.group.closing_since or draft.now
@@ -128,11 +142,15 @@ def _conclude_loss(draft: PlanBuilder, since: float) -> tuple[bool, str]:
 SUSPENSION: Final = SuspensionSteps(
     _announce_suspension, _wait_for_workers, "waiting for the workers to exit", allowed=lambda _: True
 )
-"""It is never refused, because its event says what is lost."""
+"""The steps that suspend a DDP job. The suspension is never refused, even if it loses progress; an event says
+what is lost."""
 
 
 def resume(draft: PlanBuilder) -> None:
-    """Resume a suspended job. Only one that the user starts again by hand gets its restarts back."""
+    """Resume a suspended DDP job.
+
+    Its count of restarts is reset only if the user had stopped the job and has started it again by hand.
+    """
     if draft.status.phase != "Suspended":
         return
     if draft.status.halt == "Stopped":

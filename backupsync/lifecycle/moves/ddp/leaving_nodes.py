@@ -34,7 +34,10 @@ def why_workers_stay(draft: PlanBuilder, request: MoveRequest) -> str:
 
 
 def move_workers(draft: PlanBuilder, request: MoveRequest | None) -> None:
-    """Move the requested workers if that is safe. Call this in every plan; without a request they stay."""
+    """Begin or continue to move the DDP workers in `request` to other nodes, if that is safe.
+
+    Call this in every reconcile. `request` is None if no worker has to leave its node.
+    """
     if request is not None and why_workers_stay(draft, request):
         request = None
     if request is not None:
@@ -113,7 +116,11 @@ def move_during_restart(draft: PlanBuilder, failing: Mapping[int, str], *, must_
 
 
 def settle_move_during_restart(draft: PlanBuilder) -> None:
-    """Adopt the new pods that have found a node, and withdraw the others."""
+    """Decide which DDP workers switch to the new pods that were requested during a restart.
+
+    The new pods that have found a node are used. The others are withdrawn, and their workers normally keep
+    their old pods.
+    """
     move = draft.status.group.replacement
     if move is None or move.purpose != "Restart":
         return

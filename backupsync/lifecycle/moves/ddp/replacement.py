@@ -11,14 +11,18 @@ from backupsync.moves import Cause, Move, NewPod, Stage
 
 
 def is_supervised(draft: PlanBuilder) -> bool:
-    """Whether all workers can restart in place. Only then can a new pod wait beside them."""
+    """Whether all DDP workers can restart their ranks inside their pods.
+
+    Only then can a new pod start beside them and wait for the next restart.
+    """
     return all(member.supervised for member in draft.status.members)
 
 
 def can_stop_together(draft: PlanBuilder) -> bool:
-    """Whether the aggregator reports that all workers train, so that they can stop after the same step.
+    """Whether the aggregator reports that all DDP workers train, so that they can stop after the same step.
 
-    They must have completed an iteration, because only then is a missing handler reported.
+    They must have completed an iteration. Only then do they report whether the script lacks a SIGTERM
+    handler, without which it cannot save when it is stopped.
     """
     group = draft.status.group
     if not has_trained(draft) or group.finished or group.succeeded or group.exited_at is not None:
@@ -30,7 +34,10 @@ def can_stop_together(draft: PlanBuilder) -> bool:
 
 
 def store(draft: PlanBuilder, replacement: Replacement) -> Replacement:
-    """Record a replacement, and which of its pods have been observed."""
+    """Store a DDP job's replacement of workers in the status, and return it as it was stored.
+
+    Its new pods that exist by now get `seen`, so that a deleted pod can be told from one not yet created.
+    """
     pods = (structs.replace(pod, seen=pod.seen or pod.id in draft.replicas) for pod in replacement.pods)
     replacement = structs.replace(replacement, pods=tuple(pods))
     update_group(draft, replacement=replacement)
@@ -38,7 +45,11 @@ def store(draft: PlanBuilder, replacement: Replacement) -> Replacement:
 
 
 def with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
-    """Give each of its ranks a pod, which is named after the attempt that it will probably start with."""
+    """Return a DDP job's `replacement` with a new pod planned for each of its ranks that has none yet.
+
+    The job's starts are numbered. Each pod is named after the one in which it will probably first run its
+    ranks.
+    """
     existing = {pod.rank: pod for pod in replacement.pods}
     next_attempt = draft.history(0).attempts + (0 if draft.status.group.awaits_start else 1)
     taken = [*draft.replicas, *draft.intended()]
@@ -54,10 +65,11 @@ def with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
 
 
 def observe_pods(draft: PlanBuilder, replacement: Replacement) -> list[NewPod]:
-    """Return the stages of its pods.
+    """Return how far each new pod that is to replace a DDP worker has got in its start.
 
-    A slow worker trains on until its new pod answers. For any other purpose a node is enough, because the
-    start may outlast a notice, or the ranks have stopped anyway.
+    A pod that replaces a slow worker is ready only once its supervisor, the process that starts its ranks,
+    reports its status. The slow worker trains until then. Any other pod is ready once it has a node, because
+    the old node may be removed before it has started, or the ranks have stopped anyway.
     """
     answering = reports(draft)
     pods = []
@@ -71,7 +83,10 @@ def observe_pods(draft: PlanBuilder, replacement: Replacement) -> list[NewPod]:
 
 
 def as_move(draft: PlanBuilder, replacement: Replacement, cause: Cause) -> Move:
-    """Return the move for which all ranks stop once all of its pods are ready."""
+    """Describe a DDP job's replacement of workers as a `Move`, the input for deciding on new pods.
+
+    From it, `follow` decides whether to wait for the new pods, restart the ranks on them, or withdraw them.
+    """
     return Move(
         cause,
         observe_pods(draft, replacement),

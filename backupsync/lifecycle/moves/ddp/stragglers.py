@@ -48,7 +48,7 @@ _ROOM_FOR_ALL: Final = (
 
 
 def replace_straggler(draft: PlanBuilder) -> None:
-    """Run straggler detection, and begin or continue the replacement that it has decided on."""
+    """Run straggler detection for a DDP job, and begin, continue or cancel a slow worker's replacement."""
     blocked = _why_not_now(draft)
     remedy = assess_stragglers(draft, restarts_all=True, no_restart=blocked)
     if remedy is not None:
@@ -108,7 +108,11 @@ def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
 
 
 def _describe_request(remedy: Remediation, ranks: tuple[int, ...]) -> str:
-    """Announce a replacement without promising it, because its pod may get no room or quota."""
+    """Return the event message that a replacement has been requested for the slow DDP workers `ranks`.
+
+    `remedy` is the decision to replace them, and supplies the reason. The message does not promise the
+    replacement, because the new pod may get no node or quota.
+    """
     request = remedy.reason
     if remedy.facts:
         request = f"{remedy.facts}, so a replacement is requested for {name_workers(ranks)}"
@@ -116,7 +120,10 @@ def _describe_request(remedy: Remediation, ranks: tuple[int, ...]) -> str:
 
 
 def _with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
-    """Give each rank a pod. The slowest come first, because there may not be room for all."""
+    """Return `replacement`, the plan to replace slow DDP workers, with a new pod added for each of them.
+
+    The pods of the slowest workers come first, because there may not be room for all.
+    """
     slowdowns = _slowdowns(draft)
     pods = replacement_pods.with_pods(draft, replacement).pods
     return structs.replace(
@@ -127,9 +134,11 @@ def _with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
 def cancel_replacement(
     draft: PlanBuilder, why: str, *, has_failed: bool = False, waits_for: str = ""
 ) -> None:
-    """End the replacement of a straggler, if one is in progress, and keep the slow worker.
+    """Cancel the replacement of a DDP job's straggler, if one is in progress, and keep the slow worker.
 
-    It uses up budget only if a new pod `has_failed`. `waits_for` says what the next try needs.
+    The event gives `why` as the reason, and `waits_for` as what the next try needs, such as room on another
+    node. If the job replaces workers by the time that they cost it (the rule BreakEven), the try counts
+    against `stragglers.budget` only if a new pod `has_failed`.
     """
     if (replacement := _current(draft)) is None:
         return
@@ -176,7 +185,11 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
 
 
 def _describe_wait(draft: PlanBuilder, withdrawn: NewPod | None) -> str:
-    """Return what the next try needs. Without a pod that is at fault, the node was useless."""
+    """Return what the next try to replace a slow DDP worker needs, such as quota or room on a node.
+
+    `withdrawn` is the new pod that made this try fail, or None if the try failed because a new pod was
+    scheduled on a known slow node. The result is empty if `withdrawn` failed after it got a node.
+    """
     if withdrawn is None:
         return UNTRIED_NODE
     if not withdrawn.stage.has_no_node:
@@ -188,7 +201,7 @@ def _describe_wait(draft: PlanBuilder, withdrawn: NewPod | None) -> str:
 
 
 def _useless_node(draft: PlanBuilder, replacement: Replacement) -> str:
-    """Return the node of a new pod if moving there would gain nothing, or an empty string."""
+    """Return a known slow node on which a DDP straggler's new pod was scheduled, or an empty string."""
     useless = useless_nodes(draft.status.stragglers, _current_nodes(draft), draft.now)
     return next((pod.node for pod in draft.replicas_of(replacement.pods) if pod.node in useless), "")
 
@@ -198,9 +211,11 @@ def _current_nodes(draft: PlanBuilder) -> dict[int, str]:
 
 
 def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Replacement:
-    """If only some slow workers have found room in time, leave the nodes whose slow workers all have.
+    """Return `replacement` without the slow DDP workers whose new pods have not found a node in time.
 
-    A restart gains nothing while another worker stays on the same slow node.
+    Workers that share a node with one of them are dropped too, as a restart gains nothing while another
+    worker stays on the same slow node. The replacement is unchanged if no worker would be left to move, or if
+    the job would stay almost as slow.
     """
     if draft.now < replacement.since + draft.spec.stragglers.surge.pending_seconds:
         return replacement
@@ -216,7 +231,10 @@ def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Rep
 
 
 def _stays_as_slow(draft: PlanBuilder, staying: Collection[int]) -> bool:
-    """Whether the job would wait almost as long for the slow workers that stay, despite its backups."""
+    """Whether replacing all slow ranks except those in `staying` would leave the job almost as slow as now.
+
+    For each backup worker, one of the slowest ranks in `staying` is ignored, as the job does not wait for it.
+    """
     slowdowns = _slowdowns(draft)
     remaining = sorted((slowdowns[rank] for rank in staying if rank in slowdowns), reverse=True)
     awaited = remaining[draft.spec.aggregation.backup_workers :]
@@ -236,7 +254,10 @@ def _await_step(draft: PlanBuilder) -> None:
 
 
 def restart_after_step(draft: PlanBuilder) -> None:
-    """Restart the workers once they have begun the optional stop. Call this before failures are judged."""
+    """Restart a DDP job's workers once they have begun to stop for the replacement of a straggler.
+
+    Call this before failures are checked, so that their exits are not taken for failures.
+    """
     replacement = _current(draft)
     members = draft.status.members
     if replacement is None or replacement.stage != "Stopping":

@@ -15,23 +15,33 @@ from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.status_fields import Hang
 
 _RECHECK_SECONDS: Final = 1.0
-"""The shortest pause before the next plan. A reported duration grows only when the aggregator is polled."""
+"""The shortest pause between two checks of whether a hang has reached its time limit. The reported duration
+of a hang grows only when the aggregator is polled."""
 
 
 def _current_status(draft: PlanBuilder) -> AggregatorStatus | None:
-    """Return the aggregator's status, unless it may be old or describe the workers before a restart."""
+    """Return the aggregator's status if it is up to date for a DDP job's current workers, or else None.
+
+    It is not if polls go unanswered, or if the aggregator has yet to learn of the latest restart.
+    """
     current = draft.status.members and draft.desired_applied and not draft.observed.aggregator_overdue
     return draft.aggregator if current else None
 
 
 def standstill_of(draft: PlanBuilder) -> Hang | None:
-    """Return what the ranks are waiting for, or were waiting for when one of them failed."""
+    """Return the aggregator's report on a DDP job that makes no progress, or None if there is none.
+
+    It says what the ranks are waiting for, or were waiting for when one of them failed.
+    """
     agg = _current_status(draft)
     return None if agg is None else agg.standstill
 
 
 def running_workers(draft: PlanBuilder) -> list[tuple[Replica, MemberStatus]]:
-    """Return each worker that runs and is not being terminated, with the aggregator's report on it."""
+    """Return each running DDP worker that is not being terminated, with the aggregator's report on it.
+
+    The list is empty if the aggregator's status is missing or out of date.
+    """
     agg = _current_status(draft)
     if agg is None:
         return []
@@ -54,12 +64,15 @@ def has_lasted(draft: PlanBuilder, seconds: float, limit: float) -> bool:
 
 
 def silence_limit(draft: PlanBuilder) -> float:
-    """Return the seconds after which a silent worker is given up."""
+    """Return the seconds after which a DDP worker that does not respond is considered lost."""
     return LOST_TIMEOUTS * draft.spec.aggregation.wire.timeout_seconds
 
 
 def silent_workers(draft: PlanBuilder) -> dict[ReplicaId, float]:
-    """Return the silent workers whose script has not finished, each with the seconds of its silence."""
+    """Return the DDP workers that have stopped responding, each with the seconds since it did.
+
+    Workers whose script has finished are left out.
+    """
     silences = {
         replica.id: member.silent_seconds
         for replica, member in running_workers(draft)
@@ -71,9 +84,10 @@ def silent_workers(draft: PlanBuilder) -> dict[ReplicaId, float]:
 
 
 def _lost_with_aggregator(draft: PlanBuilder) -> list[ReplicaId]:
-    """Return the workers on the aggregator's node if that node is down, so that nothing can report them.
+    """Return the DDP workers on the aggregator's node, if that node is down.
 
-    Both Kubernetes and the operator have then lost the node, while another worker's node is still ready.
+    No aggregator is left to report their silence. The node counts as down if it is not ready and the
+    aggregator does not respond, while another worker's node is still ready.
     """
     if not stopped_responding(draft) or draft.status.group.awaits_start:
         return []
@@ -101,7 +115,7 @@ def silence_needs_restart(draft: PlanBuilder) -> bool:
 
 
 def describe_silence(draft: PlanBuilder) -> str:
-    """Name the silent workers; return an empty string if there are none."""
+    """Name the DDP workers that have stopped responding; return an empty string if there are none."""
     silent = sorted(silent_workers(draft))
     if not silent:
         return ""
@@ -112,7 +126,7 @@ def describe_silence(draft: PlanBuilder) -> str:
 
 
 def describe_hang(draft: PlanBuilder) -> tuple[reasons.Reason, str] | None:
-    """Return the reason and the message for a hang, while it lasts."""
+    """Return the reason and the message that report a DDP job's current hang, or None if it has none."""
     agg = _current_status(draft)
     hang = None if agg is None else agg.hang
     if silence := describe_silence(draft):
@@ -127,12 +141,19 @@ def describe_hang(draft: PlanBuilder) -> tuple[reasons.Reason, str] | None:
 
 
 def may_be_normal(draft: PlanBuilder, reason: reasons.Reason) -> bool:
-    """Whether the missing rank may just be evaluating or saving."""
+    """Whether a DDP hang that is reported with `reason` may be harmless.
+
+    That is so if the ranks wait for one that still responds, which may be evaluating or saving, and the job
+    sets no `hangTimeoutSeconds`.
+    """
     return reason == reasons.RANKS_WAITING and draft.spec.run_policy.hang_timeout_seconds is None
 
 
 def report_hang(draft: PlanBuilder) -> None:
-    """Explain a hang, and emit one event for it."""
+    """Emit an event when a DDP job begins to hang, or when the reason for its hang changes.
+
+    While the hang lasts, later reconciles only add its message to the notes that explain their decisions.
+    """
     if (description := describe_hang(draft)) is not None:
         reason, message = description
         if reason == draft.status.group.reported:

@@ -6,12 +6,15 @@ from backupsync.spec import JobSpec
 
 
 def saves_on_sigterm(spec: JobSpec, status: JobStatus) -> bool:
-    """Whether stopping the workers loses nothing: the user says so, and no rank has lacked a handler."""
+    """Whether a DDP job's script saves when it is stopped, so that a stop loses no steps.
+
+    That needs `program.savesOnSigterm`, and that no rank was found to lack a SIGTERM handler.
+    """
     return not why_stop_loses(spec, status)
 
 
 def why_stop_loses(spec: JobSpec, status: JobStatus) -> str:
-    """Return why stopping the workers may lose steps, or an empty string."""
+    """Return why a DDP job's script may not save when it is stopped, or an empty string if it does."""
     if not spec.program.saves_on_sigterm:
         return "spec.program.savesOnSigterm does not say that the script saves when it is stopped"
     if reasons.NO_SIGTERM_HANDLER in status.remarked:

@@ -17,11 +17,16 @@ from backupsync.runtime.exit_codes import ExitKind, kind_of
 from backupsync.spec import JobSpec
 
 SUPERVISOR_VERSION: Final = 7
-"""The control version that added `Desired.group`."""
+"""The first version of the aggregator's control protocol in which it can relay restarts of DDP ranks inside
+their pods (`Desired.group`)."""
 
 
 def with_supervision(launch: WorkerLaunch, spec: JobSpec, status: JobStatus) -> WorkerLaunch:
-    """Tell a new pod whether it outlives its ranks, and whether it must wait before it starts the first."""
+    """Return a DDP worker's launch settings, with the flags for restarting ranks inside its pod.
+
+    They say whether the pod runs a supervisor that outlives the ranks, and whether that waits for an order
+    before it first starts them. Without `program.resumes`, `launch` is unchanged.
+    """
     if not spec.program.resumes:
         return launch
     pod = ReplicaId("worker", launch.rank, launch.attempt)
@@ -30,7 +35,10 @@ def with_supervision(launch: WorkerLaunch, spec: JobSpec, status: JobStatus) -> 
 
 
 def relaying_aggregator(draft: PlanBuilder) -> AggregatorStatus | None:
-    """Return the aggregator's status if it is recent, and that aggregator can talk to supervisors."""
+    """Return the aggregator's status if it can relay restart orders to the DDP workers' pods.
+
+    The result is None if the aggregator does not respond, or if its version is too old.
+    """
     agg = draft.aggregator
     if agg is None or draft.observed.aggregator_overdue or agg.speaks < SUPERVISOR_VERSION:
         return None
@@ -38,7 +46,10 @@ def relaying_aggregator(draft: PlanBuilder) -> AggregatorStatus | None:
 
 
 def reports(draft: PlanBuilder) -> dict[ReplicaId, SupervisorStatus]:
-    """Return the report of each running pod whose supervisor answers."""
+    """Return, by pod, the report of each supervisor that answers from a running pod.
+
+    A supervisor is the process that restarts the ranks inside a DDP worker's pod.
+    """
     agg = relaying_aggregator(draft)
     listed = () if agg is None else agg.supervisors
     by_pod = {ReplicaId("worker", report.rank, report.pod_attempt): report for report in listed}
@@ -46,7 +57,11 @@ def reports(draft: PlanBuilder) -> dict[ReplicaId, SupervisorStatus]:
 
 
 def record_supervisors(draft: PlanBuilder) -> None:
-    """Remember which pods have a supervisor, because a failure may take the aggregator with it."""
+    """Record in the status which DDP workers' pods run a supervisor, which can restart their ranks in place.
+
+    The aggregator reports this too, but the aggregator may be lost in the very failure that requires a
+    restart.
+    """
     if answering := reports(draft):
         members = (
             structs.replace(member, supervised=True) if member.id in answering else member
@@ -56,12 +71,20 @@ def record_supervisors(draft: PlanBuilder) -> None:
 
 
 def attempt_id(member: MemberIntent) -> ReplicaId:
-    """Return the ID by which users know a worker: its rank and its current attempt."""
+    """Return the ID by which messages name a DDP worker: its rank and its current attempt number.
+
+    That number rises with each restart of the ranks. The ID thus differs from that of the worker's pod once
+    the ranks have restarted inside that pod.
+    """
     return ReplicaId("worker", member.rank, member.attempt)
 
 
 def current_attempts(draft: PlanBuilder) -> dict[int, Replica]:
-    """Return the current attempt of each worker that has a pod, by rank, as if it had a pod of its own."""
+    """Return, by rank, the state of the current attempt of each DDP worker that has a pod.
+
+    An attempt is one start of the ranks, and a pod can outlast several. Each result looks like a pod of that
+    attempt alone, so it has exited if the ranks have, even while the real pod still runs.
+    """
     reported = reports(draft)
     attempts = {}
     for member in draft.status.members:
@@ -76,7 +99,10 @@ def current_attempts(draft: PlanBuilder) -> dict[int, Replica]:
 
 
 def latest_attempts(draft: PlanBuilder) -> Iterator[Replica]:
-    """Yield the latest attempt that each pod has run, also for pods that are no longer members."""
+    """Yield, for each DDP worker pod, the state of the latest attempt (start of the ranks) in it.
+
+    This includes pods that have been replaced or removed, but not those that have started no ranks.
+    """
     reported = reports(draft)
     for pod in (*draft.observed.replicas, *draft.observed.removed):
         if pod.id.role != "worker":
@@ -104,13 +130,19 @@ def _ended_attempt(pod: Replica, attempt: int, exit_code: int, message: str) -> 
 
 
 def started_attempt(draft: PlanBuilder, rank: int = 0) -> int:
-    """Return the latest attempt whose ranks may have started."""
+    """Return the number of a DDP job's latest attempt (start or restart) whose ranks may have run.
+
+    That is the previous attempt while the pods still wait for the order to start the current one.
+    """
     group = draft.status.group
     return group.previous_attempt if group.awaits_start else draft.history(rank).attempts
 
 
 def last_attempt_of(draft: PlanBuilder, pod: ReplicaId) -> int:
-    """Return the latest attempt that a worker's pod may have run; 0 if it has only waited."""
+    """Return the number of the latest attempt (start of the ranks) that a DDP worker's pod may have run.
+
+    The result is 0 if the pod has started no ranks.
+    """
     history = draft.history(pod.rank)
     first_attempt, last_attempt = history.replaced_pod
     started = started_attempt(draft, pod.rank)
@@ -122,13 +154,20 @@ def last_attempt_of(draft: PlanBuilder, pod: ReplicaId) -> int:
 
 
 def grace_seconds(draft: PlanBuilder) -> float:
-    """Return the time that the ranks of the previous attempt have to exit."""
+    """Return the seconds that a DDP job's old ranks have to exit when the job restarts.
+
+    That is `suspendGraceSeconds`, or less after a crash, a hang or a lost node, when they cannot save anyway.
+    """
     seconds = draft.spec.run_policy.suspend_grace_seconds
     return min(seconds, BLOCKED_GRACE_SECONDS) if draft.status.group.follows_hang else seconds
 
 
 def desired_group(draft: PlanBuilder) -> DesiredGroup | None:
-    """Return the supervisors' part of the desired state, if the aggregator is known to understand it."""
+    """Return the orders to stop or restart DDP ranks inside their pods, which the aggregator is to relay.
+
+    The result is None if no pod can restart its ranks, or if the aggregator is not known to support these
+    orders.
+    """
     status = draft.status
     progress = status.progress
     if progress is None or not draft.has_responded or progress.speaks < SUPERVISOR_VERSION:

@@ -24,12 +24,16 @@ from backupsync.spec import StragglerRule
 
 @takes_fields_of(WorkerGroup)
 def update_group(draft: PlanBuilder, **changes: Any) -> None:
-    """Replace fields of the workers' shared state."""
+    """Replace fields of `status.group`, the stored state of a DDP job's workers as a whole."""
     draft.update(group=structs.replace(draft.status.group, **changes))
 
 
 def lacks_workers(draft: PlanBuilder) -> bool:
-    """Whether a worker is neither running nor finished. Training needs all of them, and nothing else."""
+    """Whether a DDP job cannot train, because some worker is neither running nor finished.
+
+    That includes workers whose pods run but have yet to restart the script's processes. Training needs all
+    workers, but not the aggregator.
+    """
     members = draft.status.members
     succeeded = draft.status.group.succeeded
     all_run = all(draft.is_running(member.id) or member.rank in succeeded for member in members)
@@ -37,7 +41,10 @@ def lacks_workers(draft: PlanBuilder) -> bool:
 
 
 def allocate_workers(draft: PlanBuilder) -> None:
-    """Allocate N + b workers for a job that is new, resumed or restored from a backup."""
+    """Record all workers of a new, resumed or restored DDP job in its status, so that they are started.
+
+    This does nothing if the status already has them all, including the backup workers.
+    """
     if len(draft.status.members) == draft.spec.aggregation.total:
         return
     if draft.status.ranks:
@@ -49,7 +56,11 @@ def allocate_workers(draft: PlanBuilder) -> None:
 def _allocate_attempt(
     draft: PlanBuilder, *, leaving: Collection[int] = (), keeps_pods: bool = True, avoid: tuple[str, ...] = ()
 ) -> None:
-    """Give all workers the same new attempt, with the pods that `assign_pods` chooses."""
+    """Record a new start of all DDP workers in the status, numbered after the previous start (attempt).
+
+    The ranks in `leaving` get new pods, and all do if `keeps_pods` is False. New pods avoid the nodes in
+    `avoid`.
+    """
     before = draft.status.group
     group = WorkerGroup(
         restarts=before.restarts,
@@ -73,9 +84,10 @@ def _describe_start(draft: PlanBuilder) -> str:
 
 
 def has_trained(draft: PlanBuilder) -> bool:
-    """Whether the current attempt of the workers has completed an iteration.
+    """Whether a DDP job's workers have completed an iteration since they last started or restarted.
 
-    Only an aggregator counts iterations. Without one, workers that have run for long are taken to train.
+    Only the aggregator counts iterations. While none runs, workers that have run for `RESET_SECONDS` are
+    assumed to have trained.
     """
     group = draft.status.group
     if group.awaits_start:
@@ -94,9 +106,10 @@ def _interruptions(draft: PlanBuilder) -> int:
 
 
 def why_no_restart(draft: PlanBuilder, *, counts: bool = True) -> str:
-    """Return why the workers must not be restarted, or an empty string.
+    """Return why the workers of a DDP job must not be restarted, or an empty string if they may be.
 
-    `counts` says whether the restart would count against backoffLimit, as in `restart_workers`.
+    `counts` says whether the restart would count against backoffLimit. It is False for an interruption, such
+    as an eviction.
     """
     if not draft.spec.program.resumes:
         return "spec.program.resumes does not say that the script resumes from its own checkpoints"
@@ -104,12 +117,16 @@ def why_no_restart(draft: PlanBuilder, *, counts: bool = True) -> str:
 
 
 def restarts_left(draft: PlanBuilder) -> int:
-    """Return how many more restarts backoffLimit allows."""
+    """Return how many more restarts of a DDP job's workers `backoffLimit` allows."""
     return draft.spec.run_policy.backoff_limit - draft.status.group.restarts - _interruptions(draft)
 
 
 def describe_restart_limit(draft: PlanBuilder, *, counts: bool = True) -> str:
-    """Say that the job has no restart left; return an empty string if it has, or needs none."""
+    """Return a message that a DDP job has used up its backoffLimit, or an empty string if it may restart.
+
+    `counts` is False for a restart after an external interruption, such as an eviction. That is always
+    allowed if the job has trained since its last restart.
+    """
     limit = draft.spec.run_policy.backoff_limit
     is_free = not counts and has_trained(draft)
     if restarts_left(draft) > 0 or is_free:
@@ -119,7 +136,11 @@ def describe_restart_limit(draft: PlanBuilder, *, counts: bool = True) -> str:
 
 
 def replacement_counts(draft: PlanBuilder) -> bool:
-    """Whether replacing a straggler counts against backoffLimit. It need not if it repeats no step."""
+    """Whether the restart that replaces a DDP job's straggler counts against backoffLimit.
+
+    It does not if the script saves on SIGTERM, so that no step is repeated, and the job uses the rule
+    BreakEven, which replaces a worker only once it has cost more time than its replacement would.
+    """
     is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
     return not (is_break_even and saves_on_sigterm(draft.spec, draft.status))
 
@@ -134,10 +155,12 @@ def restart_workers(
     avoid: tuple[str, ...] = (),
     stopped_at: float | None = None,
 ) -> None:
-    """Announce a restart of all workers. It is delayed if the last one led to no iteration.
+    """Record a restart of all workers of a DDP job in its status, and announce it in an event.
 
-    `counts` is False for an interruption, which counts against backoffLimit only until the job trains again.
-    `stopped_at` is when training has stopped, if not now. `assign_pods` explains the other arguments.
+    The restart is delayed by a backoff if no iteration has completed since the previous start. `counts` is
+    False for an interruption, which counts against backoffLimit only until the job trains again. `stopped_at`
+    is when training has stopped, if not now. The ranks in `leaving` get new pods, and all do if `keeps_pods`
+    is False. New pods avoid the nodes in `avoid`.
     """
     had_trained = has_trained(draft)
     first_line = summarize_cause(cause.partition("\n")[0])
@@ -187,7 +210,7 @@ def _describe_pods(draft: PlanBuilder) -> str:
 
 
 def report_downtime(draft: PlanBuilder) -> None:
-    """Say how long a restart has taken, once the new ranks have completed an iteration."""
+    """Emit an event with how long a DDP job's restart has stopped training, once it trains again."""
     downtime = draft.status.group.downtime
     agg = draft.aggregator
     if downtime is None or agg is None or not draft.status.members:
@@ -215,7 +238,7 @@ def _unwanted_pods(draft: PlanBuilder) -> list[Replica]:
 
 
 def start_workers(draft: PlanBuilder) -> None:
-    """Stop the pods that are no longer needed, and create the missing ones."""
+    """Stop a DDP job's worker pods that are no longer needed, and create the missing ones when due."""
     group = draft.status.group
     for pod in _unwanted_pods(draft):
         if not last_attempt_of(draft, pod.id):

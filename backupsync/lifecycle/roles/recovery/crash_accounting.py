@@ -26,7 +26,10 @@ _NUMBERS: Final = re.compile(r"0x[0-9a-f]+|\d+")
 
 
 def count_commits(draft: PlanBuilder) -> None:
-    """Count the gradients committed since the last reconcile, which eventually reset a rank's crash count."""
+    """Count the gradients that each worker has delivered since the last reconcile.
+
+    Enough training eventually resets the crash count of the worker's rank.
+    """
     for member in [m for m in draft.status.members if not m.candidate]:
         report = draft.report_on(member)
         history = draft.history(member.rank)
@@ -44,7 +47,10 @@ def count_commits(draft: PlanBuilder) -> None:
 
 
 def report_hung_workers(draft: PlanBuilder) -> None:
-    """Report the logs of workers that were stopped as unresponsive, once they have exited."""
+    """Emit events with the log ends of workers that were stopped as unresponsive, once they have exited.
+
+    If a worker's node turns out to have been down, its hang no longer counts as a crash.
+    """
     for history in draft.status.ranks:
         if history.hung_attempt:
             _check_stopped_worker(draft, history.rank, history.hung_attempt, "hung_attempt")
@@ -55,7 +61,10 @@ def report_hung_workers(draft: PlanBuilder) -> None:
 
 
 def _report_init_log(draft: PlanBuilder) -> None:
-    """Emit the log of an init container that never finished, since it is deleted with its pod."""
+    """Emit an event with the log's end of an init container that never finished.
+
+    The log itself is deleted with its pod.
+    """
     stopped = [r for r in draft.observed.replicas if r.phase == "Exited" and r.stopping and r.container]
     if stopped:
         replica = stopped[0]
@@ -95,7 +104,10 @@ def _crashed(replica: Replica) -> bool:
 
 
 def _undo_crash(draft: PlanBuilder, rank: int) -> None:
-    """Undo a counted crash, because it was the node that became unresponsive."""
+    """Stop counting a worker's hang as a crash, because its node turned out to be down.
+
+    It counts as a disruption instead, like a deleted pod.
+    """
     history = draft.history(rank)
     draft.update_history(
         rank,
@@ -108,7 +120,7 @@ def _undo_crash(draft: PlanBuilder, rank: int) -> None:
 
 
 def reset_crashes_after_skipped_batch(draft: PlanBuilder) -> None:
-    """Once the aggregator skips a mini-batch, let each rank's next gradient reset its crash count.
+    """Let each rank's next gradient reset its crash count, once the aggregator has skipped a mini-batch.
 
     A corrupt example crashes one worker after another until its mini-batch is skipped. A program that crashes
     on every mini-batch never produces that next gradient.
@@ -147,7 +159,11 @@ def _has_computed_gradient(draft: PlanBuilder) -> bool:
 
 
 def _others_starting(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether a worker that never crashed is still starting. It may be fetching what the others lack."""
+    """Whether a worker other than `member` is still starting, and has no crash on record.
+
+    That worker may still be downloading files, and `member` may have crashed only because they are
+    incomplete.
+    """
     return any(
         other.rank != member.rank
         and not other.joined

@@ -72,7 +72,7 @@ def _has_workers_elsewhere(draft: PlanBuilder, node: str) -> bool:
 
 
 def _steps_of(draft: PlanBuilder, member: MemberIntent) -> int:
-    """Return the steps that a worker's current attempt is known to have completed."""
+    """Return the training steps that a worker is known to have completed since its latest start."""
     group = draft.status.group
     if member.candidate or group.awaits_start:
         return 0
@@ -82,7 +82,7 @@ def _steps_of(draft: PlanBuilder, member: MemberIntent) -> int:
 
 
 def _withdraw_suspicions(draft: PlanBuilder, rank: int, node: str) -> None:
-    """Withdraw the suspicions that rest on the recovery of `rank`, which has now crashed on `node` too."""
+    """Stop blaming other nodes for the crashes of worker `rank`, which has now crashed on `node` too."""
     for record in draft.status.crash_nodes:
         if record.suspected and record.rank == rank and record.node != node:
             draft.update(stragglers=with_suspicion(draft.status.stragglers, record.node, draft.now, -1.0))
@@ -90,7 +90,10 @@ def _withdraw_suspicions(draft: PlanBuilder, rank: int, node: str) -> None:
 
 
 def discard_evidence(draft: PlanBuilder, node: str | None = None) -> None:
-    """Stop holding the crashes so far against `node`, or against any, because they had another cause."""
+    """Stop counting the crashes so far as signs of a faulty node, because they had another cause.
+
+    This applies to `node`, or to all nodes if it is None.
+    """
     for record in draft.status.crash_nodes:
         if node in (None, record.node):
             _store(draft, structs.replace(record, unexplained=0))
@@ -99,8 +102,9 @@ def discard_evidence(draft: PlanBuilder, node: str | None = None) -> None:
 def with_crash_nodes(avoid: tuple[str, ...], status: JobStatus, *, first: str = "") -> tuple[str, ...]:
     """Return the nodes that a new worker avoids: `first`, those of recent crashes, and those in `avoid`.
 
-    A pod avoids all of its nodes equally. So once crashes repeat on a node, those with a single crash are
-    left out, except for the latest: otherwise they would be no better a choice than the faulty one.
+    If crashes have repeated on some node, the nodes with a single crash are left out, except for that of the
+    latest crash. A pod avoids all listed nodes equally, so the scheduler would otherwise rate them as badly
+    as the faulty node.
     """
     now = status.observed_at or 0.0
     recent = [r for r in status.crash_nodes if r.crashes and now - r.at < _RECENT_SECONDS]
@@ -111,7 +115,11 @@ def with_crash_nodes(avoid: tuple[str, ...], status: JobStatus, *, first: str = 
 
 
 def judge_crash_nodes(draft: PlanBuilder) -> None:
-    """Once a rank has recovered, forget its crashes if it is on the same node, or else suspect that node."""
+    """Decide for each node with worker crashes whether it is faulty, once the crashed rank trains well.
+
+    If the rank has recovered on the same node, the crashes are forgotten. If it has recovered elsewhere,
+    after repeated unexplained crashes on that node alone, the node becomes suspected, and new pods avoid it.
+    """
     members = {member.rank: member for member in draft.status.members if not member.candidate}
     for record in draft.status.crash_nodes:
         member = members.get(record.rank)
@@ -128,7 +136,11 @@ def judge_crash_nodes(draft: PlanBuilder) -> None:
 
 
 def _track_recovery(draft: PlanBuilder, record: CrashNode, member: MemberIntent) -> bool:
-    """Time the training of a rank since its crash, and return whether it has recovered."""
+    """Return whether the worker rank that crashed on a node has trained enough to count as recovered.
+
+    That takes a minimum time, and many times the steps that it had reached before the crash. This also starts
+    or clears the timer in the node's `record`.
+    """
     steps = _steps_of(draft, member)
     # A worker that is older than its crashed replacement may run an earlier version of the program.
     if not (steps and member.attempt > record.attempt and draft.is_running(member.id)):

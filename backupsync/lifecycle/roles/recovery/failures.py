@@ -23,11 +23,14 @@ from backupsync.lifecycle.types import NODE_RESTARTED, Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit
 
 LOST_TIMEOUTS: Final = 3.0
-"""Number of wire timeouts that a lost replica that is still running has to reconnect."""
+"""How long a running replica that has lost its connection has to reconnect before it is replaced, as a
+multiple of `wire.timeoutSeconds`."""
 LOST_POD_SECONDS: Final = 60.0
-"""Minimum timeout for a pod. By then the cluster knows whether its node is unreachable."""
+"""The least time that a running pod has to reconnect before it is replaced. By then the cluster knows whether
+its node is unreachable."""
 EXIT_GRACE_SECONDS = 2.0
-"""How long to wait for the aggregator to report the end of the job after a replica exits."""
+"""How long to wait after a replica exits for the aggregator's next status, which may show that the job has
+ended and that the exit was therefore no failure."""
 _OVER_LIMIT: Final = {
     "aggregator": (reasons.AGGREGATOR_BACKOFF_LIMIT_EXCEEDED, "the aggregator"),
     "chief": (reasons.CHIEF_BACKOFF_LIMIT_EXCEEDED, "the chief"),
@@ -37,7 +40,7 @@ _OVER_LIMIT: Final = {
 
 
 class Failure(NamedTuple):
-    """What happened to a replica, why, and how it counts."""
+    """A replica's failure: what happened, the cause, and whether it is a crash or a disruption."""
 
     what: str
     detail: str
@@ -48,18 +51,24 @@ DISAPPEARED: Final = Failure("disappeared", "it was deleted, or its node was los
 
 
 def on_lost_node(replica: Replica) -> Failure:
-    """Describe the loss of a replica's node."""
+    """Return the failure of a replica whose node is unreachable or removed. It is not a crash."""
     return Failure("is on a lost node", describe_lost_node(replica), "loss")
 
 
 def hung(replica: Replica, timeout: float) -> Failure:
-    """Describe a silence of `timeout` seconds, which is a crash unless the node is unreachable too."""
+    """Return the failure of a replica that has not responded for `timeout` seconds.
+
+    It counts as a crash, unless the replica's node is unreachable too.
+    """
     detail = f"it was frozen or disconnected for more than {timeout:g} s"
     return Failure("hung", detail, "crash" if replica.node_ready else "loss")
 
 
 def describe_disruption(replica: Replica) -> tuple[str, FailureKind]:
-    """Return the cause and the kind of an external termination."""
+    """Return the cause of a replica's external termination, and whether it is an "eviction" or a "loss".
+
+    A loss is any other disruption, such as a deleted pod or a restarted node.
+    """
     if replica.disruption == NODE_RESTARTED:
         return replica.message, "loss"
     detail = "" if replica.phase == "Pending" else replica.message  # that says why it had not started yet
@@ -68,13 +77,13 @@ def describe_disruption(replica: Replica) -> tuple[str, FailureKind]:
 
 
 def node_of(draft: PlanBuilder, id_: ReplicaId) -> str:
-    """Return a replica's node; empty for a process, and for a pod that is gone."""
+    """Return the name of a replica's node; empty for a local process, and for a pod that is gone."""
     replica = draft.replicas.get(id_)
     return "" if replica is None else replica.node
 
 
 def describe(draft: PlanBuilder, id_: ReplicaId, what: str, kind: FailureKind) -> str:
-    """Say what happened to a replica, and on which node if it was a crash."""
+    """Return a failure in words: the replica's name, its node if it has crashed, and `what` happened."""
     where = on_node(node_of(draft, id_)) if kind == "crash" else ""
     return f"{name_of(id_)}{where} {what}"
 
@@ -88,7 +97,11 @@ def count(draft: PlanBuilder, id_: ReplicaId, kind: FailureKind) -> None:
 
 
 def record(draft: PlanBuilder, id_: ReplicaId, what: str, detail: str, kind: FailureKind) -> bool:
-    """Count a failure. Fail the job and return False if it exceeds `backoffLimit`."""
+    """Count a replica's failure, and return whether the job may go on.
+
+    If the replica's crashes now exceed `backoffLimit`, this fails the job and returns False. `what` happened
+    and the `detail` of its cause go into the messages.
+    """
     count(draft, id_, kind)
     draft.update(last_failure=summarize_cause(f"{describe(draft, id_, what, kind)}: {detail}"))
     crashes = draft.history(id_.rank, id_.role).crashes
@@ -105,7 +118,11 @@ def record(draft: PlanBuilder, id_: ReplicaId, what: str, detail: str, kind: Fai
 
 
 def record_progress(draft: PlanBuilder, id_: ReplicaId, failed_at: int) -> None:
-    """Let the iterations beyond `failed_at` reset the failure counts of a replica that is training."""
+    """Reset a replica's failure counts as the job trains beyond `failed_at`, the iteration of its failure.
+
+    The count of disruptions, such as evictions, is reset at once. That of crashes is reset only after both
+    `RESET_SECONDS` of training and `RESET_GRADIENTS` iterations.
+    """
     agg = draft.aggregator
     history = draft.history(id_.rank, id_.role)
     if agg is not None and agg.iteration > failed_at and (history.crashes or history.losses):
@@ -114,7 +131,7 @@ def record_progress(draft: PlanBuilder, id_: ReplicaId, failed_at: int) -> None:
 
 
 def permanent_reason(replica: Replica) -> reasons.Reason:
-    """Return the job's failure reason for a non-retryable exit."""
+    """Return the reason with which the job fails after a replica's exit with a non-retryable exit code."""
     match replica.exit_code:
         case Exit.BAD_INPUT:
             return reasons.PROGRAM_REFUSED
@@ -129,7 +146,10 @@ def permanent_reason(replica: Replica) -> reasons.Reason:
 def fail_permanently(
     draft: PlanBuilder, replica: Replica, reason: reasons.Reason | None = None, hint: str = ""
 ) -> None:
-    """Fail the job because of a non-retryable exit. By default, the exit code gives the reason."""
+    """Fail the job because `replica` has exited with a non-retryable error.
+
+    Without a `reason`, the exit code gives it. `hint` is added to the message.
+    """
     who = name_of(replica.id) + on_node(replica.node)
     message = f"{who} failed with a non-retryable error{hint}: {describe_exit(replica)}"
     draft.fail(reason or permanent_reason(replica), message)
@@ -142,7 +162,10 @@ def lost_timeout(draft: PlanBuilder) -> float:
 
 
 def track_silence(draft: PlanBuilder, id_: ReplicaId, *, silent: bool) -> float | None:
-    """Start, keep or clear a replica's silence timer, and return since when it has been silent."""
+    """Record whether a replica is unresponsive, and return the Unix time since which it has been.
+
+    If `silent` is False, the timer is cleared and the result is None.
+    """
     # Two attempts of a shard run during a move, so each has its own timer.
     shard = next(s for s in draft.status.shards if s.id == id_) if id_.role == "shard" else None
     before = shard.silent_since if shard else draft.history(id_.rank, id_.role).lost_since
@@ -158,7 +181,10 @@ def track_silence(draft: PlanBuilder, id_: ReplicaId, *, silent: bool) -> float 
 
 
 def exited_since(draft: PlanBuilder, id_: ReplicaId, *, refresh: bool = False) -> float:
-    """Return when a replica's exit was first seen. With `refresh`, ask the aggregator for a newer status."""
+    """Return the Unix time at which a replica's exit was first seen, and record it on the first call.
+
+    With `refresh`, that first call also asks the aggregator for a status that is newer than the exit.
+    """
     if (since := draft.history(id_.rank, id_.role).left_since) is not None:
         return since
     draft.update_history(id_.rank, id_.role, left_since=draft.now)

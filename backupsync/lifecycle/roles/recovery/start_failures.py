@@ -28,7 +28,12 @@ _CAUSE_LENGTH: Final = 400
 def is_start_failure(
     draft: PlanBuilder, member: MemberIntent, replica: Replica, *, is_restarting: bool
 ) -> bool:
-    """Whether a worker's process has failed before its first gradient, since the job last began to train."""
+    """Whether a new worker process has failed before its first gradient, in a job that already trains.
+
+    `member` is the worker's entry in the job's status, and `replica` its pod or process, which has exited.
+    `is_restarting` means that the worker was asked to restart in place. Disruptions do not count, nor does a
+    crash that continues a crash loop while too few other workers can train.
+    """
     if not draft.status.begun or draft.status.phase != "Running":
         return False
     history = draft.history(member.rank)
@@ -42,7 +47,11 @@ def is_start_failure(
 
 
 def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
-    """Replace such a worker. The failure counts against `backoffLimit` only if training depends on it."""
+    """Plan in `draft` to replace the worker `member`, whose pod or process `replica` has failed to start.
+
+    The failure counts against `backoffLimit` only if too few other workers are running for training to
+    continue. If that fails the job, the worker is not replaced.
+    """
     record_crash(draft, member, replica)
     rank = member.rank
     detail = location_first(describe_exit(replica, draft.kind.memory_advice))
@@ -76,19 +85,22 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
 
 
 def forget_resolved_failures(draft: PlanBuilder) -> None:
-    """Remove the warning from the status once every rank has trained again, or was scaled away."""
+    """Remove the warning WorkerCannotStart once every affected rank has trained or was scaled away."""
     if describe_start_failure(draft) and not has_start_failures(draft):
         draft.remove_remark(reasons.WORKER_CANNOT_START)
 
 
 def has_start_failures(draft: PlanBuilder) -> bool:
-    """Whether the latest worker of some rank could not start, so that any new process may fail too."""
+    """Whether some rank's worker has failed to start, and none of its replacements has trained since.
+
+    Any new process may then fail too.
+    """
     total = draft.spec.aggregation.total
     return any(history.start_failures for history in draft.status.ranks if history.rank < total)
 
 
 def describe_start_failure(draft: PlanBuilder) -> str:
-    """Return the warning about the latest such failure, or an empty string."""
+    """Return the warning about the latest worker that could not start, or an empty string."""
     return next((r.message for r in draft.status.remarks if r.reason == reasons.WORKER_CANNOT_START), "")
 
 
@@ -102,9 +114,9 @@ def describe_likely_cause(draft: PlanBuilder, error: str) -> str:
 
 
 def _others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether as many other workers as an iteration needs have loaded the program, and still run.
+    """Whether as many workers as an iteration needs, besides `member`, have joined and still run.
 
-    They need not be live, because they outlast an aggregator that is being replaced.
+    They need not be connected at the moment, because workers keep running while their aggregator is replaced.
     """
     others = (other for other in draft.status.members if other.rank != member.rank and other.joined)
     replicas = draft.replicas_of(others)

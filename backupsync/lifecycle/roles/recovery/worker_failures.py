@@ -22,18 +22,24 @@ from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId, Restart
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
 _RESTART_FACTOR: Final = 2.0
-"""An in-place restart may take this many times as long as the worker's previous start."""
+"""A worker that restarts in place gets at least this many times the duration of its previous start to rejoin,
+before it is replaced."""
 _JOIN_FACTOR: Final = 4.0
-"""A start may take this many times as long as the slowest so far, as a new node may have to fetch data."""
+"""A new worker gets at least this many times the job's slowest start so far to join, before it is replaced.
+The margin is large because a new node may have to fetch data."""
 _MAX_JOIN_DOUBLINGS: Final = 16
-"""Only keeps the power from overflowing: after so many doublings, a timeout of one minute lasts 45 days."""
+"""How often, at most, a worker's time limit for joining is doubled after failed tries. The cap only prevents
+an overflow: a limit of one minute has by then grown to 45 days."""
 _QUORUM_DEADLINE_SHARE: Final = 0.5
-"""The share of `belowQuorum.deadlineSeconds` that is spent waiting for a missing worker. The rest is left for
-its replacement to start, before the job fails."""
+"""The fraction of `belowQuorum.deadlineSeconds` that limits the wait for a running worker to join the
+aggregator, before that worker is replaced. The rest is left for its replacement to start, before the job
+fails for lack of workers."""
 _SUPERSEDED: Final = failures.Failure(
     "is no longer accepted by the aggregator", "its replacement took over and has since disappeared", "loss"
 )
-"""A worker whose surge replica took over unnoticed and was then cancelled."""
+"""The failure of a worker that the aggregator no longer accepts, because a replacement had taken over from
+it. This happens if the operator or `backupsync run` has cancelled that replacement before it noticed the
+takeover."""
 
 
 def record_start_times(draft: PlanBuilder) -> None:
@@ -56,7 +62,7 @@ def is_restarting(draft: PlanBuilder, member: MemberIntent) -> bool:
 
 
 def is_late_to_join(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether a running worker has not joined although another one is training."""
+    """Whether a running worker has not joined the aggregator yet, although another worker has."""
     agg = draft.aggregator
     if agg is None or member.joined or member.running_since is None:
         return False
@@ -64,7 +70,10 @@ def is_late_to_join(draft: PlanBuilder, member: MemberIntent) -> bool:
 
 
 def join_timeout(draft: PlanBuilder, member: MemberIntent) -> float:
-    """Return the seconds that a worker has to join. This doubles with each try, as it may just be slow."""
+    """Return the seconds that a new worker has to join the aggregator before it is replaced.
+
+    The time doubles with each try, as the worker may just be slow to start.
+    """
     spec = draft.spec
     timeout = spec.stragglers.surge.pending_seconds
     if below_quorum(draft):  # replace it before the job fails for lack of a quorum
@@ -75,7 +84,7 @@ def join_timeout(draft: PlanBuilder, member: MemberIntent) -> float:
 
 
 def response_timeout(draft: PlanBuilder, member: MemberIntent) -> float:
-    """Return the seconds that a worker may be unresponsive while its replica is running."""
+    """Return the seconds that a running worker may be unresponsive before it is replaced."""
     aggregation = draft.spec.aggregation
     timeout = failures.lost_timeout(draft)
     if draft.state_of(member) != "Lost":
@@ -126,7 +135,10 @@ def _check_worker(draft: PlanBuilder, member: MemberIntent) -> None:
 
 
 def _check_live_worker(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
-    """Check a worker whose replica is pending or running."""
+    """Check a worker that has not exited, and replace it if it is lost, terminating or unresponsive.
+
+    This also counts an in-place restart of its process.
+    """
     if replica.node_lost:
         _replace(draft, member, *failures.on_lost_node(replica))
     elif replica.stopping:
@@ -201,7 +213,12 @@ def _handle_unusable_gpu(draft: PlanBuilder, member: MemberIntent, replica: Repl
 def _handle_clean_exit(
     draft: PlanBuilder, member: MemberIntent, replica: Replica, *, failed_to_start: bool
 ) -> None:
-    """Handle exit code 0. The job may just have ended, so wait briefly before replacing the worker."""
+    """Handle a worker that has exited with code 0 while the job is still active.
+
+    Training may just have ended, so the worker is replaced only after a brief wait, unless the aggregator
+    told it to exit. `failed_to_start` means that it is a new process that exited before its first gradient,
+    in a job that already trains.
+    """
     if member.dismissed:
         _replace(draft, member, "was told to exit", "its aggregator was terminated externally", "loss")
         return
@@ -225,7 +242,10 @@ def _handle_fenced(draft: PlanBuilder, member: MemberIntent, replica: Replica) -
 
 
 def _handle_restarted(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
-    """Handle an in-place restart by the backend or kubelet."""
+    """Record that the kubelet or `backupsync run` has restarted a worker's process in place.
+
+    The restart counts as a crash unless it was expected.
+    """
     started = structs.replace(member, starts=replica.starts)
     draft.replace_member(member, started)
     draft.update_history(member.rank, lost_since=None)  # the unresponsive process is gone
@@ -241,13 +261,19 @@ def _restart_requested(draft: PlanBuilder, member: MemberIntent) -> bool:
 
 
 def _follows_chief(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether a restart is expected, because the chief has restarted its script."""
+    """Whether a worker is expected to restart its process, because the job has a new chief.
+
+    The chief is the process that runs the script's optimizer.
+    """
     start = RestartIntent(rank=member.rank, attempt=member.attempt, start=member.starts)
     return draft.status.chief is not None and start in draft.status.chief.followers
 
 
 def _count_restart(draft: PlanBuilder, member: MemberIntent, replica: Replica, as_crash: str) -> None:
-    """Count an in-place restart. Unless it was expected, it is a crash, which `as_crash` describes."""
+    """Count a worker's in-place restart, and count it as a crash too if it was not expected.
+
+    `as_crash` describes what happened, for the messages about such a crash.
+    """
     draft.update_history(member.rank, restarts_total=draft.history(member.rank).restarts_total + 1)
     if _follows_chief(draft, member):
         draft.note(f"{name_of(replica.id)} restarts to follow the new chief")
@@ -325,7 +351,12 @@ def _drop_surge_replica(draft: PlanBuilder, candidate: MemberIntent, detail: str
 
 
 def _replace(draft: PlanBuilder, member: MemberIntent, what: str, detail: str, kind: FailureKind) -> None:
-    """Replace a failed worker after its backoff, or fail the job at the backoff limit."""
+    """Count a worker's failure, and record a successor that starts after the backoff.
+
+    `what` happened, such as "timed out", and the `detail` of its cause go into the messages. Only the `kind`
+    "crash" counts against `backoffLimit`, and the job fails instead if that is exceeded. If `member` is
+    itself a replacement that has not taken over yet, it is only dropped, and the old worker stays.
+    """
     if kind == "crash":
         record_crash(draft, member, draft.replicas[member.id])
     if member.candidate:

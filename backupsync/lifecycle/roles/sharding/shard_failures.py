@@ -19,11 +19,15 @@ from backupsync.lifecycle.types import Replica, ShardIntent
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
 POD_EXIT_SECONDS: Final = 5.0
-"""How long the kubelet has to report the exit of a lost shard, which tells a crash from a disruption."""
+"""After the aggregator has lost its connection to a shard, how long the operator waits for the kubelet to
+report that shard's exit before replacing it. The exit shows whether it was a crash or a disruption."""
 
 
 def check_shards(draft: PlanBuilder) -> None:
-    """Complete moves, and handle an exit, loss or hang of each shard. This may fail the job."""
+    """Record which replacement shards have taken over, and handle an exit, loss or hang of each shard.
+
+    This may fail the job.
+    """
     for shard in draft.current_shards:
         if draft.shard_states.get(shard.id) == "Live":
             failures.record_progress(draft, shard.id, draft.status.aggregator.iteration)
@@ -95,7 +99,11 @@ def _handle_exit(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> No
 
 
 def _await_return(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:
-    """Keep a silent shard for which training waits, until its pod or its node counts as lost."""
+    """Wait for an unresponsive shard that holds up training, and replace it if it does not answer again.
+
+    It may still have its weights, so it is kept until its node counts as lost, or until it has timed out and
+    its node is ready.
+    """
     assert draft.aggregator is not None
     assert draft.aggregator.shard_silence is not None
     since = failures.track_silence(draft, shard.id, silent=True) or draft.now
@@ -138,7 +146,10 @@ def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) ->
 
 
 def _replace_lost(draft: PlanBuilder, shard: ShardIntent, replica: Replica, detail: str) -> None:
-    """Replace a shard that still runs but no longer answers. Its successor avoids its node."""
+    """Replace a shard that still runs but no longer answers, with a new one that avoids its node.
+
+    `detail` is the cause to name in the event.
+    """
     # The cause may be a node that still looks ready, or a pause of the aggregator. So only a loss that
     # stops training, and repeats before the job has got further, counts as a crash.
     repeats = draft.history(shard.index, "shard").losses > 0
@@ -158,7 +169,12 @@ def _timeout(draft: PlanBuilder, shard: ShardIntent, *, lost: bool) -> float:
 def _replace(
     draft: PlanBuilder, shard: ShardIntent, what: str, detail: str, kind: FailureKind, suspect: str = ""
 ) -> None:
-    """Replace a failed shard after its backoff, or fail the job at the backoff limit."""
+    """Count a shard's failure, and record a successor, whose pod avoids the node `suspect`.
+
+    The event says `what` happened, such as "crashed", with `detail` as the cause. Only the `kind` "crash"
+    counts against `backoffLimit`, and the job fails instead if that is exceeded. A replacement that has not
+    taken over yet is only cancelled, and the old shard stays.
+    """
     if shard.candidate:
         where = on_node(failures.node_of(draft, shard.id)) if kind == "crash" else ""
         cancel_move(draft, shard, f"it {what}{where}: {detail}")
@@ -172,7 +188,10 @@ def _replace(
 
 
 def cancel_move(draft: PlanBuilder, candidate: ShardIntent, why: str) -> None:
-    """Give up a candidate that has not taken over, and start the backoff before the next one."""
+    """Cancel `candidate`, a new shard that was to take over from a running one, and keep the old shard.
+
+    This starts the backoff before the next try, and emits an event that says `why`.
+    """
     draft.remove_shard(candidate)
     kept = next(shard for shard in draft.current_shards if shard.index == candidate.index)
     draft.set_shard(structs.replace(kept, moved_at=draft.now))

@@ -14,8 +14,9 @@ from backupsync.lifecycle.types import Replica, ShardIntent
 from backupsync.mirrors import MAX_MIRRORS
 
 SCHEDULER_SECONDS: Final = 5.0
-"""How long shards wait for the scheduler's first answer about a backup worker. It usually takes milliseconds,
-but does not come while the worker's volume is being provisioned."""
+"""How long the creation of the shards waits for the scheduler to place a backup worker or find it
+unschedulable. That usually takes milliseconds, but does not happen while the worker's volume is being
+provisioned."""
 
 
 def shards_await_workers(draft: PlanBuilder) -> bool:
@@ -53,7 +54,7 @@ def workers_per_node(draft: PlanBuilder) -> Counter[str]:
 
 
 def other_shards_per_node(draft: PlanBuilder, shard: ShardIntent) -> Counter[str]:
-    """Count the shards of other indexes on the nodes where they are, or to which they are going."""
+    """Count the shards other than `shard` on each node, including those that are moving there."""
     nodes: dict[int, str] = {}
     for other in draft.status.shards:  # a candidate comes after the shard that it replaces
         replica = draft.replicas.get(other.id)
@@ -62,7 +63,11 @@ def other_shards_per_node(draft: PlanBuilder, shard: ShardIntent) -> Counter[str
 
 
 def best_nodes(draft: PlanBuilder, shard: ShardIntent) -> list[str]:
-    """Return the usable nodes of workers that have the fewest other shards, that of its own rank first."""
+    """Return the nodes that suit `shard` best: the usable worker nodes with the fewest other shards.
+
+    A node is usable if it is ready, is not suspect or about to be removed, and no shard leaves or avoids it.
+    If the node of the worker whose rank equals the shard's index is among them, it comes first.
+    """
     avoided = set(draft.observed.suspect_nodes)
     for other in draft.status.shards:
         avoided.update((other.leaves, *other.avoid))
@@ -75,7 +80,11 @@ def best_nodes(draft: PlanBuilder, shard: ShardIntent) -> list[str]:
 
 
 def keeps_mirrors_apart(draft: PlanBuilder, shard: ShardIntent, node: str) -> bool:
-    """Whether, with `shard` on `node`, the shards elsewhere could mirror every part on that node."""
+    """Whether placing `shard` on `node` leaves enough shards elsewhere to mirror all shards on that node.
+
+    A mirror is a second copy of a shard's weights on another shard. For a job without mirrors, the result is
+    always true.
+    """
     there = other_shards_per_node(draft, shard)[node] + 1
     elsewhere = len(draft.current_shards) - there
     return not draft.spec.has_mirrors or there <= MAX_MIRRORS * elsewhere
@@ -94,7 +103,12 @@ def node_for(draft: PlanBuilder, shard: ShardIntent) -> str:
 
 
 def _would_stay_crowded(draft: PlanBuilder, shard: ShardIntent, node: str) -> bool:
-    """Whether `shard` cannot move later, and `node` has all the shards that it would get with N workers."""
+    """Whether placing `shard` on `node` would leave that node with too many shards for good.
+
+    That is so if fewer than `aggregation.workers` workers have nodes, and `node` already has as many shards
+    as it would get with that many workers. It is false with `mirrorShards`, which keeps a second copy of each
+    shard's weights, because shards can then move to workers that come later.
+    """
     workers = workers_per_node(draft)
     quorum = draft.spec.aggregation.workers
     if draft.spec.has_mirrors or workers.total() >= quorum:
@@ -104,6 +118,6 @@ def _would_stay_crowded(draft: PlanBuilder, shard: ShardIntent, node: str) -> bo
 
 
 def _workers(draft: PlanBuilder) -> list[Replica]:
-    """Return the pods of the current workers that have neither ended nor begun to."""
+    """Return the pods of the current workers that have not exited and are not terminating."""
     pods = draft.replicas_of(member for member in draft.status.members if not member.candidate)
     return [pod for pod in pods if pod.phase != "Exited" and not pod.stopping]

@@ -14,11 +14,15 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 
 _CONDITION: Final = "ShardsRedundant"
 _MAX_LISTED: Final = 4
-"""A message names the shard of each part up to this many parts, and gives ranges for more."""
+"""The most parts of the model for which a message says one by one which shard serves them. For more parts, it
+gives ranges."""
 
 
 def report_takeovers(draft: PlanBuilder, before: Sequence[PartStatus]) -> None:
-    """Emit events for the parts that have left their shard, or were restored, since `before`."""
+    """Emit events for the parts of the model that another shard took over, or their own shard regained.
+
+    `before` says which shards held the parts in the previous plan.
+    """
     pairs = list(zip(before, draft.status.parts, strict=False))
     if moved := [new for old, new in pairs if new.primary not in (old.primary, new.index)]:
         message = f"a shard is lost, slow or terminating, so {_servers(moved)}; no iteration was lost"

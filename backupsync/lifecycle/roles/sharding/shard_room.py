@@ -16,15 +16,19 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId
 
 NO_ROOM_SECONDS: Final = 10.0
-"""How long a shard must lack room before another worker is stopped: the scheduler's longest backoff."""
+"""How long a shard or the aggregator must have lacked a node or quota before one more pod is stopped to make
+room for it. This is the scheduler's longest backoff."""
 HEAD_START_SECONDS: Final = 2 * NO_ROOM_SECONDS
-"""How long shards that gave way stay absent: their pods end, and then the aggregator's backoff does."""
+"""How long shards that were stopped to make room for the aggregator wait before they start again. In that
+time their pods end, and the scheduler tries the aggregator's pod again."""
 
 
 def make_room_for_aggregator(draft: PlanBuilder) -> None:
-    """Replace the shards on nodes without a worker, once for each new aggregator that finds the nodes full.
+    """Stop shards to make room for a new aggregator that cannot be scheduled because the nodes are full.
 
-    No shard holds state while no aggregator runs. Pending ones are replaced too, as they would take the room.
+    This affects the shards on nodes without a worker, once for each aggregator after the job's first. They
+    start again after a delay, and lose nothing, as no shard holds state while no aggregator runs. Pending
+    shards are replaced too, as they would take the room.
     """
     aggregator = draft.replicas.get(draft.aggregator_id)
     if aggregator is None or aggregator.id.attempt == 1 or not finds_nodes_full(aggregator):
@@ -49,7 +53,7 @@ def make_room_for_aggregator(draft: PlanBuilder) -> None:
 
 
 def make_room_for_shards(draft: PlanBuilder) -> None:
-    """Stop spare workers while a shard that training needs exceeds a quota or fits on no node."""
+    """Stop workers that training can do without, while a needed shard exceeds a quota or fits on no node."""
     shards = shards_without_room(draft)
     if not shards or _has_stopping_worker(draft):
         return
@@ -61,7 +65,7 @@ def make_room_for_shards(draft: PlanBuilder) -> None:
 
 
 def is_making_room(draft: PlanBuilder) -> bool:
-    """Whether workers are ending so that the shards may fit."""
+    """Whether a shard lacks a node or quota, and may get it once terminating worker pods are gone."""
     return bool(shards_without_room(draft)) and _has_stopping_worker(draft)
 
 
@@ -84,7 +88,10 @@ def _free_quota(draft: PlanBuilder, shard: ReplicaId) -> None:
 
 
 def _free_node(draft: PlanBuilder, shard: Replica) -> None:
-    """Stop one worker that has a node, and the unscheduled ones, which would take its place."""
+    """Make room for an unschedulable shard by stopping one scheduled worker, if training can spare one.
+
+    Unscheduled workers that training can do without are stopped too, as they would take the freed room.
+    """
     workers = _workers_by_progress(draft)
     spares = workers[draft.required_workers :]
     since = max(shard.created or 0.0, _last_stop(draft))
@@ -99,9 +106,11 @@ def _free_node(draft: PlanBuilder, shard: Replica) -> None:
 
 
 def _worker_leaving_most_room(draft: PlanBuilder, workers: list[MemberIntent]) -> MemberIntent:
-    """Return the last of `workers` on a node with the fewest shards, and then the fewest workers.
+    """Choose which of `workers` to stop so that a shard can be scheduled.
 
-    The same node is thus chosen again if the shard needs the room of several workers.
+    It is on the usable node with the fewest shards, and among equal nodes the fewest workers. On that node,
+    it is the last in `workers`. The same node is thus chosen again if the shard needs the room of several
+    workers.
     """
     shard_counts = Counter(pod.node for pod in draft.running_replicas("shard"))
     worker_counts = workers_per_node(draft)
@@ -115,12 +124,18 @@ def _worker_leaving_most_room(draft: PlanBuilder, workers: list[MemberIntent]) -
 
 
 def _last_stop(draft: PlanBuilder) -> float:
-    """Return when a worker last gave way, or the end of a restart backoff if that is later."""
+    """Return the Unix time at which a worker was last stopped to make room for another pod.
+
+    If a worker's restart backoff ends later, return that time instead.
+    """
     return max((history.retry_at for history in draft.status.ranks), default=0.0)
 
 
 def _workers_by_progress(draft: PlanBuilder) -> list[MemberIntent]:
-    """Return the workers that have pods, those closest to training first."""
+    """Return the current workers that have pods, those that are furthest in their start first.
+
+    The order is: joined, running, scheduled, and without a node.
+    """
     pods = {pod.id: pod for pod in draft.running_replicas("worker")}
     members = [member for member in draft.status.members if member.id in pods and not member.candidate]
     members.sort(key=lambda m: (not pods[m.id].node, pods[m.id].phase == "Pending", not m.joined, m.rank))

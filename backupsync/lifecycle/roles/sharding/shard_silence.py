@@ -10,7 +10,11 @@ from backupsync.lifecycle.types import Replica, ReplicaId
 
 
 def is_aggregator_cut_off(draft: PlanBuilder, silence: ShardSilence) -> bool:
-    """Whether all shards on other nodes than the aggregator's are silent, and on more than one."""
+    """Whether the aggregator's own node seems to be cut off from the network, rather than the shards.
+
+    That is assumed if all shards on other nodes have stopped responding, and they are on at least two nodes.
+    `silence` is the aggregator's report of unresponsive shards, and `draft` has this reconcile's pods.
+    """
     own_node = _aggregator_node(draft)
     silent = _silent_pods(draft, silence)
     connected = (pod for pod in draft.running_replicas("shard") if pod.id in draft.shard_states)
@@ -19,7 +23,10 @@ def is_aggregator_cut_off(draft: PlanBuilder, silence: ShardSilence) -> bool:
 
 
 def describe_silence(draft: PlanBuilder) -> str:
-    """Say for which silent shards training waits; empty if there are none."""
+    """Say for which unresponsive shards training waits, and up to how long; empty if there are none.
+
+    `draft` has the job's state as this reconcile has observed it.
+    """
     agg = draft.aggregator
     if agg is None or agg.shard_silence is None or not draft.silent_shards:
         return ""
@@ -31,9 +38,11 @@ def describe_silence(draft: PlanBuilder) -> str:
 
 
 def report_silence(draft: PlanBuilder, before: ShardSilence | None) -> None:
-    """Emit an event when a wait for silent shards begins or has ended well, compared with `before`.
+    """Emit an event when training begins to wait for unresponsive shards, and when they have returned.
 
-    The operator cannot reach an aggregator that is cut off, so it may learn of a wait only after its end.
+    The events go into `draft`, this reconcile's result. `before` is what the aggregator had reported at the
+    previous reconcile. The operator cannot reach an aggregator that is cut off, so it may learn of such a
+    wait only after its end.
     """
     agg = draft.aggregator
     if agg is None or (silence := agg.shard_silence) is None:

@@ -12,12 +12,16 @@ from backupsync.stragglers.remediation_history import suspect_nodes
 
 
 def candidate_for(draft: PlanBuilder, shard: ShardIntent) -> ShardIntent | None:
-    """Return the shard that waits to take over from `shard`, if there is one."""
+    """Return the replacement that is to take over from this parameter server shard, or None."""
     return next((s for s in draft.status.shards if s.index == shard.index and s.candidate), None)
 
 
 def allocate_shard(draft: PlanBuilder, index: int, *, suspect: str = "") -> ShardIntent:
-    """Allocate the next attempt of `index`, which avoids the node `suspect`. The caller adds it."""
+    """Return a new parameter server shard for `index`, whose pod avoids the node `suspect`.
+
+    It gets the next attempt number, which tells it from its predecessors. The caller adds it to
+    `status.shards`.
+    """
     attempt = draft.next_attempt(index, "shard")
     draft.update_history(index, "shard", attempts=attempt)
     avoid = suspect_nodes(draft.status.stragglers, draft.observed.suspect_nodes, draft.now, first=suspect)
@@ -27,7 +31,11 @@ def allocate_shard(draft: PlanBuilder, index: int, *, suspect: str = "") -> Shar
 
 
 def replace_shard(draft: PlanBuilder, shard: ShardIntent, *, suspect: str = "") -> ShardIntent:
-    """Replace `shard` with its candidate if it has one, otherwise with a new attempt."""
+    """Replace a shard of the parameter server in the status, and return its successor.
+
+    That is the replacement that was already started beside it, unless there is none or it may never be
+    scheduled. Otherwise it is a new shard, whose pod avoids the node `suspect`.
+    """
     candidate = candidate_for(draft, shard)
     draft.remove_shard(shard)
     if candidate is not None and _may_never_start(draft, candidate):
@@ -43,13 +51,16 @@ def replace_shard(draft: PlanBuilder, shard: ShardIntent, *, suspect: str = "") 
 
 
 def _may_never_start(draft: PlanBuilder, candidate: ShardIntent) -> bool:
-    """Whether a candidate requires one node and has not got it."""
+    """Whether a parameter server shard's replacement needs one particular node, and is not on it yet."""
     replica = draft.replicas.get(candidate.id)
     return candidate.requires_target and not candidate.joined and (replica is None or not replica.node)
 
 
 def assign_shards(draft: PlanBuilder) -> None:
-    """Give an aggregator that has not started exactly one shard per index. A running one keeps its S."""
+    """Before an aggregator starts, make the status list one parameter server shard per index in the spec.
+
+    Nothing changes while the aggregator exists, because it keeps the number of shards that it started with.
+    """
     if draft.aggregator_id in draft.replicas:
         return
     count = draft.spec.aggregation.shard_replicas
@@ -65,7 +76,10 @@ def assign_shards(draft: PlanBuilder) -> None:
 
 
 def start_shards(draft: PlanBuilder) -> None:
-    """Start every shard that has no replica, once its backoff has passed."""
+    """Start the parameter server shards that have no pod or process, each once its backoff has passed.
+
+    None starts while the shards have to wait for the aggregator, or for the workers to be scheduled.
+    """
     if aggregator_comes_first(draft):
         return
     if why := describe_shard_wait(draft):
@@ -86,7 +100,10 @@ def _choose_node(draft: PlanBuilder, shard: ShardIntent) -> None:
 
 
 def stop_unwanted_shards(draft: PlanBuilder) -> None:
-    """Kill the shards that were replaced. They have nothing to save, and a frozen one ignores SIGTERM."""
+    """Kill the parameter server shards that the status no longer lists, such as replaced ones.
+
+    They have nothing to save, and a hung one ignores SIGTERM.
+    """
     wanted = {shard.id for shard in draft.status.shards}
     for replica in draft.running_replicas("shard"):
         if replica.id not in wanted:
