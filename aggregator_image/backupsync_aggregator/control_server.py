@@ -24,7 +24,9 @@ from backupsync_aggregator.network.transport import CannotBind, has_dual_stack
 
 MAX_BODY_BYTES: Final = 1024 * 1024
 MAX_DOWNLOADS: Final = 8
-"""Further pods try again. Beyond the connection limit, they would end each other's downloads."""
+"""The most pods that may download the job's uploaded project at once; further pods get a 503 and try again.
+Without this limit, downloads could exceed the server's connection limit and close each other's
+connections."""
 _FILE_CHUNK: Final = 1 << 18
 _STALL_SECONDS: Final = 60.0
 _ENDS: Final = ("Succeeded", "Failed", "Suspended")
@@ -35,7 +37,11 @@ _Response = tuple[HTTPStatus, str, bytes | Path]
 
 
 class Mailbox:
-    """Passes desired states from the HTTP thread to the event loop, and the status back. Thread-safe."""
+    """Passes the job's desired state from the HTTP thread to the event loop, and the status back.
+
+    The operator or local runner posts that state: which workers belong to the job, whether to suspend, and so
+    on. The class is thread-safe.
+    """
 
     def __init__(self, first: Desired, wake: Callable[[], None]) -> None:
         self._lock = threading.Lock()
@@ -47,10 +53,15 @@ class Mailbox:
         self._status: AggregatorStatus | None = None
         self._read_at = float("-inf")
         self.end_seen = False
-        """Whether a client has read the job's final status."""
+        """Whether an HTTP client, such as the operator, has read the aggregator's status since the job
+        ended."""
 
     def submit(self, desired: Desired) -> tuple[bool, tuple[int, int]]:
-        """Store a desired state unless it is outdated; return (accepted, current term and generation)."""
+        """Store the job's desired state for the event loop, unless a newer one has already arrived.
+
+        Returns whether it was accepted, and the version of the latest state: the leadership term of the
+        operator that sent it, and its generation number.
+        """
         with self._lock:
             if desired.order < self._latest.order:
                 return False, self._latest.order
@@ -62,7 +73,7 @@ class Mailbox:
         return True, order
 
     def take(self) -> Desired | None:
-        """Return the latest desired state if it arrived since the last call."""
+        """Return the job's latest desired state if it was posted since the last call, and otherwise None."""
         with self._lock:
             fresh = self._fresh
             self._fresh = False
@@ -70,21 +81,21 @@ class Mailbox:
 
     @property
     def latest(self) -> Desired:
-        """The latest desired state, whether or not it has been taken."""
+        """The job's latest desired state, whether or not the event loop has fetched it with `take`."""
         return self._latest
 
     def publish(self, status: AggregatorStatus) -> None:
-        """Replace the status; this also counts as the event loop's heartbeat."""
+        """Set the aggregator's status for `/status`, and show `/healthz` that the event loop is alive."""
         self._status = status
         self._heartbeat_at = time.monotonic()
 
     @property
     def unread_seconds(self) -> float:
-        """Seconds since the status was last read."""
+        """Seconds since an HTTP client, such as the operator, last read the aggregator's status."""
         return time.monotonic() - self._read_at
 
     def read(self) -> AggregatorStatus | None:
-        """Return the latest status."""
+        """Return the aggregator's latest status (None before the first); note that a client has read it."""
         status = self._status
         self._read_at = time.monotonic()
         self.end_seen = self.end_seen or (status is not None and status.phase in _ENDS)
@@ -92,7 +103,7 @@ class Mailbox:
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
-        """Treat the event loop as alive during a write to storage, which may take minutes."""
+        """Return a context in which `/healthz` passes while a write to storage blocks the event loop."""
         self._writing = True
         try:
             yield
@@ -102,7 +113,7 @@ class Mailbox:
 
     @property
     def alive(self) -> bool:
-        """Whether the event loop was recently active."""
+        """Whether the event loop has recently published a status or is writing to storage, for `/healthz`."""
         return self._writing or time.monotonic() - self._heartbeat_at < _STALL_SECONDS
 
 
@@ -114,7 +125,7 @@ class ServedProject(NamedTuple):
 
 
 def served_project(launch: AggregatorLaunch) -> ServedProject | None:
-    """Return the project that an aggregator serves, if any."""
+    """Return the uploaded code archive that the aggregator serves to the job's pods, or None."""
     if not launch.project_archive:
         return None
     return ServedProject(Path(launch.project_archive), archive.project_token(launch.key()))
@@ -322,7 +333,7 @@ def _has_token(environ: dict[str, Any], token: str) -> bool:
 
 
 def _problem(desired: Desired) -> str | None:
-    """Return why a decoded desired state is invalid, or None."""
+    """Return why the job's desired state, as posted to `/control`, is invalid; None if it is valid."""
     pairs = [(member.rank, member.attempt) for member in desired.members]
     if desired.workers < 1 or desired.backup_workers < 0:
         return (

@@ -38,18 +38,22 @@ from backupsync_aggregator.telemetry.clocks import Clock
 
 _TICK_SECONDS: Final = 0.05
 _INSTANT: Final = 0.001
-"""A poll that took longer than this has blocked, so the socket was empty until it returned."""
+"""The seconds within which a socket poll counts as returning at once. A poll that took longer has blocked, so
+the socket was empty until it returned."""
 _SILENT_HEARTBEATS: Final = 2
-"""`adaptiveWait` and the policy Redistribute stop waiting for a worker that has sent nothing for this many
-heartbeats."""
+"""How many heartbeats a worker may miss before an iteration stops waiting for it. This applies where the job
+waits for particular workers: with the manifest's `adaptiveWait`, and with the policy Redistribute, under
+which the other workers compute the mini-batches of missing ones."""
 _BURST: Final = 256
-"""Messages handled in a row before deadlines are checked."""
+"""The most messages that the event loop handles in a row before it checks its deadlines."""
 _BURST_SECONDS: Final = 1.0
-"""A burst also ends after this time, so that an aggregator that is short of CPU still updates its status."""
+"""The longest time for which the event loop handles messages in a row, so that an aggregator that is short of
+CPU still updates its status."""
 LINGER_SECONDS: Final = 60.0
-"""How long the final status is served for a backend that has not read it yet."""
+"""How long the aggregator keeps serving the status of a job that has ended, for a backend (the operator or
+`backupsync run`) that has not read it yet."""
 STOP_SECONDS: Final = 1.0
-"""The same, when the backend requested the stop."""
+"""How long at most the aggregator keeps serving the job's final status once it has been told to stop."""
 
 _log = logging.getLogger(__name__)
 
@@ -71,9 +75,10 @@ class Components:
     refuser: RefusalHandler
     publisher: StatusPublisher
     wire: WireSpec
-    """Holds the timeouts for silent and hanging workers."""
+    """The job's network settings, which include the timeouts for silent and hanging workers."""
     chosen: Callable[[], Iterable[Event]]
-    """Returns the backup advisor's pending events."""
+    """Returns the pending events that change the number of workers N, because another split into workers and
+    backup workers would train faster."""
     scripts: ScriptReports
     order: JobOrder
     apply_settings: Callable[[LiveSettings], None]
@@ -82,7 +87,13 @@ class Components:
 
 
 class EventLoop:
-    """Runs one aggregator until its job ends."""
+    """The aggregator's main loop, which feeds messages, time and desired states to the state machine.
+
+    The service creates it and calls `run` on the main thread. Only that thread uses the sockets, the training
+    state machine and the parameter store, so none of them has a lock. The HTTP server's thread only reads
+    what the loop has published, and leaves the desired state for it. Every event goes through `feed`, which
+    carries out the state machine's decisions in their order.
+    """
 
     def __init__(self, parts: Components, round_: AnyRound, desired: Desired) -> None:
         self._parts = parts
@@ -96,7 +107,8 @@ class EventLoop:
         self._preemption = PreemptionSchedule()
         self._ticked_at = float("-inf")
         self._empty_at = parts.clock.now()
-        """When the socket was last seen empty."""
+        """When the workers' socket was last seen empty, which is the earliest time at which the next message
+        can have arrived."""
         self._dispatcher = Dispatcher(
             parts.handshake, parts.peers, parts.executor, parts.sender, self.feed, parts.scripts, parts.order
         )
@@ -105,7 +117,11 @@ class EventLoop:
             parts.shards.links.on_long_wait = self._serve_backend
 
     def _serve_backend(self) -> None:
-        """While the loop is blocked by silent shards, report them, and let the backend give them up."""
+        """Exchange status and desired state with the operator or `backupsync run` while shards are silent.
+
+        The event loop is blocked on those shards meanwhile. The status names them, so that they can be
+        declared lost.
+        """
         assert self._parts.shards is not None
         links = self._parts.shards.links
         links.set_desired(self._parts.mailbox.latest.shards)
@@ -118,11 +134,14 @@ class EventLoop:
             shards.prepare_to_stop()
 
     def publish_status(self) -> None:
-        """Publish the current status."""
+        """Refresh the job status and the metrics that the aggregator serves over HTTP, at once."""
         self._parts.publisher.publish(self._round, self._parts.clock.now(), at_once=True)
 
     def run(self) -> None:
-        """Serve until the job has ended and the backend has seen it, or until stopped. Raises Fenced."""
+        """Run the loop until the job has ended and its final status was read, or the process is stopped.
+
+        Raises Fenced if a newer aggregator has taken over the job.
+        """
         try:
             self._serve()
         except ShardLost as error:
@@ -168,7 +187,10 @@ class EventLoop:
                     shards.release_terminating(leave)
 
     def _wait_for_replacement(self, why: str) -> None:
-        """Serve only the status, until the backend replaces this aggregator or suspends the job."""
+        """After a shard is lost, stop training and only serve the job's status, which says `why`.
+
+        This lasts until the aggregator's process is replaced or stopped.
+        """
         parts = self._parts
         poller = zmq.Poller()
         assert parts.shards is not None
@@ -194,7 +216,10 @@ class EventLoop:
             parts.wake.clear()
 
     def _wait(self, poller: zmq.Poller) -> None:
-        """Wait for a message or a wake-up, for at most one tick, or until the round's deadline."""
+        """Wait for a message or a wake-up, but at most `_TICK_SECONDS`.
+
+        The wait also ends at the current iteration's deadline, if it has one.
+        """
         begin = self._parts.clock.now()
         left = max(0.0, (self._round.deadline or math.inf) - begin)
         poller.poll(math.ceil(1000 * min(_TICK_SECONDS, left)))
@@ -203,12 +228,16 @@ class EventLoop:
             self._empty_at = now
 
     def feed(self, *events: Event) -> None:
-        """Pass events to the round and execute its effects."""
+        """Pass events to the training state machine, and execute the effects that it returns."""
         self._events.extend(events)
         self._drain()
 
     def _drain(self) -> None:
-        """Handle the queued events, including those for connections that are lost meanwhile."""
+        """Pass all queued events to the training state machine, and execute the effects that it returns.
+
+        Connections that are lost meanwhile become events too. Afterwards, a checkpoint is written if one is
+        due.
+        """
         if self._feeding:
             return
         self._feeding = True
@@ -242,7 +271,7 @@ class EventLoop:
         return end_is_seen or (has_lingered and not is_watched)
 
     def _receive(self) -> bool:
-        """Handle up to one burst of messages; return True if the socket is empty."""
+        """Handle a limited number of waiting messages; return True if the socket is now empty."""
         end = self._parts.clock.now() + _BURST_SECONDS
         for _ in range(_BURST):
             received = self._parts.link.receive()
@@ -273,7 +302,10 @@ class EventLoop:
             self._drain()
 
     def _take_released(self) -> None:
-        """Handle the messages that waited for the shards. An update releases those of late workers."""
+        """Handle the messages that had to wait until the shards had received their worker's gradient.
+
+        The wait also ends if the parameters were updated without that gradient, or the worker has left.
+        """
         while (store := self._parts.executor.store) is not None:
             if (resent := store.gradients.take_resent()) is not None:
                 self.feed(resent)
@@ -284,7 +316,7 @@ class EventLoop:
                 return
 
     def _queue_losses(self) -> None:
-        """Turn lost connections and dismissed workers into events."""
+        """Queue a `MemberLeft` event for each worker that has lost its connection or was told to leave."""
         parts = self._parts
         while parts.sender.lost:
             peer, detail = parts.sender.lost.popleft()
@@ -299,7 +331,10 @@ class EventLoop:
         dismissed.clear()
 
     def apply_desired(self) -> None:
-        """Apply the latest desired state and any stop signal."""
+        """Apply the job's latest desired state, and any stop signal.
+
+        The operator or `backupsync run` sends that state, which lists the job's workers and settings.
+        """
         desired = self._parts.mailbox.take()
         hands_over = desired is not None and self._save_for_handover(desired)
         if desired is not None:
@@ -321,7 +356,7 @@ class EventLoop:
             self.feed(desired_state_event(self._desired, stop=True))
 
     def _save_for_handover(self, desired: Desired) -> bool:
-        """Write the checkpoint that a handover asks for, and return whether this process may exit.
+        """Write a checkpoint if `desired` asks for a move to a new aggregator; return whether to exit now.
 
         Unlike after SIGTERM, no grace period limits the write, and training continues if it fails.
         """
@@ -405,7 +440,10 @@ class EventLoop:
 
 
 def desired_state_event(desired: Desired, *, stop: bool = False) -> DesiredState:
-    """Convert a desired state to the round's event."""
+    """Convert the workers and settings that the operator asks for into an event for the state machine.
+
+    With `stop`, the event asks training to stop even if `desired` does not.
+    """
     return DesiredState(
         desired.members,
         desired.workers,

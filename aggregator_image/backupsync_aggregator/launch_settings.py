@@ -16,7 +16,10 @@ from backupsync_aggregator.telemetry.trace_file import TraceFile
 
 
 def header_of(launch: AggregatorLaunch, started: float) -> Header:
-    """Return the trace's header, without the fields that depend on the model and the data."""
+    """Return the trace's header, without the fields that depend on the model and the data.
+
+    `started` is the Unix time at which the job first started.
+    """
     return Header(
         job=launch.job,
         uid=launch.uid,
@@ -32,7 +35,7 @@ def header_of(launch: AggregatorLaunch, started: float) -> Header:
 
 
 def trace_of(launch: AggregatorLaunch) -> TraceFile | None:
-    """Return the trace file, or None if tracing is off."""
+    """Return the writer of the job's trace file, or None if tracing is off."""
     if launch.trace_file is None or not launch.trace_limit:
         return None
     return TraceFile(Path(launch.trace_file), launch.trace_limit, pod_storage())
@@ -45,13 +48,16 @@ def _with_limit(launch: AggregatorLaunch) -> dict[str, Any]:
 
 
 def windows_of(spec: JobSpec) -> WindowBuilder:
-    """Return the builder of the job's metrics windows."""
+    """Return the object that groups the job's iterations into periods for comparing step times."""
     window = spec.stragglers.window
     return WindowBuilder(window.iterations, window.seconds, is_async=spec.aggregation.mode is Mode.ASYNC)
 
 
 def desired_of(launch: AggregatorLaunch) -> Desired:
-    """Return the initial desired state. Raises BackupSyncError."""
+    """Return the workers that should belong to the job, and its changeable settings, at the launch.
+
+    Raises BackupSyncError if they are invalid.
+    """
     try:
         return msgspec.convert(launch.desired, Desired)
     except msgspec.ValidationError as error:

@@ -12,14 +12,19 @@ from backupsync_aggregator.store.memory_estimate import estimate_memory
 from backupsync_aggregator.store.shard_placement import ShardPlacement
 
 MESSAGE_SECONDS: Final = 30.0
-"""How long the termination message holds the estimate once the status has it, which is many polls. It is then
-emptied, because only then does the kubelet report the end of the log after a crash."""
+"""How long the container's termination message keeps the memory estimate after the status has it too, which
+gives the operator many polls to read it. The message is then emptied, because the kubelet reports the end of
+a crashed container's log only if it is empty."""
 
 _log = logging.getLogger(__name__)
 
 
 class MemoryReporter:
-    """Estimates the memory whenever the model's schema, the number of workers or the mirrors change."""
+    """Estimates how much memory the job's processes need, for the status and the termination message.
+
+    The estimate is renewed whenever the model's tensors, the number of workers or the mirrors per shard
+    change.
+    """
 
     def __init__(self, job: BackupSyncJob) -> None:
         self.needs: MemoryNeeds | None = None
@@ -34,7 +39,11 @@ class MemoryReporter:
         self._published_since: float | None = None
 
     def on_schema(self, schema: Schema) -> None:
-        """Estimate the memory for this model. Call this before its tensors are allocated."""
+        """Estimate how much memory the job's processes need for a model with the tensors in `schema`.
+
+        Call this before the tensors are allocated. Unless it is tiny, the estimate goes into the container's
+        termination message, which survives an OOM kill.
+        """
         if self.placement is not None:
             self._mirrors_per_shard = max(self._mirrors_per_shard, self.placement.most_mirrors())
         inputs = (schema.hash, self._workers, self._mirrors_per_shard)

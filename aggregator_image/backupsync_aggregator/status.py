@@ -52,7 +52,7 @@ _log = logging.getLogger(__name__)
 
 
 class RunWarnings:
-    """Derives the current warnings from the recorder and the checkpoint saver."""
+    """Derives the warnings in the job's status from its training statistics and its checkpoint writes."""
 
     def __init__(
         self,
@@ -110,7 +110,10 @@ class RunWarnings:
         return remark.reason in _BOTTLENECKS and remark.reason not in self._logged
 
     def _count_unsaved(self, iteration: int, now: float) -> None:
-        """Record a newly failed checkpoint in the trace."""
+        """Record in the trace a failure to write a checkpoint or the model, unless the last call saw it too.
+
+        The line is stamped with `iteration` and the time `now`.
+        """
         problem = self._saver.problem
         if problem and problem != self._unsaved:
             self._recorder.write(Unsaved(at=now, iteration=iteration, error=problem))
@@ -125,7 +128,7 @@ def append_warnings(message: str, remarks: tuple[Remark, ...]) -> str:
 
 @dataclass(frozen=True)
 class JobIdentity:
-    """The job's identity as reported in the status."""
+    """The job's name, UID and launch settings, as the aggregator needs them for its status."""
 
     name: str
     uid: str
@@ -138,7 +141,7 @@ class JobIdentity:
 
 @dataclass(frozen=True)
 class StatusSources:
-    """The components that the status is read from."""
+    """The parts of the aggregator from which its status is collected."""
 
     link: Link
     peers: Peers
@@ -155,11 +158,17 @@ class StatusSources:
 
 
 class StatusPublisher:
-    """Updates the status and the metrics that the HTTP server serves."""
+    """Builds the aggregator's status (progress, workers, checkpoints and warnings), and publishes it.
+
+    The service creates it, and only the event loop calls it. The HTTP server's thread never reads the live
+    state: it serves the latest published status, which is immutable.
+    """
 
     def __init__(self, identity: JobIdentity, sources: StatusSources, mailbox: Mailbox) -> None:
         self.applied = (0, 0)
-        """(term, generation) of the applied desired state."""
+        """The version of the last desired state from the operator (the job's workers and settings) that the
+        aggregator has applied. It is the operator's leader election term, and a counter that rises with each
+        change."""
         self.settings: LiveSettings | None = None
         self._identity = identity
         self._sources = sources
@@ -174,7 +183,11 @@ class StatusPublisher:
         )
 
     def publish(self, round_: AnyRound, now: float, *, at_once: bool = False) -> None:
-        """Publish the status, at most once per interval unless `at_once` is set."""
+        """Hand the job's status to the HTTP server, and update the Prometheus metrics.
+
+        This happens at most once per `_INTERVAL_SECONDS` unless `at_once`. `round_` is the aggregator's
+        training state, and `now` its clock in seconds.
+        """
         self._sources.recorder.flush(now)
         if now - self._published_at < _INTERVAL_SECONDS and not at_once:
             return
@@ -189,7 +202,10 @@ class StatusPublisher:
         self._update_metrics(status.for_display())
 
     def publish_silence(self, silence: ShardSilence | None) -> None:
-        """Add a wait for shards to the last status. Nothing else is read in the middle of an update."""
+        """Publish the last status again, adding which shards the aggregator is waiting for.
+
+        This is called in the middle of an update, so no other part of the status is refreshed.
+        """
         if self._published is not None:
             waiting = structs.replace(self._published, shard_silence=silence, rate=0.0, eta_seconds=None)
             self._mailbox.publish(waiting)
@@ -211,7 +227,7 @@ class StatusPublisher:
         self._count(metrics)
 
     def _count(self, metrics: Metrics) -> None:
-        """Advance the byte and chunk counters to the current totals."""
+        """Bring the Prometheus counters of network bytes and discarded gradient chunks up to date."""
         link = self._sources.link
         store = self._sources.executor.store
         _, _, discarded = self._counted
@@ -224,7 +240,10 @@ class StatusPublisher:
         self._counted = totals
 
     def status(self, round_: AnyRound, now: float) -> AggregatorStatus:
-        """Return the current status."""
+        """Return the aggregator's current status: the job's progress, workers, checkpoints and warnings.
+
+        `round_` is the aggregator's training state, and `now` its clock in seconds.
+        """
         if not isinstance(round_, VirtualRound):
             return self._status(round_, now)
         status = self._status(round_, round_.now)
@@ -346,7 +365,11 @@ class StatusPublisher:
 
 
 def standstill_note(pause_seconds: float, chief: ChiefStatus | None) -> str | None:
-    """Describe a long pause of a job that has all its replicas; None for a short one."""
+    """Return a note that no iteration has ended for `pause_seconds`, and whom the job waits for.
+
+    That is the workers or the `chief`, the copy of the script that runs the optimizer. Returns None for a
+    pause shorter than `HANG_SECONDS`.
+    """
     if pause_seconds < HANG_SECONDS:
         return None
     cause = "the job waits for the workers' gradients"
@@ -370,7 +393,11 @@ def catching_up_note(members: Mapping[MemberId, MemberView]) -> str | None:
 def _with_earlier_counts(
     members: tuple[MemberStatus, ...], counters: RunCounters
 ) -> tuple[MemberStatus, ...]:
-    """Add each rank's counts from earlier aggregators, which checkpoints keep, to its first worker."""
+    """Return the workers' statuses, with the gradient counts from before this aggregator started.
+
+    Checkpoints keep the accepted, dropped and refused counts per rank. They are added to the first listed
+    worker of each rank.
+    """
     counted = []
     for rank, group in groupby(members, lambda member: member.rank):
         first, *later = group
@@ -389,7 +416,11 @@ def _with_earlier_counts(
 
 
 def _data_epochs(round_: AnyRound) -> float | None:
-    """Return the passes over the dataset, rounded down so that a whole number means a finished epoch."""
+    """Return how many epochs the job has trained, or None if the dataset's length is unknown.
+
+    `round_` is the aggregator's training state. The result is rounded down to two decimals, so that a whole
+    number means a finished epoch.
+    """
     if not isinstance(round_, Round) or not round_.batches_per_epoch:
         return None
     return 100 * round_.finished_batches // round_.batches_per_epoch / 100

@@ -20,7 +20,10 @@ LeaveReason = Literal["succeeded", "failed", "suspended", "fenced", "restart", "
 
 
 class Messenger:
-    """Sends each worker what it needs, given the layout and the parameters that it already has."""
+    """Builds and sends the messages to workers: mini-batches, parameters, evaluations and dismissals.
+
+    It leaves out the tensor layout and the parameters that a worker already has.
+    """
 
     def __init__(
         self,
@@ -41,7 +44,12 @@ class Messenger:
         self._state: dict[str, bytes] | UnsetType = UNSET
 
     def set_published(self, chief: int, state: dict[str, bytes] | UnsetType) -> None:
-        """Send the chief's attempt and its published state with every ticket from now on."""
+        """Set the script's shared state that is sent to a worker with every later mini-batch assignment.
+
+        `state` has encoded values by key, or is UNSET if there are none. It comes from the chief, the copy of
+        the script that runs the optimizer. `chief`, which is sent too, is that process's attempt number,
+        which each replacement raises.
+        """
         self._chief = chief
         self._state = state
 
@@ -51,19 +59,28 @@ class Messenger:
             self._sender.send(peer, message)
 
     def send_shard_moved(self, member: MemberId, message: wire.ShardMoved) -> bool:
-        """Send the message; return False if the worker is gone or too old for it."""
+        """Tell a worker that another shard now serves a part of the parameters.
+
+        Returns False if the worker is not connected, or its protocol version is too old for this message.
+        """
         if (peer := self._peers.of(member)) is None or peer.hello.protocol < wire.FAILOVER:
             return False
         self._sender.send(peer, message)
         return True
 
     def release_parameters(self, *, all_sections: bool = False) -> None:
-        """Stop caching the current version, so that the store may overwrite it in place."""
+        """Drop the cached messages with the current parameters, so that their memory can be reused.
+
+        With `all_sections`, also drop those with the frozen parameters and the moving average (EMA).
+        """
         for section in ("moving", "frozen", "ema") if all_sections else ("moving",):
             self._sender.forget_version(section)
 
     def send_ticket(self, peer: Peer, effect: AssignTicket, store: ParameterStore) -> None:
-        """Send a ticket, with the layout and the parameters if needed, and expect its gradient."""
+        """Assign a mini-batch to a worker, and prepare the store to receive its gradient.
+
+        The tensor layout and the latest parameters are sent too, if the worker needs them.
+        """
         parameters = store.parameters
         new_layout = self.send_layout(peer, store)
         serial = store.gradients.expect(effect.member, effect.iteration, effect.ticket, peer.memory)
@@ -111,7 +128,10 @@ class Messenger:
     def send_evaluation(
         self, peer: Peer, iteration: int, store: ModelStore, earlier: NamedTensors | None = None
     ) -> None:
-        """Send the current or the `earlier` parameters, and the request to evaluate them."""
+        """Send a worker the parameters to evaluate, and the request to evaluate them.
+
+        These are the current parameters, or `earlier` to repeat an evaluation that a restart has interrupted.
+        """
         self.send_layout(peer, store)
         self._send_frozen(peer, store)
         section = store.begin_evaluation(iteration) if earlier is None else store.repeat_evaluation(earlier)
@@ -122,7 +142,11 @@ class Messenger:
         self._sender.send(peer, wire.Evaluate(iteration, store.parameters.averaged))
 
     def dismiss(self, peer: Peer, why: LeaveReason, detail: str, store: ModelStore | None) -> None:
-        """Send LEAVE, after the final parameters if the job succeeded and the program may read them."""
+        """Tell a worker to leave the job, with the reason `why` and its explanation in words, `detail`.
+
+        If the job has succeeded and the worker's program may read the trained model, the final parameters in
+        `store` are sent first, unless `store` is None or the worker's protocol version is too old.
+        """
         result: int | UnsetType = UNSET
         if (
             why == "succeeded"
@@ -142,13 +166,19 @@ class Messenger:
         self._peers.dismiss(peer)
 
     def send_layout(self, peer: Peer, store: ParameterStore) -> bool:
-        """Send the schema and the shards where they have changed; return whether either has."""
+        """Send a worker the model's tensor layout and the shards' addresses, if it lacks the latest.
+
+        Returns whether anything was sent, in which case the worker needs the parameters again.
+        """
         sent_schema = self._send_schema(peer, store.parameters.schema)
         sent_shards = self._send_shards(peer, store)
         return sent_schema or sent_shards
 
     def _send_shards(self, peer: Peer, store: ParameterStore) -> bool:
-        """Give the worker new connections to the shards if needed, which invalidates its parameters."""
+        """Send a worker the shards' addresses if it needs new connections; return whether they were sent.
+
+        If so, the worker needs all parameters again.
+        """
         message = None if store.shards is None else store.shards.connect(peer.member)
         if message is not None:
             self._sender.send(peer, message)
@@ -156,7 +186,10 @@ class Messenger:
         return message is not None
 
     def _send_schema(self, peer: Peer, schema: Schema) -> bool:
-        """Send the schema if the worker has another, which invalidates its parameters and gradient memory."""
+        """Send a worker the model's tensor layout if it has an outdated one; return whether it was sent.
+
+        A new layout invalidates the worker's parameters, and the shared memory for its gradients.
+        """
         if peer.layout == schema.hash:
             return False
         if peer.memory is not None:
@@ -168,7 +201,10 @@ class Messenger:
         return True
 
     def _send_frozen(self, peer: Peer, store: ParameterStore) -> None:
-        """Send the frozen section once, unless the worker already has an identical one."""
+        """Send a worker the model's frozen parameters, unless they were already sent.
+
+        If those that the worker has built itself equal the job's, it is only told to keep them.
+        """
         if peer.frozen_sent:
             return
         peer.frozen_sent = True
@@ -183,7 +219,11 @@ class Messenger:
             self._sender.send_section(peer, "frozen", 0, parameters.frozen_section())
 
     def _send_moving(self, peer: Peer, iteration: int, store: ParameterStore, *, exact: bool = False) -> None:
-        """Send the latest parameters in the cheapest form: by shared memory, as deltas, or in full."""
+        """Send a worker the latest trainable parameters and buffers, as those of `iteration`.
+
+        They go in the cheapest form: by shared memory, as quantized deltas, or in full. `exact` rules out the
+        deltas, which lose precision.
+        """
         parameters = store.parameters
         data = parameters.published()
         memory = parameters.shared_memory

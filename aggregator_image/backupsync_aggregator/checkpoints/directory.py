@@ -55,7 +55,12 @@ class NoSpace(CheckpointError):  # noqa: N818 -- a state of the volume
 
 
 class Claims:
-    """The claims in one checkpoint directory, and this aggregator's scratch space."""
+    """The lock files of a checkpoint directory, which let only the newest aggregator write to it.
+
+    Each aggregator claims the directory by creating a file named after its epoch, a number that each
+    replacement of the aggregator raises. The highest epoch owns the directory. This class also provides the
+    temporary folders in which files are prepared.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -66,7 +71,11 @@ class Claims:
 
     @property
     def epoch(self) -> int:
-        """The claimed epoch. Raises CheckpointError before `claim`."""
+        """The number under which this aggregator has locked the checkpoint directory.
+
+        Each replacement of the aggregator has a higher one. Raises CheckpointError if `claim` has not been
+        called yet.
+        """
         if self._epoch is None:
             raise CheckpointError(
                 f"{self.path}: cannot write before this aggregator has locked the directory"
@@ -74,11 +83,19 @@ class Claims:
         return self._epoch
 
     def highest_claim(self) -> int:
-        """Return the highest epoch ever claimed, or 0. Raises CheckpointError."""
+        """Return the highest number under which an aggregator has locked the directory, or 0 if none has.
+
+        Each replacement of the aggregator has a higher number. Raises CheckpointError if the lock files
+        cannot be listed.
+        """
         return highest_claim(self._claim_files())
 
     def owners(self) -> dict[int, str | None]:
-        """Return the owner of each claimed epoch, or None for an unknown one. Raises CheckpointError."""
+        """Return the owner named in each of the checkpoint directory's lock files, by the lock's number.
+
+        Each replacement of the aggregator locks under a higher number. An owner is None if its file is empty
+        or unreadable. Raises CheckpointError if the files cannot be listed.
+        """
         return {epoch: self._owner_of(epoch) for epoch in claimed_epochs(self._claim_files())}
 
     def _claim_files(self) -> list[str]:
@@ -90,7 +107,7 @@ class Claims:
             raise CheckpointError(f"{self._folder}: cannot be read: {error.strerror}") from error
 
     def owner(self) -> str | None:
-        """Return the owner of the highest claim, or None if it is unknown."""
+        """Return the owner named in the checkpoint directory's newest lock file, or None if unknown."""
         return self._owner_of(self.highest_claim())
 
     def _owner_of(self, epoch: int) -> str | None:
@@ -102,9 +119,11 @@ class Claims:
         return owner if isinstance(owner, str) else None
 
     def claim(self, epoch: int, owner: str) -> None:
-        """Claim `epoch` for `owner`, a readable name. Raises Fenced if it or a higher one is taken.
+        """Lock the checkpoint directory for this aggregator, under the number `epoch`.
 
-        A predecessor's scratch folders are removed, so that its pending renames fail.
+        Each replacement of the aggregator has a higher number. `owner` is a readable name for the lock file.
+        Raises Fenced if this or a higher number has already locked the directory. The temporary folders of
+        earlier aggregators are removed, so that their unfinished writes fail.
         """
         if (highest := self.highest_claim()) >= epoch:
             raise self._fenced(epoch, highest)
@@ -124,7 +143,10 @@ class Claims:
         self._clear_scratch()
 
     def verify_claim(self) -> None:
-        """Raise Fenced if another aggregator has taken over, and CheckpointError if our claim is gone."""
+        """Check that this aggregator still holds the lock on the checkpoint directory.
+
+        Raises Fenced if another aggregator has taken over, and CheckpointError if the lock file was removed.
+        """
         highest = self.highest_claim()
         if highest > self.epoch:
             raise self._fenced(self.epoch, highest)
@@ -142,13 +164,17 @@ class Claims:
     verify = verify_claim
 
     def scratch(self) -> Path:
-        """Create and return a folder to prepare files in. Raises OSError."""
+        """Create a temporary folder in the checkpoint directory, to prepare files in. Raises OSError."""
         folder = self.path / f"{SCRATCH}{self.epoch:08d}-{uuid.uuid4().hex}"
         folder.mkdir()
         return folder
 
     def _write_owner(self, epoch: int, owner: str) -> None:
-        """Name the claim's owner. On a full volume that can wait, because an empty claim fences too."""
+        """Write the owner's name into the checkpoint directory's lock file with the number `epoch`.
+
+        A full volume is no error: an empty file also locks out older aggregators, and the name is written
+        later.
+        """
         text = json.dumps({"epoch": epoch, "owner": owner})
         try:
             with (self._folder / claim_file(epoch)).open("r+", encoding="utf-8") as file:
@@ -191,10 +217,11 @@ def sync_folder(folder: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class LoadedCheckpoint:
-    """A loaded checkpoint."""
+    """The model, optimizer state and job progress that were read from a checkpoint, and which one it was."""
 
     model_state: ModelState | SavedState
-    """Not restored in a job with shards, where no process holds the whole model."""
+    """The model's tensors and the optimizer's state. In a job with shards, no process holds the whole model,
+    so this is a `SavedState` whose tensors are still mapped from the checkpoint's files."""
     progress: dict[str, Any]
     iteration: int
     path: Path
@@ -268,7 +295,7 @@ class CheckpointDirectory(Claims):
                     (self.path / name).unlink()
 
     def head(self, name: str, size: int) -> bytes:
-        """Return the first bytes of a file, or b"" if it does not exist."""
+        """Return the first `size` bytes of a file in the directory; b"" if it is missing or unreadable."""
         with suppress(OSError), (self.path / name).open("rb") as file:
             return file.read(size)
         return b""
@@ -287,7 +314,10 @@ class CheckpointDirectory(Claims):
 
     @contextmanager
     def _publishing(self, what: str) -> Iterator[Path]:
-        """Provide a temporary scratch folder, and convert OSError to CheckpointError."""
+        """Yield a temporary folder in which to prepare checkpoint or model files, and delete it afterwards.
+
+        An OSError in the block becomes a CheckpointError. Raises Fenced if a newer aggregator has taken over.
+        """
         self.verify_claim()
         scratch: Path | None = None
         try:
@@ -366,7 +396,8 @@ def load_first_intact(
 ) -> LoadedCheckpoint | None:
     """Load the first of `checkpoints` that is intact; `fetch` provides each one as a local folder.
 
-    `on_schema` is called before the tensors are read into memory.
+    `on_schema` is called with the model's schema before the tensors are read into memory. Returns None if the
+    list is empty, and raises NoIntactCheckpoint if all are damaged.
     """
     skipped: list[str] = []
     for key, path in checkpoints:
@@ -390,7 +421,10 @@ def load_first_intact(
 
 
 def read_checkpoint(folder: Path) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-    """Return a checkpoint's document and its mapped tensors, all merged. Raises like `verify_checkpoint`."""
+    """Return a checkpoint's JSON metadata and its memory-mapped tensors, with any per-shard files merged.
+
+    Raises DamagedCheckpoint, OSError or ValueError if it is damaged, and CheckpointError if merging fails.
+    """
     document = verify_checkpoint(folder)
     if not is_sharded(document):
         return document, load_file(folder / STATE)
@@ -406,7 +440,11 @@ def read_checkpoint(folder: Path) -> tuple[dict[str, Any], dict[str, torch.Tenso
 
 
 def verify_checkpoint(folder: Path) -> dict[str, Any]:
-    """Verify the checksums and return the metadata. Raises DamagedCheckpoint, OSError, ValueError."""
+    """Verify the SHA-256 checksums of a checkpoint's files, and return its JSON metadata.
+
+    Raises DamagedCheckpoint if a checksum is wrong or missing, and OSError or ValueError if a file cannot be
+    read or parsed.
+    """
     lines = (folder / SUMS).read_text(encoding="ascii").removesuffix("\n").split("\n")
     sums = {name: digest for digest, _, name in (line.partition("  ") for line in lines)}
     if (

@@ -22,29 +22,40 @@ from backupsync_aggregator.checkpoints.object_store import CheckpointStore
 from backupsync_aggregator.checkpoints.tensor_files import write_tensors
 
 _KEY: Final = "backupsync.iteration"
-"""The metadata key of the iteration. It is stored in the file, so it must not change."""
+"""The safetensors metadata key that holds the iteration whose parameters are being evaluated. It is stored in
+files, so it must not change."""
 
 _log = logging.getLogger(__name__)
 
 
 def write_evaluated_model(held: HeldModel, folder: Path) -> list[str]:
-    """Write the file into `folder` and return its name. Raises OSError."""
+    """Write the parameters that are being evaluated into `folder`; return the file's name in a list.
+
+    Raises OSError.
+    """
     write_tensors(folder / EVALUATING, held.state_dict(), {"format": "pt", _KEY: str(held.iteration)})
     return [EVALUATING]
 
 
 class EvaluatedModelFile:
-    """The file exists only while the newest checkpoint needs it. A failure is logged, and ends no job."""
+    """The file beside the checkpoints that holds the parameters of an unfinished evaluation.
+
+    A resumed job uses it to repeat that evaluation, so it exists only while the newest checkpoint needs it. A
+    failure to read or delete it is logged, and does not end the job.
+    """
 
     def __init__(self, directory: CheckpointDirectory | CheckpointStore) -> None:
         self._directory = directory
 
     def holds(self, iteration: int) -> bool:
-        """Whether the file exists, with the parameters of this iteration."""
+        """Whether the parameters of this iteration are saved in the file for unfinished evaluations."""
         return re.search(rf'"{_KEY}": ?"{iteration}"'.encode(), self._head()) is not None
 
     def delete(self) -> bool:
-        """Delete the file; return whether there was one. Raises Fenced."""
+        """Delete the saved parameters of an unfinished evaluation; return whether there were any.
+
+        Raises Fenced if a newer aggregator has taken over.
+        """
         if not self._head():
             return False
         try:
@@ -54,7 +65,10 @@ class EvaluatedModelFile:
         return True
 
     def load(self, iteration: int, schema: Schema) -> dict[str, torch.Tensor] | None:
-        """Map the `state_dict` of this iteration and model; return None if it is missing or damaged."""
+        """Return the memory-mapped `state_dict` that was saved for the evaluation of `iteration`.
+
+        Returns None if the file is missing or damaged, or belongs to another iteration or model.
+        """
         if not self.holds(iteration):
             return None
         try:

@@ -16,14 +16,17 @@ from backupsync_aggregator.checkpoints.tensor_files import Tensors
 from backupsync_aggregator.tensors.learning_rate import LearningRate
 
 _BLOCK_BYTES: Final = 4096
-"""A file system rounds each file up to whole blocks, and a folder takes one."""
+"""The assumed size of a block. A file system rounds each file up to whole blocks, and a folder takes one."""
 _DESCRIPTION_BYTES: Final = 160
-"""What a tensor's dtype, shape and position take in a header or in the document, beside its name."""
+"""The bytes assumed for one tensor's dtype, shape and offsets in a safetensors header or in a checkpoint's
+JSON metadata, not counting its name."""
 _PROGRESS_BYTES: Final = 16 * 1024
-"""The rest of the document: the position in the data, the counters and the recent step times."""
+"""The bytes assumed for the training progress in a checkpoint's JSON metadata: the position in the data, the
+counters and the recent step times."""
 _PROGRESS_BYTES_PER_WORKER: Final = 5 * 1024
 _STAND_IN_LENGTH: Final = 2
-"""Each dimension of a parameter's stand-in. A dimension that an optimizer sums over then differs from it."""
+"""The length of each dimension of the tiny tensors on which the optimizer is run to predict the size of its
+state. It is above 1, so that a dimension that an optimizer sums over can be recognised."""
 
 
 class _Tensor(NamedTuple):
@@ -32,7 +35,10 @@ class _Tensor(NamedTuple):
 
 
 def file_sizes(spec: JobSpec, schema: Schema) -> FileSizes:
-    """Return upper bounds for the checkpoints and the models of a job whose manifest fits the model."""
+    """Return upper bounds for the sizes in bytes of a job's checkpoints and model files.
+
+    The manifest's optimizer settings must already have been checked against the model.
+    """
     weights = list(_weights(spec, schema))
     model = _model_bytes(
         _Tensor(name, elements(entry) * ITEM_BYTES[entry.dtype])
@@ -50,7 +56,7 @@ def file_sizes(spec: JobSpec, schema: Schema) -> FileSizes:
 
 
 def optimizer_state_bytes(spec: JobSpec, schema: Schema) -> dict[str, int]:
-    """Return the size of the optimizer's state for each trainable tensor."""
+    """Return the bytes of optimizer state for each trainable tensor, by the tensor's name."""
     sizes = {entry.name: 0 for entry in schema.trainable}
     for tensor in _optimizer_state(spec, schema):
         _, position, _ = tensor.name.split(".", 2)
@@ -59,7 +65,7 @@ def optimizer_state_bytes(spec: JobSpec, schema: Schema) -> dict[str, int]:
 
 
 def weights_file_bytes(tensors: Tensors) -> int:
-    """Return an upper bound for a file with these tensors."""
+    """Return an upper bound for the bytes that a safetensors file with these tensors takes on disk."""
     return _model_bytes(
         _Tensor(name, math.prod(tensor.shape) * tensor.dtype.itemsize) for name, tensor in tensors.items()
     )
@@ -88,7 +94,7 @@ def _description_bytes(name: str) -> int:
 
 
 def _weights(spec: JobSpec, schema: Schema) -> Iterator[_Tensor]:
-    """Yield the tensors of a checkpoint, apart from the optimizer's."""
+    """Yield the name and the size in bytes of each tensor in a checkpoint, apart from the optimizer's."""
     for entry in schema.entries:
         yield _Tensor(state_key(entry), _state_bytes(entry))
     if spec.training.ema_decay is not None:
@@ -103,7 +109,11 @@ def _state_bytes(entry: TensorEntry) -> int:
 
 
 def _optimizer_state(spec: JobSpec, schema: Schema, *, step: bool = True) -> Iterator[_Tensor]:
-    """Yield the optimizer's tensors, which it reveals on tiny stand-ins. Most exist only after a step."""
+    """Yield the name and size of each tensor of the optimizer's state, without allocating it.
+
+    They are found by running the optimizer on tiny stand-ins for the parameters. Most state exists only after
+    a step, so `step=False` gives the state at iteration 0.
+    """
     stand_ins = [
         torch.ones([_STAND_IN_LENGTH] * len(entry.shape), dtype=state_dtype(entry))
         for entry in schema.trainable
@@ -122,7 +132,11 @@ def _optimizer_state(spec: JobSpec, schema: Schema, *, step: bool = True) -> Ite
 
 
 def _full_size(value: object, entry: TensorEntry) -> int:
-    """Return the bytes that a value in a stand-in's state has for the parameter itself."""
+    """Return the bytes of an optimizer state value for the real parameter `entry`.
+
+    `value` is the state that the optimizer created for a tiny stand-in of that parameter. Non-tensors count
+    as 0.
+    """
     if not isinstance(value, torch.Tensor):
         return 0
     lengths = zip(value.shape, entry.shape, strict=False)  # a step count has no dimensions

@@ -8,11 +8,15 @@ from backupsync.launch_config import PodGracePeriods
 from backupsync.reasons import Remark
 
 SHARD_MOVE_SHARE: Final = 1 / 3
-"""The part of a terminating shard's grace period in which it may move. The rest is for a checkpoint."""
+"""The fraction of `suspendGraceSeconds` in which a terminating shard may hand its state to a new pod. The
+rest of its grace period is kept for writing a checkpoint if that fails."""
 _ADVISED_CHECKPOINTS: Final = 2
-"""The grace period to advise, in checkpoints. One a third longer then still fits a shard's part."""
+"""The grace period that a warning recommends, as a multiple of the time that one checkpoint takes. An evicted
+shard may spend a third of that period trying to move to a new pod. With 2, the rest still fits a checkpoint
+that takes a third longer than measured."""
 _ROUNDING_SECONDS: Final = 10
-"""The advice is a multiple of this, so that it does not change with every checkpoint."""
+"""A recommended grace period is rounded up to a multiple of this, so that the recommendation does not change
+with every checkpoint."""
 _POD_FIELD: Final = "spec.{}.template.spec.terminationGracePeriodSeconds"
 
 
@@ -50,7 +54,11 @@ def grace_warning(
 
 
 def _remedy(checkpoint_seconds: float, suspend_seconds: float, pods: PodGracePeriods | None) -> str:
-    """Advise one value for all fields, as a longer suspendGraceSeconds alone leaves a shard less time."""
+    """Return advice on which grace periods in the manifest to raise, so that a checkpoint fits.
+
+    It gives one value for all fields, because raising only `suspendGraceSeconds` leaves an evicted shard less
+    time.
+    """
     needed_seconds = _ROUNDING_SECONDS * math.ceil(
         _ADVISED_CHECKPOINTS * checkpoint_seconds / _ROUNDING_SECONDS
     )

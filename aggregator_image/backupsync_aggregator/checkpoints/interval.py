@@ -2,7 +2,10 @@
 
 
 class CheckpointInterval:
-    """The schedule of a job's regular checkpoints. Its times are real, also in a job with virtual time."""
+    """Decides when a job's regular checkpoints are due, by iterations or by seconds.
+
+    The seconds are real ones, even in a job that runs in simulated time.
+    """
 
     def __init__(self, iterations: int | None, seconds: float | None) -> None:
         self._iterations = iterations
@@ -24,7 +27,10 @@ class CheckpointInterval:
         self._since = None
 
     def poll(self, iteration: int, now: float) -> bool:
-        """Return whether a checkpoint is due. That is only so directly after an iteration."""
+        """Return whether a regular checkpoint is due at `iteration` and at the time `now`, in seconds.
+
+        It is never due if the iteration has not changed since the previous `poll` or `restart`.
+        """
         if self._since is None:
             self._since = now
         if iteration == self._seen_iteration:

@@ -25,7 +25,7 @@ from backupsync_aggregator.tensors.model_state import ModelState
 def migrate_roles(
     state: ModelState, schema: Schema, added: Mapping[str, torch.Tensor] | None = None
 ) -> ModelState:
-    """Return `state` converted to `schema`, which has the same tensors in new roles.
+    """Return `state` converted to `schema`, which changes which tensors are trainable, frozen or buffers.
 
     Optimizer state stays with its parameter; a parameter that was just unfrozen has none yet. `added` holds
     the values of tensors that `state` lacks, under their checkpoint keys.
@@ -51,7 +51,7 @@ def migrate_roles(
 
 
 def _new_positions(old: Schema, new: Schema) -> dict[str, str]:
-    """Map the old position of each trainable tensor to its new one, as strings."""
+    """Map each trainable tensor's index in the old schema to its index in the new one, both as strings."""
     positions = {entry.name: str(position) for position, entry in enumerate(new.trainable)}
     return {str(position): positions[entry.name] for position, entry in enumerate(old.trainable)}
 
@@ -62,16 +62,21 @@ def _value_of(name: str, tensors: Mapping[str, torch.Tensor]) -> torch.Tensor:
 
 
 def cast_to_state(value: torch.Tensor, entry: TensorEntry) -> torch.Tensor:
-    """Return `value` in the state's dtype; zeros if the shape changed, until a gradient brings a value."""
+    """Return `value` in the dtype in which the aggregator stores the tensor `entry`.
+
+    If the tensor's shape has changed, return zeros of the new shape, which stand in until a worker sends a
+    value with its next gradient.
+    """
     dtype = state_dtype(entry)
     return value.to(dtype) if tuple(value.shape) == entry.shape else torch.zeros(entry.shape, dtype=dtype)
 
 
 def migrate_names(state: ModelState, schema: Schema, moving: Buffer) -> tuple[ModelState, list[str]]:
-    """Return a first-version `state` under the tensor names of `schema`, and the buffers that it lacked.
+    """Rename the tensors of a state that BackupSync's first version saved to the names in `schema`.
 
-    That version did not save buffers whose names a wrapper had changed. They are taken from `moving`, a
-    worker's initial state. Raises ValueError for a different model.
+    Returns the new state, and the names of the buffers that it lacked: that version did not save buffers
+    whose names a wrapper had changed. Their values are taken from `moving`, a worker's initial parameters and
+    buffers. Raises ValueError for a different model.
     """
     if schema.hash == state.schema.hash:  # a worker of the first version
         return state, []
@@ -95,7 +100,10 @@ def migrate_names(state: ModelState, schema: Schema, moving: Buffer) -> tuple[Mo
 
 
 def buffers_reset_warning(buffers: Sequence[str], at: float, iteration: int) -> Noticed:
-    """Return the warning that evaluations may be worse for a while."""
+    """Return the warning that these buffers were reset, because an old checkpoint did not contain them.
+
+    `at` is the warning's timestamp in the aggregator's trace, in seconds.
+    """
     names = ", ".join(buffers[:3]) + (", ..." if len(buffers) > 3 else "")
     return Noticed(
         at=at,

@@ -28,18 +28,25 @@ from backupsync_aggregator.tensors.model_state import ModelState
 
 _METADATA: Final = {"format": "pt"}
 HEAD_BYTES: Final = 16384
-"""The file's metadata ends within this many bytes."""
+"""How many bytes to read from the start of a model's safetensors file to be sure of getting all its
+metadata."""
 
 
 def state_dict(state: State, *, averaged: bool) -> Tensors:
-    """Return the model's `state_dict` in its own dtypes, from the EMA or the current parameters."""
+    """Return the `state_dict` of the model that `state` holds, in the model's own dtypes.
+
+    With `averaged`, it is that of the model's moving average (EMA).
+    """
     if not isinstance(state, ModelState):
         return state.state_dict(averaged=averaged)
     return named_tensors(state, state.evaluation_section() if averaged else state.published())
 
 
 def named_tensors(state: ModelState, moving: Buffer) -> dict[str, torch.Tensor]:
-    """Return the model's `state_dict` with the values of this `moving` section."""
+    """Return the model's `state_dict`, with the values that training changes taken from `moving`.
+
+    `moving` is the flat bytes of the trainable parameters and buffers. The frozen tensors come from `state`.
+    """
     pairs = (*_tensors(state.schema.moving, moving), *_tensors(state.schema.frozen, state.frozen_section()))
     return {name: tensor for slot, tensor in pairs for name in (slot.entry.name, *slot.entry.aliases)}
 
@@ -55,7 +62,11 @@ def write_models(state: State, folder: Path, iteration: int | None = None) -> li
 
 
 def stale_files(written: list[str]) -> list[str]:
-    """Return the files to delete after these were written: a stale EMA would be mistaken for this model's."""
+    """Return the model files to delete once the files `written` are in place.
+
+    If a final model was written without a moving average (EMA), an older EMA file would be mistaken for its
+    own.
+    """
     return [AVERAGED] if MODEL in written and AVERAGED not in written else []
 
 
@@ -66,14 +77,14 @@ def _tensors(slots: tuple[Slot, ...], data: Buffer) -> Iterator[tuple[Slot, torc
 
 
 class HeldModel(NamedTuple):
-    """Parameters that are being evaluated."""
+    """The parameters of an iteration that is being evaluated, kept in case they are the best model."""
 
     iteration: int
     state_dict: Callable[[], Tensors]
 
 
 class BestModel(NamedTuple):
-    """Evaluated parameters and their score."""
+    """The parameters with the best evaluation score so far, and that score."""
 
     best: Best
     state_dict: Callable[[], Tensors]
@@ -86,29 +97,42 @@ class BestModel(NamedTuple):
 
 
 class BestModelTracker:
-    """Holds parameters while they are evaluated, and the best ones until they are written."""
+    """Keeps track of the model with the best evaluation score.
+
+    It holds on to parameters while they are evaluated, and to the best ones until they are written to a file.
+    """
 
     def __init__(self, spec: BestSpec | None = None, head: bytes = b"") -> None:
-        """`head` holds the first bytes of the existing model file."""
+        """Start from the score of the saved best model; `head` is the start of its file, or empty."""
         self.written = _parse_score(head)
         self.unwritten: BestModel | None = None
         self._spec = spec
         self.held: HeldModel | None = None
         self.restored: dict[str, torch.Tensor] | None = None
-        """The held parameters, if an earlier aggregator was evaluating them."""
+        """The parameters of an evaluation that an earlier aggregator left unfinished, as loaded from their
+        file. None once that evaluation has ended, or if there was none."""
 
     def hold(self, state_dict: Callable[[], Tensors], iteration: int = 0) -> None:
-        """Keep the parameters that are being evaluated while training continues."""
+        """Keep the parameters that are being evaluated, in case they turn out to be the best model.
+
+        `state_dict` returns them, as they were at `iteration`. A job without `checkpoint.best` keeps nothing.
+        """
         self.held = None if self._spec is None else HeldModel(iteration, state_dict)
         self.restored = None
 
     def restore(self, tensors: dict[str, torch.Tensor], iteration: int) -> None:
-        """Hold the parameters whose evaluation a stop or a crash has interrupted."""
+        """Keep the parameters of an interrupted evaluation, which may yet become the best model.
+
+        A resuming aggregator passes them in, if a stop or a crash cut short the evaluation of `iteration`.
+        """
         self.hold(lambda: tensors, iteration)
         self.restored = tensors
 
     def record_evaluation(self, line: Evaluation) -> None:
-        """Keep the held parameters if their evaluation is the best so far."""
+        """Keep the evaluated parameters as the best model if this result is the best; else drop them.
+
+        Those of a cancelled evaluation stay, so that the last checkpoint saves them for the resumed job.
+        """
         if line.error in CANCELLED_EVALUATIONS:  # the last checkpoint saves them for the resumed job
             return
         spec = self._spec
@@ -117,7 +141,7 @@ class BestModelTracker:
         self._release()
 
     def record_score(self, score: Best) -> None:
-        """Release the held parameters, unless this score of theirs is the best so far."""
+        """Keep the evaluated parameters as the best model if `score` is the best; else drop them."""
         if self.held is not None and score.beats(self.unwritten.best if self.unwritten else self.written):
             self.unwritten = BestModel(score, self.held.state_dict)
         self._release()
@@ -127,7 +151,11 @@ class BestModelTracker:
         self.restored = None
 
     def lost(self, unwritten: object, at: float) -> Noticed | None:
-        """Return a warning if the previous aggregator exited without writing a better model."""
+        """Return a warning if the previous aggregator exited before it could write a new best model.
+
+        `unwritten` is that model's score as saved in the checkpoint, or None. Returns None unless it beats
+        the best model on disk. `at` is the warning's timestamp.
+        """
         best = msgspec.convert(unwritten, Best | None)
         if best is None or self._spec is None or not best.beats(self.written):
             return None
@@ -149,7 +177,11 @@ class BestModelTracker:
         return reasons.Remark(reasons.NO_BEST_MODEL, fact, remedy)
 
     def not_evaluated(self, iteration: int, at: float) -> Noticed | None:
-        """Return a warning that an interrupted evaluation cannot be repeated, if it could be the best."""
+        """Return a warning that the interrupted evaluation of `iteration` cannot be repeated.
+
+        `at` is the warning's timestamp. Returns None if the job keeps no best model, or if the saved one is
+        from that iteration or a later one.
+        """
         if self._spec is None or (self.written is not None and self.written.iteration >= iteration):
             return None
         fact = (

@@ -44,19 +44,34 @@ class CheckpointStore:
         self._owner = ""
 
     def highest_claim(self) -> int:
-        """Return the highest epoch ever claimed, or 0."""
+        """Return the highest number under which an aggregator has locked the checkpoints, or 0 if none has.
+
+        Each replacement of the aggregator has a higher number, and only the highest may write.
+        """
         return highest_claim(self._claim_files())
 
     def owners(self) -> dict[int, str | None]:
-        """Return the owner of each claimed epoch, or None for an unknown one."""
+        """Return the job for which each aggregator has locked the checkpoints, by the lock's number.
+
+        Each replacement of the aggregator locks under a higher number. A value is the `owner` field of a lock
+        file, or None if that file is unreadable.
+        """
         return {epoch: self._owner_of(epoch) for epoch in claimed_epochs(self._claim_files())}
 
     def owner(self) -> str | None:
-        """Return the owner of the highest claim, if there is one."""
+        """Return the text that identifies the job that last locked the checkpoints.
+
+        Returns None if there is no lock file, or the newest is unreadable.
+        """
         return self._owner_of(self.highest_claim())
 
     def claim(self, epoch: int, owner: str) -> None:
-        """Become the only writer."""
+        """Lock the checkpoint location under the number `epoch`, to make this aggregator its only writer.
+
+        Each replacement of the aggregator has a higher number. `owner` identifies the job in the lock file.
+        Raises Fenced if this or a higher number has locked it, and CheckpointError if the store lacks
+        conditional writes.
+        """
         name = f"{CLAIMS}/{claim_file(epoch)}"
         text = json.dumps({"epoch": epoch, "owner": owner, "nonce": uuid.uuid4().hex}).encode()
         if self.highest_claim() >= epoch or not self.store.create(name, text):
@@ -94,7 +109,10 @@ class CheckpointStore:
                 self._prune()
 
     def save_files(self, write: Callable[[Path], list[str]]) -> None:
-        """Atomically publish each file that `write` puts into a folder."""
+        """Upload the files that `write` creates in a temporary folder, so that each appears atomically.
+
+        `write` gets that folder, and returns the files' names.
+        """
         temporary = f"{SCRATCH}{self._epoch:08d}-{uuid.uuid4().hex}"
         with self._staging() as folder:
             names = write(folder)
@@ -109,7 +127,10 @@ class CheckpointStore:
             self.store.remove(*stale_files(names))
 
     def delete(self, names: Iterable[str]) -> None:
-        """Delete files that `save_files` has published."""
+        """Delete the named files from the job's checkpoints.
+
+        Raises Fenced if a newer aggregator owns them.
+        """
         self._verify()
         self.store.remove(*names)
 

@@ -19,13 +19,20 @@ from backupsync.spec.resume import FixedSettings
 from backupsync_aggregator.checkpoints.saver import Checkpoints
 
 _HEADER_BYTES: Final = 1 << 20
-"""A trace's header ends within this many bytes, as the largest manifest has about 100 kB."""
+"""How many bytes to read from the start of a trace file to get its whole header line. That line contains the
+manifest, which has at most about 100 kB."""
 _MAX_LISTED_RUNS: Final = 10
-"""A message must fit into a pod's termination message of 4 kB."""
+"""The most job UIDs that the error about a wrong `checkpoint.resumeFrom` suggests instead. The error must fit
+into a pod's termination message of 4 kB."""
 
 
 def epoch_to_claim(directory: Checkpoints, claimant: ClaimOwner, attempt: int) -> int:
-    """Return the epoch of this attempt of a job's aggregator. Raises CheckpointError if it may not write."""
+    """Return the number under which this aggregator locks the checkpoint directory for its job, `claimant`.
+
+    That is `attempt`, which counts the job's successive aggregators from 1. If the job continues earlier ones
+    with `resumeFrom`, the highest number under which they locked the directory is added. Raises
+    CheckpointError if the directory belongs to another job.
+    """
     if claimant.job == claimant.run:
         if (latest := directory.owner()) is not None:
             _require_same_job(directory, claimant, ClaimOwner.of(latest))
@@ -80,7 +87,11 @@ def _runs_with_checkpoints(volume: Path) -> list[str]:
 
 
 def saved_settings(directory: Checkpoints | None, progress: dict[str, Any]) -> FixedSettings | None:
-    """Return the settings with which a checkpoint was trained; None if they are unknown."""
+    """Return a checkpoint's settings that a resume may not change, such as the seed; None if unknown.
+
+    `progress` is the checkpoint's record of the training progress. If it is too old to have the settings,
+    they are read from the trace file in `directory`.
+    """
     if "settings" in progress:
         return msgspec.convert(progress["settings"], FixedSettings)
     if directory is None or "epoch" not in progress:

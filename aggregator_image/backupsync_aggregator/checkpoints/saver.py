@@ -36,8 +36,9 @@ _SLOW_SHARE: Final = 0.25
 _FINAL_RETRY_SECONDS: Final = 300.0
 _PROGRESS_BYTES: Final = 1 << 24
 _KEYED_PROGRESS: Final = {"format": 2, "batching": "keyed"}
-"""Marks the progress file of a job with a keyed order. Older versions read no `format`, but they fail on this
-`batching`, and so cannot continue in another order."""
+"""The entries added to the progress file of a job that shuffles its data with a keyed permutation. Older
+versions do not know that order. They ignore `format` but fail on this `batching`, which keeps them from
+resuming the job in another order."""
 
 _log = logging.getLogger(__name__)
 
@@ -83,7 +84,11 @@ class SaveHooks(NamedTuple):
 
 
 def read_progress(directory: Checkpoints | None) -> Progress:
-    """Return what `Saver.save_progress` wrote, or {} if there is nothing readable."""
+    """Return the aggregator's saved state, such as its counters, from the progress file in `directory`.
+
+    That file is for a job whose script writes the checkpoints itself. Returns {} if it is missing or is not
+    valid JSON.
+    """
     try:
         progress: Progress = json.loads(directory.head(PROGRESS, _PROGRESS_BYTES)) if directory else {}
     except ValueError:
@@ -92,7 +97,12 @@ def read_progress(directory: Checkpoints | None) -> Progress:
 
 
 class Saver:
-    """Writes checkpoints, if the job has a location for them."""
+    """Writes checkpoints and models, if the job has a location for them.
+
+    The service creates it, and only the event loop calls it. A periodic checkpoint is written from a copy of
+    the state on a second thread, if the job has the memory for that. One write runs at a time, so every other
+    write first waits for that thread. Its checkpoint counts as saved once the event loop has seen it succeed.
+    """
 
     def __init__(
         self,
@@ -116,13 +126,15 @@ class Saver:
         self._since: float | None = None
         self._spent = 0.0
         self.newest: int | None = None
-        """Iteration of the newest checkpoint."""
+        """The iteration of the job's newest checkpoint, or None if it has none."""
         self.problem = ""
-        """Why the last checkpoint failed; empty if it succeeded."""
+        """Why the last write of a checkpoint or model file failed. Empty if none has failed since the last
+        checkpoint that succeeded."""
         self.lacked_space = False
-        """Whether it failed because the volume had no room for it."""
+        """Whether the last checkpoint failed because the volume had no room for it."""
         self.volume: Volume | None = None
-        """Makes room for each write; None for an object store, and with a chief."""
+        """Frees space on the checkpoint volume before each write. None if the checkpoints go to an object
+        store, or if the user's script writes them itself."""
         self._hooks = hooks
         self._directory = directory
         self._metrics = metrics
@@ -139,15 +151,22 @@ class Saver:
         self._is_outdated = True
 
     def busy(self) -> AbstractContextManager[None]:
-        """Return a context for copying the job's state, which is treated like writing a checkpoint."""
+        """Return a context for a long copy of the job's state, which blocks the event loop.
+
+        As during a checkpoint write, the aggregator counts as alive, and the iteration is not timed as an
+        ordinary one.
+        """
         return self._hooks.writing()
 
     def keep_alive(self) -> AbstractContextManager[None]:
-        """Return a context in which the aggregator counts as alive, for work that every iteration does."""
+        """Return a context in which the aggregator passes its health check although its loop is blocked.
+
+        It is for work that every iteration does, so the iteration is still timed as an ordinary one.
+        """
         return self._hooks.keep_alive()
 
     def verify(self) -> None:
-        """Raise Fenced if a newer aggregator has taken over."""
+        """Raise Fenced if a newer aggregator has locked the checkpoint directory."""
         if self._directory is not None:
             try:
                 self._directory.verify_claim()
@@ -163,7 +182,11 @@ class Saver:
         return self._directory is not None and self.interval.poll(iteration, time.monotonic())
 
     def save_progress(self, iteration: int) -> None:
-        """Write what a job with a chief keeps besides the script's checkpoints. A failure is only logged."""
+        """Save the aggregator's own state, such as its counters, to a file in the checkpoint directory.
+
+        This is for a job whose script runs its own optimizer, and writes the checkpoints itself. A failure is
+        only logged.
+        """
 
         def write(folder: Path) -> list[str]:
             progress = self._hooks.progress()
@@ -254,19 +277,27 @@ class Saver:
                 _log.warning("%s could not be written: %s", EVALUATING, error)
 
     def prepare_final_writes(self) -> None:
-        """Retry longer if the store is down: no later checkpoint can replace the final model."""
+        """Prepare to write the final checkpoint and model of a job that has succeeded.
+
+        An unreachable object store is retried for longer, because no later write can make up for these. Any
+        saved parameters of an unfinished evaluation are deleted.
+        """
         if isinstance(self._directory, CheckpointStore):
             self._directory.store.retries.extend(_FINAL_RETRY_SECONDS)
         if self._evaluated is not None and self._evaluated.delete():
             self.mark_outdated()  # the newest checkpoint still waits for that evaluation
 
     def give_up_model(self) -> None:
-        """Note that the job has failed, so that its last checkpoint may take the room of the final model."""
+        """Stop reserving volume space for the final model, so a failed job's checkpoint can use it."""
         if self.volume is not None:
             self.volume.expects_model = False
 
     def delete_untrained_checkpoint(self) -> None:
-        """Delete checkpoint 0 if no later one was written, as a warm start would prefer it to the model."""
+        """Delete the checkpoint of iteration 0 from the volume if no later one was written.
+
+        This is for a finished job whose last checkpoint has failed. A job that starts from this directory
+        would otherwise load the untrained checkpoint instead of the trained model.
+        """
         if self.volume is not None and self.newest == 0:
             with suppress(CheckpointError):
                 self._on_volume(self.volume.delete_checkpoints)
@@ -294,7 +325,10 @@ class Saver:
                 _log.error("%s", error)
 
     def _on_volume(self, write: Write) -> None:
-        """Write, and keep `newest` true although making room may delete that checkpoint."""
+        """Call `write`, which may delete checkpoints to make room on the checkpoint volume.
+
+        If none is left afterwards, record that the job has no checkpoint (`newest` is None).
+        """
         assert self.volume is not None
         try:
             write()

@@ -21,7 +21,8 @@ from backupsync_aggregator.tensors.optimizer_step import Scalars
 
 FORMAT: Final = 1
 QUANTIZED: Final = "sent.moving"
-"""The key of the workers' compressed copy of the `moving` section."""
+"""The checkpoint key of the trainable parameters and buffers as the workers have them. With compressed
+transfers, these differ slightly from the aggregator's exact values."""
 
 
 class SavedState(NamedTuple):
@@ -39,7 +40,7 @@ class CheckpointContents(NamedTuple):
     document: dict[str, Any]
     tensors: Tensors
     file: str = STATE
-    """The file for `tensors`."""
+    """The name of the file in the checkpoint's folder to which the aggregator writes `tensors`."""
     written: Mapping[str, str] = {}
     """The SHA-256 (hex) of each file that a shard has already written."""
 
@@ -72,12 +73,15 @@ def contents_of(state: State, folder: str) -> CheckpointContents:
 
 
 def saved_from(state: ModelState) -> SavedState:
-    """Return the state in the form of a checkpoint, without copying its tensors."""
+    """Return the model's and the optimizer's state in the form of a checkpoint, without copying tensors."""
     return SavedState(state.spec, state.schema, describe(state), tensors_of(state))
 
 
 def tensors_of(state: ModelState) -> dict[str, torch.Tensor]:
-    """Return every tensor of the state by name: `ROLE.NAME`, and `optimizer.POSITION.KEY`."""
+    """Return every tensor of the model and the optimizer, under its key in a checkpoint.
+
+    The keys have the forms `ROLE.NAME`, such as `trainable.fc.weight`, and `optimizer.PARAMETER_INDEX.KEY`.
+    """
     schema = state.schema
     named, _ = state.optimizer_state()
     averages = state.average.views if state.average else []
@@ -93,12 +97,12 @@ def tensors_of(state: ModelState) -> dict[str, torch.Tensor]:
 
 
 def optimizer_of(spec: JobSpec) -> str:
-    """Return the optimizer name stored in a checkpoint; outer optimizers are marked as such."""
+    """Return the optimizer's name as a checkpoint stores it; with local steps, " (outer)" is appended."""
     return spec.central_optimizer.name + (" (outer)" if spec.aggregation.steps > 1 else "")
 
 
 def describe(state: ModelState) -> dict[str, Any]:
-    """Return the non-tensor state, ready for JSON."""
+    """Return a checkpoint's JSON metadata: the schema, the update count and non-tensor optimizer state."""
     _, scalars = state.optimizer_state()
     return build_document(state.spec, state.schema, state.updates, scalars, state.earlier_schemas)
 
@@ -106,7 +110,11 @@ def describe(state: ModelState) -> dict[str, Any]:
 def build_document(
     spec: JobSpec, schema: Schema, updates: int, scalars: Scalars, earlier_schemas: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Return the document of a checkpoint; `scalars` is the optimizer state that is not tensors."""
+    """Return a checkpoint's JSON metadata after `updates` optimizer steps.
+
+    `scalars` is the optimizer state that is not tensors. `earlier_schemas` has the hashes of the model's
+    former tensor layouts, such as the one before a layer was unfrozen.
+    """
     return {
         "format": FORMAT,
         "backupsync": __version__,
@@ -120,17 +128,21 @@ def build_document(
 
 
 def checked(spec: JobSpec, document: Mapping[str, Any], tensors: Mapping[str, torch.Tensor]) -> SavedState:
-    """Check a checkpoint like `restore`, but leave its tensors where they are."""
+    """Validate a checkpoint's metadata, and return it with its tensors, which are not copied.
+
+    Raises CheckpointError if it has an unknown format, or was written with a different optimizer.
+    """
     spec = _with_reference(spec, document.get("reference_workers"))
     return SavedState(spec, _schema_of(spec, document), document, tensors)
 
 
 def restore(spec: JobSpec, document: Mapping[str, Any], tensors: Mapping[str, torch.Tensor]) -> ModelState:
-    """Rebuild the state from the output of `describe` and `tensors_of`.
+    """Rebuild the model's and the optimizer's state from a checkpoint's JSON metadata and tensors.
 
     Raises CheckpointError for a different optimizer or format. A newly enabled EMA starts from the current
-    parameters, and a disabled one is dropped. `referenceWorkers` keeps its saved value unless the spec sets
-    it, because scaling a job must not change its learning rate.
+    parameters, and a disabled one is dropped. `referenceWorkers`, the worker count that the learning rate is
+    meant for, keeps its saved value unless the spec sets it, because scaling a job must not change its
+    learning rate.
     """
     spec, written, *_ = checked(spec, document, tensors)
     moving = bytes(written.section_bytes(written.moving))
@@ -196,7 +208,10 @@ def _fill(
 def saved_tensor(
     tensors: Mapping[str, torch.Tensor], key: str, shape: Sequence[int], dtype: torch.dtype | None = None
 ) -> torch.Tensor:
-    """Return a checkpoint's tensor. Raises CheckpointError unless it has this shape and `dtype`."""
+    """Return the tensor that a checkpoint stores under `key`.
+
+    Raises CheckpointError if it is missing, or has another `shape` or `dtype` (None accepts any dtype).
+    """
     saved = tensors.get(key)
     if saved is None or tuple(saved.shape) != tuple(shape) or dtype not in (None, saved.dtype):
         raise CheckpointError(f"checkpoint: tensor {key} is missing, or has the wrong shape or dtype")
@@ -209,6 +224,6 @@ def state_key(entry: TensorEntry) -> str:
 
 
 def state_dtype(entry: TensorEntry) -> torch.dtype:
-    """Return the dtype of a model's tensor in a checkpoint, which holds master weights of trainable ones."""
+    """Return the dtype in which a checkpoint stores a tensor: at least float32 for a trainable one."""
     own: torch.dtype = DTYPES[entry.dtype]
     return torch.float32 if entry.role in TRAINED and own is not torch.float64 else own

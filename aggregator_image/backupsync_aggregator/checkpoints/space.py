@@ -1,7 +1,7 @@
 """Decides what fits on the checkpoint volume, what to delete for it, and which size to ask for.
 
 Room for the final and the best model comes first, then the newest trained checkpoint, then the older ones.
-All sizes are in bytes.
+All sizes are in bytes, and `keep` counts the checkpoints of both series.
 """
 
 import math
@@ -21,21 +21,22 @@ _GIBIBYTE: Final = 1 << 30
 
 @dataclass(frozen=True, kw_only=True)
 class FileSizes:
-    """The most that each of a job's files takes on the volume; 0 if the job does not write it there."""
+    """The most bytes that each of a job's files takes on the checkpoint volume; 0 if not written there."""
 
     checkpoint: int
     first_checkpoint: int
-    """Checkpoint 0, which has no optimizer state."""
+    """The bytes of the checkpoint at iteration 0, which lacks most of the optimizer's state."""
     model: int
-    """The final model, and its moving average."""
+    """The bytes of the final model, plus those of its moving average (EMA) if the job keeps one."""
     best: int = 0
     starting_weights: int = 0
-    """The job's copy of them, until it is written."""
+    """The bytes still to be written for the job's own copy of its warm-start weights; 0 once that copy
+    exists, or if there is none."""
     trace: int = 0
 
 
 class StoredFiles(NamedTuple):
-    """A checkpoint's folder or a model's files, and the space that deleting them frees."""
+    """A checkpoint's folder or a model's files, and the bytes that deleting them frees."""
 
     names: tuple[str, ...] = ()
     size: int = 0
@@ -43,45 +44,53 @@ class StoredFiles(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Usage:
-    """The volume, and the job's own files on it."""
+    """The size and free space of the checkpoint volume, and the job's own files on it, in bytes."""
 
     total: int
     free: int
     older: tuple[StoredFiles, ...] = ()
-    """The checkpoints from which the job would not resume, the least useful first, and then the saved
+    """The files that the job does not need in order to resume, in the order in which to delete them: those
+    abandoned by a rollback, then the other checkpoints from the least useful on, and then the saved
     parameters of a running evaluation."""
     newest: StoredFiles | None = None
-    """The checkpoint from which it would."""
+    """The checkpoint from which the job would resume, or None if it has none."""
     is_trained: bool = False
-    """Whether `newest` is later than iteration 0."""
+    """Whether the checkpoint from which the job would resume is later than iteration 0."""
     model: StoredFiles | None = None
-    """The final model: of this run once it is written, and until then of a run that this one continues."""
+    """The files of the final model on the volume, or None if there are none. Until this run writes its own,
+    they are those of an earlier run that it continues."""
     best: int = 0
     trace: int = 0
 
     @property
     def checkpoints(self) -> tuple[StoredFiles, ...]:
-        """All checkpoints, the least useful first."""
+        """All checkpoints on the volume, the least useful first.
+
+        Models that a rollback has abandoned, and the saved parameters of a running evaluation, count too.
+        """
         return self.older if self.newest is None else (*self.older, self.newest)
 
     @property
     def expendable(self) -> tuple[StoredFiles, ...]:
-        """The checkpoints that may be deleted at any time, which are all but the newest trained one."""
+        """The checkpoints that may be deleted to make room.
+
+        These are all but the one to resume from, and that one too if it is from iteration 0.
+        """
         return self.older if self.is_trained else self.checkpoints
 
     @property
     def model_size(self) -> int:
-        """The size of `model`."""
+        """The bytes of the final model's files on the volume; 0 if there are none."""
         return 0 if self.model is None else self.model.size
 
     @property
     def own(self) -> int:
-        """The size of all these files."""
+        """The bytes that the job's checkpoints, models and trace take on the volume."""
         return _size_of(self.checkpoints) + self.model_size + self.best + self.trace
 
     @property
     def other_files(self) -> int:
-        """The space that the job can neither use nor free, such as the directories of earlier jobs."""
+        """The bytes on the volume that the job can neither use nor free, such as earlier jobs' files."""
         return max(0, self.total - self.free - self.own)
 
 
@@ -95,11 +104,16 @@ class SizeSetting(NamedTuple):
 
 
 Deletions = tuple[StoredFiles, ...] | None
-"""What must be deleted before a write; None if it does not fit even then."""
+"""The files to delete from the checkpoint volume to make room for a write; None if no deletion would make
+enough."""
 
 
 def plan_checkpoint(sizes: FileSizes, usage: Usage, *, is_first: bool = False) -> Deletions:
-    """Make room for a checkpoint while the models are still to be written. `is_first` means checkpoint 0."""
+    """Return the files to delete so that a checkpoint fits, or None if it cannot be made to fit.
+
+    Room must remain for the final and the best model. That does not apply to the checkpoint of iteration 0
+    (`is_first`), which can be deleted for them.
+    """
     if is_first:  # it can be deleted for the models
         return _plan(sizes.first_checkpoint, _free(sizes, usage), usage.expendable)
     # It will be the only trained state, so the models must fit beside it.
@@ -109,22 +123,32 @@ def plan_checkpoint(sizes: FileSizes, usage: Usage, *, is_first: bool = False) -
 
 
 def plan_checkpoint_after_model(sizes: FileSizes, usage: Usage) -> Deletions:
-    """Make room for the last checkpoint. The final model is written, and is newer than any other one."""
+    """Return the files to delete so that the job's last checkpoint fits, or None if it cannot.
+
+    Any checkpoint may be deleted, because the final model is already written and is newer than all of them.
+    """
     return _plan(sizes.checkpoint, usage.free, usage.checkpoints)
 
 
 def plan_best(sizes: FileSizes, usage: Usage) -> Deletions:
-    """Make room for the best model. The previous one stays until it is replaced."""
+    """Return the files to delete so that a new best model fits, or None if it cannot.
+
+    The previous best model stays until the new one replaces it.
+    """
     return _plan(sizes.best, usage.free, expendable_for_model(usage))
 
 
 def plan_model(sizes: FileSizes, usage: Usage) -> Deletions:
-    """Make room for the final model."""
+    """Return the files to delete so that the final model fits, or None if it cannot."""
     return _plan(sizes.model, usage.free, expendable_for_model(usage))
 
 
 def expendable_for_model(usage: Usage) -> tuple[StoredFiles, ...]:
-    """Return what may be deleted for a model: an earlier final one too, if a trained checkpoint remains."""
+    """Return the files that may be deleted to make room for the final or the best model.
+
+    If the checkpoint to resume from is later than iteration 0, these are all other checkpoints and an earlier
+    run's final model. Otherwise they are all checkpoints.
+    """
     if usage.is_trained and usage.model is not None:
         return (*usage.expendable, usage.model)
     return usage.expendable
@@ -137,7 +161,7 @@ def models_fit(sizes: FileSizes, usage: Usage) -> bool:
 
 
 def needed_bytes(sizes: FileSizes, keep: int) -> int:
-    """Return the space in which a job never has to delete a file early.
+    """Return the bytes of volume space with which a job can keep `keep` checkpoints and all its models.
 
     A new checkpoint or best model is complete before an old one is deleted. The saved parameters of a running
     evaluation need no more, as those two are never written at once.
@@ -148,17 +172,23 @@ def needed_bytes(sizes: FileSizes, keep: int) -> int:
 
 
 def reserved_bytes(sizes: FileSizes, usage: Usage, keep: int) -> int:
-    """Return the free space that checkpoints and models are going to take, so that the trace may not."""
+    """Return the free bytes that future checkpoints and models will need, which the trace must not use.
+
+    `keep` is the number of checkpoints that the job should keep.
+    """
     return max(0, needed_bytes(replace(sizes, trace=0), keep) - (usage.own - usage.trace))
 
 
 def size_to_ask_for(sizes: FileSizes, usage: Usage, keep: int) -> str:
-    """Return the Kubernetes quantity of a volume that holds the job's files and all that is there now."""
+    """Return the checkpoint volume size to recommend, as a Kubernetes quantity such as "12Gi".
+
+    It has room for `keep` checkpoints, the job's other files, and the unrelated files now on the volume.
+    """
     return _quantity((usage.other_files + needed_bytes(sizes, keep)) / USABLE_SHARE)
 
 
 def shortage_warning(sizes: FileSizes, usage: Usage, keep: int, setting: SizeSetting) -> Remark | None:
-    """Return a warning if the job cannot keep `keep` checkpoints beside its models."""
+    """Return a warning if the volume cannot hold `keep` checkpoints and the job's models, or else None."""
     kept = _checkpoints_beside_models(sizes, usage)
     can_replace = _room(sizes, usage) - _missing_best(sizes, usage) >= 2 * sizes.checkpoint
     if not models_fit(sizes, usage):
@@ -179,7 +209,10 @@ def shortage_warning(sizes: FileSizes, usage: Usage, keep: int, setting: SizeSet
 
 
 def shortage_remedy(sizes: FileSizes, usage: Usage, keep: int, setting: SizeSetting) -> str:
-    """Return how to get the space that the volume lacks."""
+    """Return the advice for a checkpoint volume that is too small: the size to ask for, or to free.
+
+    `keep` is the number of checkpoints that should fit.
+    """
     remedy = _ask_for(size_to_ask_for(sizes, usage, keep), setting)
     missing = needed_bytes(sizes, keep) - usage.own - usage.free
     if 0 < missing <= usage.other_files:
@@ -188,7 +221,10 @@ def shortage_remedy(sizes: FileSizes, usage: Usage, keep: int, setting: SizeSett
 
 
 def quota_warning(sizes: FileSizes, keep: int, setting: SizeSetting) -> Remark:
-    """Return the warning for a write that found no space, although the file system had not reported that."""
+    """Return the warning that a write found no space on a volume that seemed to have room (a quota).
+
+    It recommends a size with room for `keep` checkpoints and the job's other files.
+    """
     size = _quantity(needed_bytes(sizes, keep) / USABLE_SHARE)
     fact = (
         f"the job needs a checkpoint volume of {size} for its own files, and a write ran out of space "
@@ -227,14 +263,14 @@ def _ask_for(size: str, setting: SizeSetting) -> str:
 
 
 def _quantity(size: float) -> str:
-    """Round a size up to a Kubernetes quantity."""
+    """Round a size in bytes up to a Kubernetes quantity in whole Mi or Gi."""
     if size > _GIBIBYTE:
         return f"{math.ceil(size / _GIBIBYTE)}Gi"
     return f"{math.ceil(size / _MEBIBYTE)}Mi"
 
 
 def _plan(size: int, free: int, expendable: tuple[StoredFiles, ...]) -> Deletions:
-    """Return the fewest of `expendable`, from its start, that make room for `size`."""
+    """Return the shortest prefix of `expendable` to delete so that `size` bytes fit; None if none does."""
     for count in range(len(expendable) + 1):
         if free + _size_of(expendable[:count]) >= size:
             return expendable[:count]
@@ -246,13 +282,13 @@ def _size_of(files: tuple[StoredFiles, ...]) -> int:
 
 
 def _free(sizes: FileSizes, usage: Usage) -> int:
-    """Return the free space, less what is written whatever the checkpoints and the models need."""
+    """Return the free bytes, less those still needed for the starting weights and a minimal trace."""
     trace_growth = max(0, min(sizes.trace, MIN_TRACE_BYTES) - usage.trace)
     return usage.free - trace_growth - sizes.starting_weights
 
 
 def _room(sizes: FileSizes, usage: Usage) -> int:
-    """Return the space that would be free without any checkpoint."""
+    """Return the bytes that would be free on the checkpoint volume if all checkpoints were deleted."""
     return _free(sizes, usage) + _size_of(usage.checkpoints)
 
 
@@ -266,6 +302,10 @@ def _missing_best(sizes: FileSizes, usage: Usage) -> int:
 
 
 def _room_for_models(sizes: FileSizes, usage: Usage, *, has_trained_checkpoint: bool) -> int:
-    """Return the free space that the models need: the best one stays while it is replaced, and at the end."""
+    """Return the free bytes needed to write the best and the final model.
+
+    The best model's file stays on the volume while its replacement or the final model is written. If a
+    trained checkpoint exists, an earlier final model can be deleted, so its space counts as available.
+    """
     replaced = usage.model_size if has_trained_checkpoint else 0
     return _missing_best(sizes, usage) + max(0, max(sizes.best, sizes.model) - replaced)

@@ -31,9 +31,10 @@ DTYPES: Final = {
 }  # fmt: skip
 _PIECE: Final = 16 * 1024 * 1024
 _WRITEBACK_BYTES: Final = 16 * 1024 * 1024
-"""The disk is handed this much at a time: enough for large requests, and little to wait for at the end."""
+"""While a tensor file is written, the kernel is asked to start flushing it after every this many bytes. That
+is enough for large disk requests, and leaves little for the final fsync to wait for."""
 INDEX: Final = ".index.json"
-"""Suffix of a Hugging Face shard index."""
+"""The suffix of a Hugging Face index file, which lists the files that a model's weights are split into."""
 _NESTED_UNDER: Final = ("state_dict", "model_state_dict", "model")
 _MAX_NAME = 512
 _MAX_DIMENSIONS = 16
@@ -105,12 +106,15 @@ def bytes_of(tensor: torch.Tensor) -> memoryview:
 
 
 def entry_of(name: str, dtype: torch.dtype, shape: Sequence[int]) -> TensorEntry:
-    """Describe a tensor that is sent by itself, and so has no role in a model."""
+    """Return the description of a tensor for a message: its name, dtype, shape and role.
+
+    Whether the tensor is trainable, a buffer or frozen in the model is unknown, so the role is "frozen".
+    """
     return TensorEntry(name, str(dtype).removeprefix("torch."), tuple(shape), "frozen")  # type: ignore[arg-type]
 
 
 class StateDict(NamedTuple):
-    """The content of a weights file."""
+    """The tensors that were read from a model's weights file, and what else is known about that file."""
 
     tensors: dict[str, torch.Tensor]
     metadata: str = "{}"
@@ -120,7 +124,7 @@ class StateDict(NamedTuple):
 
 
 def read_state_dict(file: Path) -> StateDict:
-    """Read a weights file, or the shards that an index lists. Raises CheckpointError."""
+    """Read a weights file, or all files that a Hugging Face index lists. Raises CheckpointError."""
     try:
         if not file.name.endswith(INDEX):
             return _read_file(file)
@@ -133,7 +137,10 @@ def read_state_dict(file: Path) -> StateDict:
 
 
 def shard_names(index: Path) -> list[str]:
-    """Return the names of the shards next to an index. Raises CheckpointError, OSError."""
+    """Return the names of the weight files that a Hugging Face index lists.
+
+    Raises CheckpointError, OSError.
+    """
     try:
         names = sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
         if names and all(name == Path(name).name and name not in ("", "..") for name in names):
@@ -167,7 +174,10 @@ def _read_file(file: Path) -> StateDict:
 
 
 class _Skipped:
-    """Placeholder for a non-tensor object in the file, such as a NumPy scalar or an argparse Namespace."""
+    """Replaces an object that is unsafe to unpickle when a `torch.save` file of weights is loaded.
+
+    Examples are a NumPy scalar and an argparse Namespace.
+    """
 
     def __init__(self, *_: object, **__: object) -> None:
         pass
@@ -223,7 +233,11 @@ def _state_dict_in(saved: object, file: Path) -> Mapping[Any, torch.Tensor]:
 
 
 def _checked(name: str, tensor: torch.Tensor, file: Path) -> torch.Tensor:
-    """Return the tensor in a dtype that can be sent. Raises CheckpointError if there is none."""
+    """Return a tensor from a weights file in a form that can be sent to workers.
+
+    8-bit floats become float32. Raises CheckpointError for an unsupported dtype or layout, too long a name,
+    or too many dimensions.
+    """
     if tensor.dtype not in DTYPES and tensor.is_floating_point():
         tensor = tensor.float()  # exact for the 8-bit types
     if tensor.dtype not in DTYPES or tensor.layout != torch.strided or tensor.is_meta:

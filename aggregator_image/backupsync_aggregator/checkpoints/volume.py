@@ -19,15 +19,21 @@ from backupsync_aggregator.checkpoints.space import Deletions, FileSizes, SizeSe
 from backupsync_aggregator.telemetry.trace_file import TraceFile, earlier_epochs
 
 Write = Callable[[], object]
-"""Writes files into the checkpoint directory. Raises CheckpointError, Fenced."""
+"""A function that writes files into the checkpoint directory. Raises CheckpointError, or Fenced if a newer
+aggregator has taken over."""
 _UNLIMITED: Final = 1 << 62
-"""Stands for the size of a file system that reports none, so that only a failed write makes room on it."""
+"""The size in bytes that is assumed for a file system that reports none. Files on it are then deleted to make
+room only after a write has failed."""
 
 _log = logging.getLogger(__name__)
 
 
 class Volume:
-    """The space in a job's checkpoint directory. Call `check` first. Writes raise CheckpointError, Fenced."""
+    """Manages the space on the checkpoint volume: deletes old files before writes, and warns if it is small.
+
+    Call `check` before the first write. Writes raise CheckpointError, or Fenced if a newer aggregator has
+    taken over.
+    """
 
     def __init__(
         self, directory: CheckpointDirectory, spec: JobSpec, field: str | None, trace: TraceFile | None
@@ -49,7 +55,7 @@ class Volume:
 
     @property
     def has_checkpoint(self) -> bool:
-        """Whether any checkpoint is left."""
+        """Whether the job's checkpoint directory contains any checkpoint."""
         return any(CheckpointKey.of(folder.name) for folder in self._directory.path.glob("checkpoint-*"))
 
     def check(self, schema: Schema, starting_weights: int = 0) -> None:
@@ -88,26 +94,31 @@ class Volume:
             self._assess(self._sizes, usage)
 
     def write_best(self, write: Write) -> None:
-        """Write the best model. It is tried even if it does not seem to fit."""
+        """Make room on the volume, and call `write` to save the best model, even if it seems not to fit."""
         usage = self._measure()
         self._assess(self._sizes, usage)
         self._write(write, space.plan_best(self._sizes, usage), space.expendable_for_model)
 
     def write_model(self, write: Write) -> None:
-        """Write the final model. It is tried even if it does not seem to fit."""
+        """Make room on the volume, and call `write` to save the final model, even if it seems not to fit."""
         usage = self._measure()
         self._assess(self._sizes, usage)
         self._write(write, space.plan_model(self._sizes, usage), space.expendable_for_model)
         self._has_model = True
 
     def delete_checkpoints(self) -> None:
-        """Delete all checkpoints but the newest trained one."""
+        """Delete all checkpoints but the one to resume from, and that one too if it is from iteration 0."""
         self._delete(self._measure().expendable)
 
     def _write(
         self, write: Write, deletions: Deletions, expendable: Callable[[Usage], tuple[StoredFiles, ...]]
     ) -> bool:
-        """Delete, write, and return whether that was enough. If not, delete `expendable` files one by one."""
+        """Delete the files in `deletions`, and call `write`; return whether its first try succeeded.
+
+        `expendable` returns the further files that may be deleted, given the volume's usage. Each time
+        `write` runs out of space, the next of them is deleted, and it is tried again. Raises NoSpace when
+        none is left.
+        """
         self._delete(deletions or ())
         remaining: list[StoredFiles] | None = None
         while True:

@@ -49,10 +49,11 @@ from backupsync_aggregator.checkpoints.tensor_files import (
 
 FIELD: Final = "spec.checkpoint.from"
 MAX_SEARCH_DEPTH: Final = 4
-"""Search depth below the given path: each job has its own folder on a volume, and jobs may share one."""
+"""How many directory levels below a warm start's path are searched for a checkpoint or model. Each job has
+its own folder on a volume, and jobs may share a volume."""
 ROLES: Final = ("trainable", "buffer", "frozen")
 _MODEL_FILES: Final = (MODEL, MODEL + INDEX, BEST, "pytorch_model.bin", "pytorch_model.bin" + INDEX)
-"""Model file names, in order of preference."""
+"""The names of the model files that a warm start looks for in a directory, in order of preference."""
 _WEIGHT_SUFFIXES: Final = (".safetensors", ".pt", ".pth", ".ckpt", ".bin")
 _UID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
@@ -65,14 +66,16 @@ class WarmStartSource:
 
     path: Path | str
     tensors: Mapping[str, torch.Tensor]
-    """Keyed by `state_dict` name."""
+    """The model's parameters and buffers, by their names in its `state_dict`."""
     optimizer: str = ""
-    """The optimizer's name; empty for a model file."""
+    """The name of the optimizer that the source checkpoint was trained with; empty if only weights are
+    loaded."""
     state: Mapping[str, Mapping[str, torch.Tensor]] | None = None
-    """The optimizer state, by parameter name."""
+    """The tensors of the source checkpoint's optimizer state, by parameter name; None if only weights are
+    loaded."""
     scalars: Mapping[str, Mapping[str, Any]] | None = None
     field: str = FIELD
-    """The manifest field that names the source."""
+    """The manifest field that says where the warm start's checkpoint or model file is, for messages."""
     metadata: str | None = None
     """The `_metadata` of a model's `state_dict`, as JSON; None for a checkpoint."""
     foreign_optimizer: bool = False
@@ -82,9 +85,9 @@ class WarmStartSource:
 
 
 def load_warm_start(spec: JobSpec, own_location: str | None) -> WarmStartSource | None:
-    """Read a new job's warm start, which the backend has resolved to a path or URL.
+    """Read the checkpoint or model that a new job starts from; None if its manifest names none.
 
-    `own_location` is that of this job's checkpoints. Raises CheckpointError.
+    `own_location` is this job's checkpoint directory, which the search skips. Raises CheckpointError.
     """
     weights = spec.training.init_from
     wanted = spec.checkpoint.from_
@@ -102,7 +105,10 @@ def load_warm_start(spec: JobSpec, own_location: str | None) -> WarmStartSource 
 
 
 def _fetch(address: str, field: str) -> WarmStartSource:
-    """Download and read the file at a URL, or else the newest checkpoint or the model under it."""
+    """Download and read the file at a URL, or else the newest checkpoint or the model under it.
+
+    `field` is the manifest field that gave the URL, for messages.
+    """
     index = address.rpartition("/")[2] if address.endswith(INDEX) else ""
     store = ObjectStore(address.removesuffix(index), field)
     names = [] if index else store.names()
@@ -127,7 +133,10 @@ def _fetch(address: str, field: str) -> WarmStartSource:
 
 
 def _files_to_fetch(names: list[str]) -> list[str]:
-    """Choose among the objects under an address. The name "" is the address itself, if that is a file."""
+    """Return which of the objects under a URL to download: the newest checkpoint, or else a model file.
+
+    The name "" stands for the URL itself, if that is a file.
+    """
     if newest := newest_checkpoint_files(names):
         return newest
     if {DOCUMENT, SUMS} <= set(names):
@@ -136,9 +145,11 @@ def _files_to_fetch(names: list[str]) -> list[str]:
 
 
 def read_source(place: Path, own: Path | None, field: str = FIELD) -> WarmStartSource:
-    """Read the newest intact checkpoint at `place`, or else its model; `own` is this job's directory.
+    """Read the newest intact checkpoint at `place` for a warm start, or else the model file there.
 
-    Subdirectories are searched only if it has neither. Raises CheckpointError if nothing is found.
+    Subdirectories are searched only if `place` has no checkpoint and no model file. The search skips `own`,
+    this job's checkpoint directory. Raises CheckpointError if nothing can be read; its message names `field`,
+    the manifest field that gave `place`.
     """
     try:
         return replace(_read_newest(place, own), field=field)
@@ -171,7 +182,12 @@ def _read_newest(place: Path, own: Path | None) -> WarmStartSource:
 
 
 def _choice(place: Path, taken: Path, candidates: list[Path], damaged: list[str]) -> str:
-    """Explain why `taken` was chosen; empty if there was no alternative."""
+    """Explain why a warm start uses the file `taken`, if that may surprise the user; otherwise return "".
+
+    It may if a newer one is unreadable (`damaged` has the errors), or if `taken` was found in a subdirectory
+    of `place`, unless that is the only job's folder on a volume. `candidates` has all checkpoints and model
+    files that were found.
+    """
     if damaged:
         return f"a newer checkpoint or model cannot be read ({damaged[0][:1024]})"
     folders = {path.parent for path in candidates}
@@ -183,13 +199,20 @@ def _choice(place: Path, taken: Path, candidates: list[Path], damaged: list[str]
 
 
 def _other_files(names: list[str]) -> str:
-    """Suggest the files that look like weights."""
+    """Return a hint for an error message that suggests weight files to warm-start from.
+
+    `names` are the files at a location where no checkpoint or model was found. Returns "" if none of them has
+    the suffix of a weight file.
+    """
     weight_files = [name for name in names if name.endswith(_WEIGHT_SUFFIXES)]
     return f"name one of its files, such as {', '.join(weight_files[:3])}" if weight_files else ""
 
 
 def _candidates(place: Path, own: Path | None) -> list[Path]:
-    """Return the checkpoints, newest first, followed by the model files."""
+    """Return what a warm start could load at or below `place`: checkpoints, newest first, then models.
+
+    The job's `own` checkpoint directory is left out.
+    """
     ranked: list[tuple[bool, float, CheckpointKey, Path]] = []
     for checkpoints, models in _saved_below(place, own):
         newest = max((path.stat().st_mtime for path in checkpoints.values()), default=0.0)
@@ -199,7 +222,11 @@ def _candidates(place: Path, own: Path | None) -> list[Path]:
 
 
 def _saved_below(place: Path, own: Path | None) -> Iterator[tuple[dict[CheckpointKey, Path], list[Path]]]:
-    """Yield the checkpoints and models of each folder; the search ends at a folder that has some."""
+    """Yield the checkpoints and the model files of `place` and of the folders below it, folder by folder.
+
+    It skips hidden folders and `own`, this job's checkpoint directory. It does not descend below a folder
+    that has a checkpoint or model file, or more than `MAX_SEARCH_DEPTH` levels.
+    """
 
     def unreadable(error: OSError) -> None:
         raise CheckpointError(f"{error.filename}: {error.strerror}") from error
@@ -243,14 +270,18 @@ def _read_checkpoint(folder: Path) -> WarmStartSource:
 
 
 class StartingWeights:
-    """The weights that every worker loads before it joins, even if it starts late or after a resume.
+    """The warm-start weights, which every worker loads before it joins, even late or after a resume.
 
     A script may copy its model after `attach()`, and all such copies must be equal. So the job saves the
     weights next to its checkpoints and does not depend on their source afterwards.
     """
 
     def __init__(self, spec: JobSpec, directory: Checkpoints | None, source: WarmStartSource | None) -> None:
-        """`source` is None for a job that resumes. Raises StoreError."""
+        """Take the warm-start weights from `source`, or from the job's saved copy if that is None.
+
+        That copy is read on a resume, from `directory`, where the job keeps its checkpoints. Raises
+        StoreError if the object store cannot be read.
+        """
         self._directory = directory
         self._tensors: Mapping[str, torch.Tensor] = {}
         self._metadata: dict[str, Any] = {}
@@ -262,17 +293,24 @@ class StartingWeights:
 
     @property
     def file_bytes(self) -> int:
-        """The size of the job's copy of the weights; 0 if there are none."""
+        """The bytes that the job's saved copy of its warm-start weights takes; 0 without such weights."""
         return weights_file_bytes(self._tensors) if self._tensors else 0
 
     def save(self) -> None:
-        """Write the job's copy of the weights, if there are any. Raises CheckpointError, Fenced."""
+        """Save any warm-start weights beside the job's checkpoints.
+
+        Raises CheckpointError, or Fenced if a newer aggregator has taken over the checkpoint directory.
+        """
         if self._tensors and self._directory is not None:
             self._directory.save_files(self._write)
             self._map_saved()
 
     def message(self, mac: bytes) -> tuple[WeightsHeader, list[memoryview]]:
-        """Return the reply to a worker's request for the weights, and the bytes of each tensor."""
+        """Return the header of the reply to a worker that asks for the warm-start weights, and their bytes.
+
+        `mac` is the authentication code for the header. The list has the bytes of each tensor, in the
+        header's order.
+        """
         entries = tuple(entry_of(name, tensor.dtype, tensor.shape) for name, tensor in self._tensors.items())
         header = WeightsHeader(mac, tensors=entries, **self._metadata)
         return header, [bytes_of(tensor) for tensor in self._tensors.values()]
@@ -284,7 +322,10 @@ class StartingWeights:
         return [INITIAL]
 
     def _map_saved(self) -> None:
-        """Switch to the job's saved copy: a mapped file costs only page cache."""
+        """Memory-map the job's saved copy of its warm-start weights, in place of those held in memory.
+
+        They then need only page cache.
+        """
         directory = self._directory
         if directory is None or not directory.head(INITIAL, 1):
             return
@@ -306,7 +347,10 @@ class StartingWeights:
 
 
 def choice_warning(source: WarmStartSource, at: float) -> Noticed | None:
-    """Return a warning if the manifest did not name the starting weights unambiguously."""
+    """Return a warning for the job's trace if the file chosen for a warm start may surprise the user.
+
+    Returns None otherwise. `at` is the warning's time in the trace, in seconds.
+    """
     if not source.choice:
         return None
     return Noticed(

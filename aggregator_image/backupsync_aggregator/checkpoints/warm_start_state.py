@@ -28,7 +28,12 @@ _log = logging.getLogger(__name__)
 def warm_start(
     source: WarmStartSource, model: ModelState, at: float, *, loaded: bool = False
 ) -> tuple[ModelState, Noticed | None]:
-    """Return `model` with the source's state, and a warning if the optimizer state is not reused."""
+    """Return a new job's `model` with the weights and, if it fits, the optimizer state of `source`.
+
+    `source` is the checkpoint or model file to start from. The second result is a warning with the timestamp
+    `at` if the source has optimizer state that is not reused, and otherwise None. `loaded` means that the
+    first worker has already loaded the source's weights.
+    """
     dtypes = {state_key(entry): state_dtype(entry) for entry in model.schema.entries}
     restored = [model]
 
@@ -41,7 +46,7 @@ def warm_start(
 
 
 def initial_digest(model: ModelState) -> str:
-    """Return the SHA-256 (hex) of the initial state, computed the same way as by a worker."""
+    """Return the SHA-256 (hex) of all parameters and buffers, as a worker hashes its initial model."""
     digest = hashlib.sha256(model.published())
     digest.update(model.frozen_section())
     return digest.hexdigest()
@@ -50,7 +55,12 @@ def initial_digest(model: ModelState) -> str:
 def load_with_warm_start(
     source: WarmStartSource, model: SavedState, load: Callable[[SavedState], None], at: float, *, loaded: bool
 ) -> Noticed | None:
-    """Call `apply_warm_start`, log it, and return a warning if the optimizer state is not reused."""
+    """Pass `model` to `load`, with the parameters and, if it fits, the optimizer state of `source`.
+
+    `source` is the checkpoint or model file that a new job starts from. Returns a warning with the timestamp
+    `at` if it has optimizer state that is not reused, and otherwise None. `loaded` means that the first
+    worker has already loaded the source's weights.
+    """
     why = apply_warm_start(model, source, load, loaded=loaded)
     _log.info("the job is starting from the parameters of %s", source.path)
     if source.foreign_optimizer:
@@ -71,12 +81,14 @@ def load_with_warm_start(
 def apply_warm_start(
     model: SavedState, source: WarmStartSource, load: Callable[[SavedState], None], *, loaded: bool
 ) -> str:
-    """Pass `model` with the source's parameters to `load`; return why the optimizer state was not reused.
+    """Put the weights and any fitting optimizer state of `source` into a copy of `model`, and `load` it.
 
-    The tensors keep the dtypes of their files. `load` raises CheckpointError for unsuitable optimizer state.
+    `source` is the checkpoint or model file that a new job starts from. Returns why its optimizer state was
+    not reused, or "" if it was. The tensors keep the dtypes of their files. If `load` raises CheckpointError
+    for the optimizer state, it is called again without it.
 
-    `loaded` means that the first worker already called `load_state_dict`. Older workers do not, so the
-    tensors are matched by name here, which raises CheckpointError for a different model.
+    `loaded` means that the first worker already called `load_state_dict`. Workers of older versions do not,
+    so the tensors are matched by name here, which raises CheckpointError for a different model.
     """
     source = _translated(source, model)
     if not loaded:
@@ -133,7 +145,10 @@ def _require_same_model(model: SavedState, source: WarmStartSource) -> None:
 
 
 def _translated(source: WarmStartSource, model: SavedState) -> WarmStartSource:
-    """Return `source` with its tensors renamed to match `model`."""
+    """Return `source` with the `state_dict` keys of `model`, which may be wrapped differently, as by DDP.
+
+    A tied weight gets all of its names.
+    """
     tied = [(entry.name, *entry.aliases) for entry in model.schema.entries]
     translate = KeyTranslator(name for names in tied for name in names).translate
     return replace(

@@ -37,22 +37,32 @@ from backupsync_aggregator.telemetry.recorder import Recorder
 _TICK_SECONDS: Final = 0.05
 _PUBLISH_SECONDS: Final = 0.2
 _BURST: Final = 64
-"""Messages handled in a row before deadlines are checked."""
+"""The most messages from ranks that the event loop handles in a row before it checks its deadlines."""
 _LAST_BURST: Final = 100_000
-"""The most messages that are read before the trace ends."""
+"""The most queued messages from ranks that are still read when the job ends, so that their last reports are
+in the trace."""
 
 _log = logging.getLogger(__name__)
 
 
 def serve_ddp_job(launch: AggregatorLaunch, spec: JobSpec) -> int:
-    """Serve a DDP job until the backend ends it; return the exit code. Raises BackupSyncError."""
+    """Run a DDP job's aggregator until the operator or `backupsync run` ends it; return the exit code.
+
+    Raises BackupSyncError.
+    """
     require_open_files(spec.aggregation.total, per_worker=spec.worker.process_count + 2)
     with ExitStack() as opened:
         return DdpService(launch, spec, opened).run()
 
 
 class DdpService:
-    """Connects a `RankServer` to its socket, the backend and the trace. `opened` closes them."""
+    """The aggregator of a DDP job, which lets late ranks skip a backward pass and writes the trace.
+
+    It connects a `RankServer` to the ranks' socket and to the operator or `backupsync run`. The aggregator's
+    process has one, whose `run` is its event loop. Only the HTTP server has another thread, which serves the
+    latest published status. The aggregator holds no tensors and never ends the job, so the ranks train on if
+    it is lost. `opened` closes the socket, the server and the trace.
+    """
 
     def __init__(self, launch: AggregatorLaunch, spec: JobSpec, opened: ExitStack) -> None:
         self._launch = launch
@@ -104,7 +114,10 @@ class DdpService:
         self._published_at = -math.inf
 
     def run(self) -> int:
-        """Serve the ranks, and then the final status; return the exit code."""
+        """Serve the ranks until this aggregator must end, and then the job's final status over HTTP.
+
+        Return the process's exit code.
+        """
         self._open_trace()
         self._apply(self._desired)
         self._publish()
@@ -226,7 +239,7 @@ class DdpService:
         return status
 
     def _finish(self) -> Finish | None:
-        """Return why this aggregator stops serving the ranks, or None."""
+        """Return the outcome and the reason with which this aggregator ends; None while it must go on."""
         if (outcome := self._desired.outcome) is not None:
             return Finish(outcome.phase, outcome.reason, outcome.message)
         if self._desired.stop:
@@ -257,7 +270,10 @@ class DdpService:
         write_termination_message(encode_final_status(self._publish(finish)), limit=MAX_BYTES)
 
     def _linger(self, finish: Finish) -> None:
-        """Serve the final status until the backend has read it and stops this process, or is gone."""
+        """Keep serving the job's final status over HTTP, so that the operator or `backupsync run` sees it.
+
+        Return once that client has read it and stops this process, or is gone.
+        """
         self._poller.unregister(self._link.socket)
         ended = self._clock.now()
         while True:

@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 
 class DdpStatus:
-    """Follows the latest attempt of each worker."""
+    """Builds the status and the metrics of a DDP job. A replaced worker's successor takes over its entry."""
 
     def __init__(
         self, launch: AggregatorLaunch, recorder: Recorder, metrics: Metrics, settings: LiveSettings
@@ -43,7 +43,7 @@ class DdpStatus:
         metrics.learning_rate.set(math.nan)  # only the script knows it
 
     def take(self, line: Line, server: RankServer) -> None:
-        """Note what a line of `server` says about a worker."""
+        """Update a worker's state, gradient count and device from a trace line that `server` has written."""
         if isinstance(line, Membership):
             self._latest[line.rank] = line
             _log.info("worker %d (attempt %d): %s", line.rank, line.attempt, line.event)
@@ -53,7 +53,11 @@ class DdpStatus:
                 self._devices[line.rank] = device
 
     def build(self, server: RankServer, desired: Desired, now: float, *, over: bool) -> AggregatorStatus:
-        """Return the status, without the job's outcome; `over` means that the counts are final."""
+        """Return the DDP job's status, which the operator or `backupsync run` polls from the aggregator.
+
+        It lacks the job's outcome, which the caller adds. `over` says that the job has succeeded or failed,
+        so that its counts are final.
+        """
         recorder = self._recorder
         counters = self._recorder.counters
         joined = {(line.rank, line.attempt) for line in self._latest.values()}
@@ -89,7 +93,7 @@ class DdpStatus:
         )
 
     def export(self, status: AggregatorStatus, server: RankServer, link: Link) -> None:
-        """Update the metrics."""
+        """Update the Prometheus metrics from the job's status and the socket's byte counts."""
         metrics = self._metrics
         self._recorder.keep_only({MemberId(member.rank, member.attempt) for member in status.members})
         metrics.set_status(status)

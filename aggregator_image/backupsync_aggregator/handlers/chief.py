@@ -31,23 +31,30 @@ _log = logging.getLogger(__name__)
 
 
 class ChiefCallbacks(NamedTuple):
-    """The callbacks through which the chief's handler reaches the rest of the aggregator."""
+    """The calls into the aggregator for handling the chief, the process that runs the script's optimizer."""
 
     resume: Callable[[int, chief.DataPosition], None]
-    """Moves the round to the chief's iteration, before training starts."""
+    """Sets the job's iteration and its position in the data before training starts. Both come from the chief,
+    which runs the script's optimizer and may have loaded a checkpoint."""
     begin: Callable[[int | None], None]
-    """Called with the mini-batches per epoch when the store has its first parameters."""
+    """Starts training once the chief, the process that runs the script's optimizer, has sent its first
+    parameters. It takes the number of mini-batches per epoch, or None if that is unknown."""
     feed: Callable[[events.Event], None]
     apply_desired: Callable[[], None]
     now: Callable[[], float]
     compare_program: Callable[[str, Mapping[str, bytes]], None]
     set_published: Callable[[int, dict[str, bytes] | UnsetType], None]
     on_schema: Callable[[Schema], None]
-    """Called before the first parameters are stored."""
+    """Called with the names and shapes of the model's tensors, before their first values are stored. They
+    come from the chief, the process that runs the script's optimizer."""
 
 
 class ChiefHandler:
-    """Serves one connection of one chief. Another one needs a new aggregator, which starts where it is."""
+    """Handles the messages of the job's chief, the copy of the user's script that runs the optimizer.
+
+    It takes parameters from only one connection. If a chief connects again and sends a model, a new
+    aggregator must take over, which starts at that chief's iteration.
+    """
 
     def __init__(
         self,
@@ -61,7 +68,9 @@ class ChiefHandler:
     ) -> None:
         self.link = link
         self.must_hand_over = False
-        """A second connection has brought a model, so the iteration may have gone back."""
+        """Whether a new aggregator must take over, because the process that runs the script's optimizer (the
+        chief) has reconnected and sent its model again. That model may be from an earlier iteration than this
+        aggregator's."""
         self._store = store
         self._executor = executor
         self._recorder = recorder
@@ -69,19 +78,27 @@ class ChiefHandler:
         self._values = values
         self._callbacks = callbacks
         self._starting = True
-        """Whether the chief has only set values so far. Its start-up code may block heartbeats, so it does
-        not count as lost yet."""
+        """Whether the chief, the process that runs the script's optimizer, is still starting up, and has sent
+        only heartbeats and entries for the key-value store. Its start-up code may block heartbeats, so it
+        does not count as lost yet."""
         self._published: int | None = None
         self._steps: deque[float] = deque(maxlen=_STEPS_KEPT)
         self._busy_at: str | None = None
         self._waiting_since: float | None = None
 
     def admits(self, route: bytes) -> bool:
-        """Whether this connection belongs to the chief, or to a process that reads its values."""
+        """Whether the ZeroMQ peer `route` has authenticated as the chief or as a key-value store client.
+
+        The chief runs the script's optimizer, and passes other values to the workers through that store.
+        """
         return self.link.admits(route) or self._values.admits(route)
 
     def take(self, route: bytes, frames: Sequence[zmq.Frame]) -> bool:
-        """Handle a message if it comes from a chief or a reader; return whether it does. Raises Rejected."""
+        """Handle a message if it is from the chief or a key-value store client; return whether it is.
+
+        The clients are worker processes that read the values set by the chief, which runs the script's
+        optimizer. Raises Rejected for an invalid message.
+        """
         if (decoded := self.link.decode(route, frames)) is None:
             return self._values.take(route, frames, self._executor.leave)
         message, payload = decoded
@@ -102,7 +119,11 @@ class ChiefHandler:
         return True
 
     def poll(self) -> None:
-        """Check the connection, start timing the chief's step, and dismiss the chief of an ended job."""
+        """Do the event loop's periodic work for the chief, the process that runs the script's optimizer.
+
+        It checks the connection, starts timing the chief's step once the job waits for new parameters, and
+        tells the chief to exit if the job has ended.
+        """
         self.link.check()
         awaits_step = self._published is not None and self._store.updates > self._published
         if awaits_step and not self._waiting_since:
@@ -112,7 +133,11 @@ class ChiefHandler:
             self.link.dismiss(leave)
 
     def obstacle(self) -> tuple[reasons.Reason, str] | None:
-        """Return the reason and the message if the job cannot train for lack of a chief."""
+        """Return a reason and a message for the job's status if training waits for the chief; else None.
+
+        Training waits if the chief, which runs the script's optimizer, has lost its connection or has not
+        sent its first parameters yet.
+        """
         if self.link.lost and not self._starting:
             return WAITING_FOR_CHIEF, "the chief has lost its connection to the aggregator"
         if self._published is None:
@@ -121,7 +146,10 @@ class ChiefHandler:
         return None
 
     def status(self) -> ChiefStatus | None:
-        """Return the status of the chief that has begun to train."""
+        """Return the liveness and the step time of the chief, the process that runs the script's optimizer.
+
+        Returns None until a chief has connected and finished starting up.
+        """
         if (peer := self.link.peer) is None or self._starting:
             return None
         running = self._executor.finished is None

@@ -26,14 +26,19 @@ _WITH_PAYLOAD: Final = (wire.Initial, wire.Chunk, wire.Buffers, wire.Commit)
 
 
 class EventSink(Protocol):
-    """Passes events to the round."""
+    """A callback that passes events to the aggregator's training state machine."""
 
     def __call__(self, *new_events: events.Event) -> None:
-        """Handle the events in order."""
+        """Pass the events to the aggregator's training state machine, in order."""
 
 
 class Dispatcher:
-    """Validates each incoming message and routes it to its handler."""
+    """Validates workers' messages, and passes them to the handshake, parameter store or state machine.
+
+    The event loop creates it, and calls `take` for every message on its thread. A message that is malformed
+    or out of place raises Rejected. With shards, the COMMIT message that ends a worker's gradient and all
+    later ones are held back until the shards have that gradient, so the loop must also call `release_held`.
+    """
 
     def __init__(
         self,
@@ -53,7 +58,8 @@ class Dispatcher:
         self._scripts = scripts
         self._job_order = order
         self._span = (0.0, 0.0)
-        """The time span in which the current message arrived."""
+        """The earliest and the latest time at which the message that is being handled can have arrived, in
+        seconds on the aggregator's clock."""
         self._from_member: dict[type, Callable[[Peer, Any, Buffer | None], None]] = {
             wire.Initial: handshake.on_initial,
             wire.InitialDone: lambda peer, message, _: handshake.on_initial_done(peer, message),
@@ -80,12 +86,18 @@ class Dispatcher:
             wire.ShardUnreachable: self._on_shard_unreachable,
         }
         self._holding: dict[Peer, wire.Commit] = {}
-        """Workers whose COMMIT waits for the shards."""
+        """The workers whose messages are held back until the shards have received their gradient, each with
+        the COMMIT message that announced that gradient."""
 
     def take(
         self, route: bytes, frames: Sequence[zmq.Frame], now: float, since: float, *, was_held: bool = False
     ) -> None:
-        """Handle a message that arrived between `since` and `now`, or that `was_held`. Raises Rejected."""
+        """Decode and handle a worker's message from the connection with the ZeroMQ routing id `route`.
+
+        It arrived between `since` and `now`, in seconds on the aggregator's clock. `was_held` means that it
+        arrived earlier, and was held back until the parameter server's shards had the worker's gradient.
+        Raises Rejected if it is malformed or out of place.
+        """
         self._span = (since, now)
         peer = self._peers.by_route(route)
         try:
@@ -116,7 +128,10 @@ class Dispatcher:
             self._on_former_member(route, message)
 
     def release_held(self) -> list[tuple[bytes, Sequence[zmq.Frame]]]:
-        """Return the held messages that can be handled now, each with its route, for another `take`."""
+        """Return the workers' messages that no longer have to wait for the shards to receive a gradient.
+
+        Each is a pair of routing id and frames, which the caller passes to `take` again.
+        """
         released = []
         for peer, commit in list(self._holding.items()):
             is_gone = self._peers.by_route(peer.route) is not peer
@@ -137,7 +152,11 @@ class Dispatcher:
         return peer in self._holding
 
     def _on_former_member(self, route: bytes, message: object) -> None:
-        """A worker that has already exited counts as lost before its last messages are read."""
+        """Handle a message on a connection that does not belong to a current worker of the job.
+
+        A worker that exits counts as lost before its last messages are read, so its warnings and heartbeats
+        are still recorded. Raises Rejected unless the aggregator had told the worker to leave.
+        """
         if (member := self._peers.former_member(route)) is not None:
             self._scripts.from_former_member(member, message)
         if not self._peers.was_dismissed(route):
@@ -284,7 +303,7 @@ class Dispatcher:
             self._feed(peer.joined(lost_shard=True))
 
     def _gradients(self, peer: Peer) -> GradientReceiver:
-        """Return the store's gradients. Raises Rejected if the worker may not train yet."""
+        """Return the object that receives workers' gradients. Raises Rejected if `peer` may not train yet."""
         if not peer.in_round or self._executor.store is None:
             raise Rejected(
                 wire.RefusalCode.NOT_JOINED, "the aggregator has not received the model's initial weights yet"

@@ -40,36 +40,50 @@ class HandshakeConfig:
 
 @dataclass(frozen=True)
 class ReceivedState:
-    """The initial state received from a worker."""
+    """The model's initial parameters and buffers, as received from a new job's first worker."""
 
     state: InitialState
     digest: str
     batches_per_epoch: int | None
     loaded: bool = False
-    """Whether the worker has loaded the job's starting weights into it."""
+    """Whether the worker had already loaded the job's starting weights (a warm start) into the model that it
+    sent."""
 
 
 class HandshakeCallbacks(NamedTuple):
     """The callbacks through which the handshake reaches the rest of the aggregator."""
 
     begin: Callable[[ReceivedState], None] | None
-    """Called when the initial state is complete. Without it, no worker is asked for that state."""
+    """Called when a worker has sent all of the model's initial weights. If None, no worker is asked for
+    them."""
     feed: Callable[[events.Event], None]
-    """Passes an event to the round."""
+    """Passes an event to the aggregator's training state machine."""
     apply_desired: Callable[[], None]
-    """Applies a pending desired state."""
+    """Applies any desired state that has newly arrived from the operator or `backupsync run`, so that the
+    list of workers that may join is up to date."""
     weights: Callable[[bytes], tuple[wire.WeightsHeader, list[memoryview]]]
-    """Takes the aggregator's proof; returns the starting weights as a header and each tensor's bytes."""
+    """Builds the reply to a worker's request for the weights from which the job warm-starts. It takes the MAC
+    with which the aggregator authenticates itself, and returns a header and each tensor's bytes."""
     program: Callable[[str, Mapping[str, bytes]], None]
     """Called with a worker's name and the digests of its program's files."""
     on_schema: Callable[[Schema], None]
-    """Called before the initial state is requested."""
+    """Called with the names and shapes of the model's tensors, before a worker is asked for their initial
+    values."""
     on_admit: Callable[[wire.Hello], None]
-    """Called for a worker that has passed all other checks. Raises Rejected to refuse it."""
+    """Called with the HELLO of a joining worker that has passed authentication and the membership and model
+    checks. Raises Rejected to refuse the worker."""
 
 
 class Handshake:
-    """Authenticates peers and admits them to the round."""
+    """Authenticates the workers that connect, and admits them to training.
+
+    The service creates it, and the dispatcher calls it on the event loop. A peer is admitted only if it
+    proves that it holds the job's key, and the operator (or `backupsync run`) has listed its rank and its
+    attempt number, which each replacement of a worker raises.
+
+    A new job takes its initial parameters from one worker, and the others wait until those have arrived. If
+    that worker is lost, another is asked.
+    """
 
     def __init__(
         self,
@@ -94,11 +108,11 @@ class Handshake:
         self._sender = sender
         self._executor = executor
         self._provider: Peer | None = None
-        """The worker that was asked for the initial state."""
+        """The worker that was asked to send the model's initial weights, or None if none is being asked."""
         self._initial: InitialState | None = None
 
     def payload_limit(self, peer: Peer | None) -> int:
-        """Return the maximum payload of a message from `peer`, in bytes."""
+        """Return the most tensor bytes that one message from `peer` may carry; 0 if `peer` is None."""
         if peer is None:
             return 0
         if peer.in_round and self._executor.store is not None:
@@ -106,14 +120,21 @@ class Handshake:
         return self._identity.wire.chunk_bytes if peer is self._provider else 0
 
     def on_hello(self, route: bytes, hello: wire.Hello, now: float) -> None:
-        """Answer a HELLO with a challenge. Raises Rejected."""
+        """Answer the HELLO of a connecting worker, ZeroMQ peer `route`, with an authentication challenge.
+
+        Raises Rejected if it has an unsupported protocol version or belongs to another job.
+        """
         with _naming_peer(hello):
             challenge = self.auth.challenge(route, hello, now)
         self._peers.reopen(route)
         self._sender.send(Peer(route, hello, seen=now), challenge)
 
     def on_proof(self, route: bytes, proof: wire.Proof, now: float) -> None:
-        """Admit a peer that holds the key and is in the latest desired state. Raises Rejected."""
+        """Verify a worker's answer to the authentication challenge, and admit it to the job.
+
+        Raises Rejected if it lacks the job's key, is not in the latest desired state, or has a different
+        model.
+        """
         self._callbacks.apply_desired()
         with _naming_peer(self.auth.claimed(route)):
             hello, _, mac = self.auth.verify(route, proof)
@@ -125,21 +146,30 @@ class Handshake:
             self._enter(peer)
 
     def on_fetch(self, route: bytes, fetch: wire.FetchWeights) -> None:
-        """Send the starting weights to a peer that holds the job's key. Raises Rejected."""
+        """Send the weights from which the job warm-starts to the ZeroMQ peer `route`, without admitting it.
+
+        Raises Rejected unless `fetch` proves that the peer holds the job's key.
+        """
         with _naming_peer(self.auth.claimed(route)):
             mac = self.auth.verify(route, fetch).mac
         self._sender.send_weights(route, *self._callbacks.weights(mac))
 
     def on_program(self, peer: Peer, message: wire.ProgramDigests) -> None:
-        """Compare a worker's program files with those of the other workers."""
+        """Pass on the digests of a worker's program files, to check that all workers run the same code."""
         self._callbacks.program(f"worker {peer.hello.rank} (attempt {peer.hello.attempt})", message.files)
 
     def on_initial(self, peer: Peer, message: wire.Initial, payload: Buffer | None) -> None:
-        """Store a chunk of the initial state. Raises Rejected."""
+        """Store a chunk of the model's initial weights, which one worker sends.
+
+        Raises Rejected if the chunk is malformed, or `peer` was not asked for the weights.
+        """
         self._initial_state_from(peer).put(message, payload)
 
     def on_initial_done(self, peer: Peer, message: wire.InitialDone) -> None:
-        """Start training from the initial state, or ask another worker if it is unusable. Raises Rejected."""
+        """Start training from the initial weights, which the worker `peer` has finished sending.
+
+        If they are unusable, this raises Rejected, and another worker is asked for them.
+        """
         state = self._initial_state_from(peer)
         assert self._callbacks.begin is not None
         self._forget_provider()
@@ -153,7 +183,10 @@ class Handshake:
             raise
 
     def enter_all(self) -> None:
-        """Add the workers that waited for the parameters to the round; refuse those with another model."""
+        """Let the workers that waited for the job's initial parameters start training.
+
+        A worker whose model differs from the job's is refused.
+        """
         for peer in self._peers:
             try:
                 if peer.schema is not None:
@@ -165,7 +198,7 @@ class Handshake:
                 self._enter(peer)
 
     def release_undesired(self) -> None:
-        """Dismiss workers that are no longer desired and that the round does not know yet."""
+        """Dismiss the connected workers that have not begun training, and that the job no longer lists."""
         for peer in self._peers:
             if not peer.in_round and peer.member not in self.desired:
                 self._executor.dismiss(peer.member, "scaled", "the job no longer needs this worker")
@@ -223,7 +256,10 @@ class Handshake:
         self._refuser.clear(peer)
 
     def _memory_for(self, schema: Schema) -> SharedMemory | None:
-        """Allocate shared memory for a worker's gradients and buffers; None if it must send them."""
+        """Allocate shared memory for a worker's gradients and buffers.
+
+        Returns None if shared memory is disabled or cannot be allocated. The worker then uses its socket.
+        """
         if not self._identity.shares_memory:
             return None
         try:
@@ -244,7 +280,10 @@ class Handshake:
         return unfilled and self._provider is None and self._callbacks.begin is not None
 
     def _ask(self, peer: Peer, schema: Schema) -> None:
-        """Choose this peer to send the initial state. Raises Rejected if there is not enough memory."""
+        """Choose this worker to send the model's initial weights.
+
+        Raises Rejected if they do not fit in the aggregator's memory.
+        """
         self._callbacks.on_schema(schema)
         try:
             self._initial = InitialState(
@@ -260,7 +299,10 @@ class Handshake:
         self._initial = None
 
     def _supersede(self, old: Peer, new: Peer) -> None:
-        """Replace a worker's connection, and notify the old process if it is a different one."""
+        """Drop a worker's `old` connection, because the same worker has connected again as `new`.
+
+        If `new` is a restarted process, the old process is told that it has been replaced.
+        """
         self._peers.forget(old)
         new.in_round = old.in_round  # so that the round is notified if it is lost before it enters
         if self._executor.store is not None:
@@ -293,7 +335,7 @@ class Handshake:
 
 @contextmanager
 def _naming_peer(hello: wire.Hello | None) -> Iterator[None]:
-    """Add the peer's name to a rejection, since the peer is not registered yet."""
+    """Return a context that names the joining worker, which sent `hello`, in any Rejected error."""
     try:
         yield
     except Rejected as error:

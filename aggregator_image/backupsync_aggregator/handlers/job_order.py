@@ -1,4 +1,4 @@
-"""Fixes the kind of order in which a job's workers shuffle their dataset.
+"""Fixes the order in which a job's workers read their dataset: its kind, and its grouping by length.
 
 Only workers know the dataset, and a script may pass it as late as in its first step. So the tickets of a new
 job say `by-size`, and its first gradient fixes the kind for good. An older worker has only the list: if it
@@ -31,7 +31,7 @@ class JobOrder:
         self.kind = "keyed" if any(gradient.keyed for gradient in gradients) else "list"
 
     def use_list_unless_fixed(self) -> None:
-        """Fix the list as the job's order, if it has none yet."""
+        """Make the job shuffle its dataset as a plain list of indices, unless its method is decided."""
         if self.kind == "by-size":
             self.kind = "list"
 
@@ -49,11 +49,18 @@ class JobOrder:
         self.use_list_unless_fixed()
 
     def for_ticket(self) -> OrderKind | UnsetType:
-        """Return the `order` of an assignment. A job with an older worker has the list, which is omitted."""
+        """Return the dataset's shuffling method, to name in a mini-batch assignment to a worker.
+
+        For a plain list of indices, this is UNSET, so that workers of older versions never receive the field.
+        """
         return UNSET if self.kind == "list" else self.kind
 
     def take(self, commit: Commit) -> bool:
-        """Note a gradient; return False if it is keyed, but an older worker has since fixed the list."""
+        """Check a gradient against the dataset's shuffling method, which the job's first gradient decides.
+
+        Returns False if its examples were chosen by a keyed permutation, although a worker of an older
+        version has since made the job use a plain list of indices. The gradient must then be refused.
+        """
         if self.kind == "by-size" and commit.keyed:
             self.kind = "keyed"
             self.on_keyed()

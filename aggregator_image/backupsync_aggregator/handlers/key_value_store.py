@@ -16,7 +16,8 @@ from backupsync_aggregator.network.connection_limits import UNAUTHENTICATED_LIMI
 from backupsync_aggregator.network.transport import Link, PeerUnreachable
 
 _READER_LIMIT: Final = 1 << 15
-"""Connections that are remembered. Beyond this, the oldest must authenticate again."""
+"""The most authenticated client connections that the aggregator's key-value store remembers. Beyond this, the
+oldest must authenticate again."""
 
 
 class KeyValueStore:
@@ -33,13 +34,16 @@ class KeyValueStore:
         self._parts: list[bytes] = []
 
     def clear(self) -> None:
-        """Forget all values, because a chief sends its own on every new connection."""
+        """Forget all stored values, because their only writer sends them again on each new connection."""
         self._values = {}
         self._parts = []
         self.complete = False
 
     def write(self, message: SetValue | DeleteValue, payload: Buffer | None) -> None:
-        """Apply a message of the chief. Readers see a value only once all of it has arrived."""
+        """Set or delete a key, as asked by the copy of the user's script that runs the optimizer.
+
+        A value sent in pieces is visible to the workers only once it is complete.
+        """
         if isinstance(message, DeleteValue):
             self._values.pop(message.key, None)
             return
@@ -49,11 +53,16 @@ class KeyValueStore:
             self._parts = []
 
     def admits(self, route: bytes) -> bool:
-        """Whether this is an authenticated reader's connection."""
+        """Whether `route` is the connection of an authenticated client of the key-value store."""
         return route in self._readers
 
     def take(self, route: bytes, frames: Sequence[zmq.Frame], leave: Leave | None) -> bool:
-        """Handle a message if it comes from a reader; return whether it does. Raises Rejected."""
+        """Handle a message if it comes from a client of the key-value store; return whether it does.
+
+        `route` identifies the sender's connection. `leave` is the message that the job has ended, if it has,
+        and is passed on to a client that is still waiting for a value. Raises Rejected if authentication
+        fails.
+        """
         try:
             message, _ = decode([frame.buffer for frame in frames], 0, store.FROM_READER)
         except FrameError:

@@ -14,7 +14,9 @@ from backupsync_aggregator.telemetry.recorder import Recorder
 
 _MAX_FINGERPRINTS: Final = 100_000
 _EQUAL_ITERATIONS: Final = 3
-"""Iterations with duplicate gradients, each with different values, that rule out coincidence."""
+"""In how many iterations two workers must send gradients with the same loss and norm before the job warns
+that they train on the same mini-batches. The values must differ between those iterations, to rule out
+coincidence."""
 _SAME_GRADIENTS: Final = (
     "different workers send gradients with the same loss and norm, so they seem to train on the same "
     "mini-batches"
@@ -34,11 +36,15 @@ class ProgramVersions:
 
     @property
     def digests(self) -> dict[str, str]:
-        """The version of each file that the job trains with, for its checkpoints."""
+        """The hex digest of each of the program's files, by name, to be saved in checkpoints."""
         return self._before | {name: digest for name, (digest, _) in self._first.items()}
 
     def compare(self, worker: str, files: Mapping[str, bytes]) -> list[Remark]:
-        """Record a worker's files; return the warnings about them, each reason once."""
+        """Record the digests of a worker's program files; return warnings about any that differ.
+
+        They are compared with those of the other workers and of the resumed checkpoint. Each kind of warning
+        is returned only once.
+        """
         remarks = [remark for remark in self._differences(worker, files) if remark.reason not in self._warned]
         self._warned.update(remark.reason for remark in remarks)
         return remarks
@@ -81,7 +87,11 @@ def _listed(names: list[str]) -> str:
 
 
 class ScriptReports:
-    """Collects the reports sent to this aggregator, and writes lasting warnings to the trace."""
+    """Collects what workers report about the user's script, such as warnings and the end of its loop.
+
+    It also warns if the workers' data differs, or if they train on the same mini-batches. Warnings are
+    written to the job's trace, except those that apply only until the first worker joins.
+    """
 
     _same_gradients_remedy = (
         "use session.batch(dataset), shuffle without a seeded generator, or add session.rank to the seed"
@@ -90,7 +100,7 @@ class ScriptReports:
     def __init__(
         self, recorder: Recorder, round_: AnyRound, clock: Callable[[], float], *, script: bool
     ) -> None:
-        """`script` is true if the program chooses its own mini-batches."""
+        """Set up the collection of workers' reports. `script` is False if the job runs a `Program` class."""
         self._recorder = recorder
         self._round = round_
         self._clock = clock
@@ -100,36 +110,53 @@ class ScriptReports:
         self._anybody_joined = False
         self._fingerprints: dict[bytes, tuple[int, int]] = {}
         self._gradients: tuple[int, dict[tuple[float, float], int]] = (-1, {})
-        """The latest iteration, and the rank that first sent each (loss, norm) in it."""
+        """The latest iteration and, for each (loss, gradient norm) sent in it, the first rank that sent it. A
+        repeat from another rank suggests that both train on the same mini-batch."""
         self._equal: dict[int, tuple[float, float]] = {}
         self._data = DataComparison()
 
     @property
     def after_loop(self) -> tuple[tuple[int, int], ...] | None:
-        """Rank and attempt of the workers whose script is past its loop; None if no worker gets there."""
+        """The (rank, attempt) of each worker whose script has left its training loop.
+
+        The attempt number tells a worker from its replacements. None if the job runs a `Program` class, which
+        has no code after the loop.
+        """
         if not self._script:
             return None
         return tuple((member.rank, member.attempt) for member in sorted(self._after_loop))
 
     def startup_warnings(self, *, joined: bool) -> tuple[Remark, ...]:
-        """Return the warnings that apply only until the first worker has `joined`."""
+        """Return the warnings that apply only until the first worker joins the job.
+
+        `joined` says whether one has. Once it was True, the result is always empty.
+        """
         self._anybody_joined = self._anybody_joined or joined
         return () if self._anybody_joined else tuple(self._until_joined.values())
 
     def from_former_member(self, member: MemberId, message: object) -> None:
-        """Handle a message from a dismissed worker."""
+        """Record a heartbeat or a warning that arrives from a worker after it was dismissed or lost."""
         if isinstance(message, wire.Heartbeat):
             self.heartbeat(member, message.phase)
         elif isinstance(message, wire.Noticed):
             self.record(Remark(reasons.Reason(message.reason), message.fact, message.remedy))
 
     def heartbeat(self, member: MemberId, phase: str) -> None:
-        """Record a script that has left its loop for good; during training it may still start another."""
+        """Note if the `phase` in a worker's heartbeat says that its script has left the training loop.
+
+        That counts only once the job's training is over, because until then the script may start another
+        loop.
+        """
         if phase == wire.AFTER_LOOP and self._round.phase in ("Evaluating", "Succeeded"):
             self._after_loop.add(member)
 
     def note(self, rank: int, note: wire.Note) -> None:
-        """Handle an authenticated NOTE."""
+        """Record a warning that a worker's process has sent over a separate connection (a NOTE message).
+
+        A note with a `fingerprint`, a hash of something that should differ between processes, counts only
+        once a second process sends the same hash. A note marked `until_joined` is shown only until the first
+        worker joins.
+        """
         remark = Remark(reasons.Reason(note.reason), note.fact, note.remedy)
         sender = (rank, note.process)
         if note.until_joined:
@@ -140,12 +167,15 @@ class ScriptReports:
             self._fingerprints[note.fingerprint] = sender
 
     def compare_data(self, rank: int, message: wire.DataFingerprint) -> None:
-        """Compare what a worker has read with what the others have."""
+        """Record a hash of a worker's data, and warn if the workers' datasets differ or data repeats."""
         if remark := self._data.add(f"worker {rank}", message):
             self.record(remark)
 
     def committed(self, rank: int, commit: wire.Commit) -> None:
-        """Compare a gradient with the others of its iteration."""
+        """Note a gradient's loss and norm, and warn if workers keep sending equal ones.
+
+        That shows that they train on the same mini-batches.
+        """
         if not self._script or len(self._equal) >= _EQUAL_ITERATIONS or not 0 < commit.norm < math.inf:
             return
         if commit.iteration > self._gradients[0]:
@@ -164,7 +194,11 @@ class ScriptReports:
 
 
 class ChiefScriptReports(ScriptReports):
-    """The reports in a job with a chief, where no worker runs the code after the loop."""
+    """Collects workers' warnings about the script in a job with `program.chief`.
+
+    The chief is one more copy of the script, which computes no gradients and runs the optimizer. Only the
+    chief runs the code after the training loop, so no worker is tracked as having left that loop.
+    """
 
     after_loop = None
     _same_gradients_remedy = (

@@ -19,7 +19,11 @@ _PLACEMENT_SECONDS: Final = 0.1
 
 
 class ShardSupervisor:
-    """The event loop's view of the shards."""
+    """Watches a job's parameter server shards for the event loop, and reports their status.
+
+    It tells whether all have connected, whether one is lost, and whether a terminating one needs a
+    checkpoint.
+    """
 
     def __init__(self, links: ShardLinks, spec: JobSpec) -> None:
         self.links = links
@@ -32,7 +36,8 @@ class ShardSupervisor:
         """Called once, when a shard of every index has connected."""
         self.partition: Callable[[], Partition | None] = lambda: None
         self.loss = ""
-        """Why this aggregator cannot continue; empty unless a shard is lost."""
+        """Which shard was lost with its parameters and why, so that this aggregator cannot continue. Empty if
+        none was, or if another shard took over."""
         self.grace_seconds = spec.run_policy.suspend_grace_seconds
 
     @property
@@ -41,29 +46,38 @@ class ShardSupervisor:
 
     @property
     def missing(self) -> list[int]:
-        """The indexes that training still waits for."""
+        """The indexes of the shards that have yet to connect before training can start."""
         return [] if self.parts.all else sorted(range(self.links.count) - self.links.available().keys())
 
     @property
     def must_hand_over(self) -> bool:
-        """Whether a terminating shard has found no successor in time, so its state needs a checkpoint."""
+        """Whether a terminating shard has found no shard to take over its parameters in time.
+
+        The aggregator must then write a checkpoint and exit, and a new one resumes the job.
+        """
         deadline = time.monotonic() - self._move_seconds
         leaving = (part.primary.leaving_since for part in self.parts.all)
         return any(since is not None and since < deadline for since in leaving)
 
     @property
     def may_soon_fail_over(self) -> bool:
-        """Whether a part's shard has missed one heartbeat, and is given up if it misses the next."""
+        """Whether a primary shard has missed one heartbeat, so that one more would cause a failover."""
         links = self.links
         primaries = (part.primary for part in self.parts.all if self._fails_over)
         return any(not (links.is_responsive(link) or links.is_suspected(link)) for link in primaries)
 
     def prepare_to_stop(self) -> None:
-        """Wait for silent shards only so long that the job can report its loss within the grace period."""
+        """Shorten the wait for unresponsive shards, because the aggregator has been told to stop.
+
+        The job can then still report a lost shard within the grace period.
+        """
         self.links.shorten_wait(self._move_seconds)
 
     def poll(self, *, ended: bool) -> None:
-        """Handle the shards' messages. Raises ShardLost unless the job has `ended`."""
+        """Handle the shards' messages and, unless the job has `ended`, fail over from failed shards.
+
+        Raises ShardLost if a running job has lost the last copy of some parameters.
+        """
         self.links.receive()
         if ended:
             return
@@ -77,7 +91,10 @@ class ShardSupervisor:
             start()
 
     def release_terminating(self, leave: Leave) -> None:
-        """Let the shards that have received SIGTERM exit, because the job has ended."""
+        """Send the message `leave` to the shards that got SIGTERM, so they exit now that the job has ended.
+
+        After a success, each first stays for part of its grace period, to serve the final parameters.
+        """
         # After a success, workers may still have to fetch the final parameters.
         deadline = time.monotonic() - (self._move_seconds if leave.why == "succeeded" else 0.0)
         for link in self.links.connected:
@@ -85,7 +102,7 @@ class ShardSupervisor:
                 self.links.dismiss(link, leave)
 
     def obstacle(self) -> tuple[reasons.Reason, str] | None:
-        """Return the reason and the message if the shards keep the job from training."""
+        """Return the status reason and message if a lost or missing shard prevents training; else None."""
         if self.loss:
             return SHARD_LOST, self.loss
         if missing := self.missing:
@@ -111,7 +128,10 @@ class ShardSupervisor:
         return tuple(sorted(statuses, key=lambda status: (status.index, status.attempt, status.state)))
 
     def part_statuses(self) -> tuple[PartStatus, ...]:
-        """Return where each part is, in a job whose shards can take over from each other."""
+        """Return which shard serves and which mirrors each part of the parameters.
+
+        The result is empty in a job without shard failover, and until the shards have their parameters.
+        """
         filled = self._fails_over and self.partition() is not None
         return tuple(map(self._status_of_part, self.parts.all)) if filled else ()
 

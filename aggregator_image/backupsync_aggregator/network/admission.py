@@ -20,14 +20,15 @@ from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.metrics import Metrics
 
 _QUIET: Final = frozenset({wire.RefusalCode.NOT_JOINED})
-"""Codes that occur in a normal reconnect: counted, but not logged or shown."""
+"""The refusal codes that occur when a worker reconnects normally. Such refusals are counted in the metrics,
+but not logged or shown in the status."""
 _MINUTE_SECONDS: Final = 60.0
 
 _log = logging.getLogger(__name__)
 
 
 def check_shard_support(hello: Hello) -> None:
-    """Raise Rejected if the worker is too old for a job with shards."""
+    """Raise Rejected if a joining worker's version is too old for a sharded parameter server."""
     if hello.protocol < wire.SHARDS:
         detail = (
             "spec.aggregation.shards is above 1, but this worker runs an older version of BackupSync that "
@@ -39,10 +40,12 @@ def check_shard_support(hello: Hello) -> None:
 def check_membership(
     hello: Hello, desired: Collection[MemberId], current: Hello | None, highest_start: int
 ) -> None:
-    """Raise Rejected for a (rank, attempt) that is not desired, or that another process already holds.
+    """Raise Rejected if a joining worker is not in the desired state, or another process has its place.
 
-    `current` is the HELLO of the pair's current connection. The same process may reconnect; another process
-    needs a higher start count, because it can only be an in-place restart.
+    A worker is identified by its rank and its attempt number, which each replacement raises. `current` is the
+    HELLO of that pair's current connection. The same process may reconnect. Another process needs a higher
+    restart count, because it can only be an in-place restart; `highest_start` is the highest count seen so
+    far.
     """
     member = MemberId(hello.rank, hello.attempt)
     if member not in desired:
@@ -72,7 +75,11 @@ def check_membership(
 
 
 def check_model(hello: Hello, proof: Proof, wire: WireSpec) -> Schema:
-    """Return the schema of the peer's model. Raises Rejected if the model cannot be trained."""
+    """Return the schema (the tensors' names, shapes and dtypes) of a joining worker's model.
+
+    `hello` and `proof` are the worker's handshake messages, with the schema's hash and its entries. Raises
+    Rejected if these disagree, or if the model cannot be trained, or sent in the chunk size of `wire`.
+    """
     schema = Schema(proof.schema)
     if schema.hash != hello.schema_hash:
         raise Rejected(
@@ -87,7 +94,7 @@ def check_model(hello: Hello, proof: Proof, wire: WireSpec) -> Schema:
 
 
 def check_same_model(job: Schema, peer: Schema, rank: int) -> None:
-    """Raise Rejected if the peer's model differs from the job's."""
+    """Raise Rejected if the model `peer`, of the worker at `rank`, differs from the job's model."""
     if job.hash != peer.hash:
         remedy = (
             "every worker needs the model that the job started with, so undo the change or start a new job"
@@ -116,13 +123,13 @@ def _check_size(schema: Schema, wire: WireSpec, protocol: int) -> None:
 
 
 class RefusalLog:
-    """A bounded record of refusals, with a count for each peer and code."""
+    """Keeps the latest refusals of peers' messages for the status, with a count per peer and error code."""
 
     def __init__(self) -> None:
         self._refusals: OrderedDict[tuple[str, str], Refusal] = OrderedDict()
 
     def add(self, peer: str, code: str, detail: str) -> bool:
-        """Count a refusal; return True if it is the first for this peer and code."""
+        """Count a message that the aggregator refused; return whether this peer and code are new."""
         key = (peer, code)
         before = self._refusals.pop(key, None)
         self._refusals[key] = Refusal(peer, code, detail, 1 + (before.count if before else 0))
@@ -131,17 +138,20 @@ class RefusalLog:
         return before is None
 
     def clear(self, peer: str) -> None:
-        """Clear the refusals of a peer that has been admitted."""
+        """Forget the refused messages of a peer, now that it has joined the job."""
         for key in [k for k in self._refusals if k[0] == peer]:
             del self._refusals[key]
 
     def all(self) -> tuple[Refusal, ...]:
-        """Return all refusals, oldest first."""
+        """Return the recorded refusals of peers' messages, the one that last occurred longest ago first."""
         return tuple(self._refusals.values())
 
 
 class RefusalHandler:
-    """Sends refusals, counts them and logs each kind once, with a rate limit."""
+    """Tells peers that the aggregator has refused their message, and counts and logs that.
+
+    It logs once per peer and error code, with a rate limit, and not at all for a normal reconnection.
+    """
 
     def __init__(self, sender: Sender, metrics: Metrics, refusals: RefusalLog) -> None:
         self._sender = sender
@@ -151,12 +161,15 @@ class RefusalHandler:
         self._logged = 0
 
     def refuse(self, route: bytes, peer: Peer | None, error: Rejected) -> None:
-        """Refuse a message that arrived on `route`, from `peer` if it is known."""
+        """Tell the sender of a message that the aggregator refuses it, and count and log that.
+
+        `route` is the ZeroMQ identity of the sender's connection, and `peer` is the sender, if it is known.
+        """
         self._sender.refuse(route, wire.Refused(error.code, error.detail[:4096]))
         self.record(peer, error)
 
     def record(self, peer: Peer | None, error: Rejected) -> None:
-        """Count and log a refusal that has been sent."""
+        """Count and log that the aggregator has refused a message, whose sender has already been told."""
         name = error.peer or (peer.name if peer else "unknown peer")
         self._metrics.refused_messages.labels(error.code.value).inc()
         detail = printable(error.detail)  # it may quote the peer, which must not be able to forge log lines
@@ -178,5 +191,5 @@ class RefusalHandler:
             )
 
     def clear(self, peer: Peer) -> None:
-        """Clear the refusals of a peer that has been admitted."""
+        """Remove a peer's refused messages from the status, now that it has joined the job."""
         self._refusals.clear(peer.name)

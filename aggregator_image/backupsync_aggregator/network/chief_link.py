@@ -20,16 +20,18 @@ from backupsync_aggregator.network.connection_limits import UNAUTHENTICATED_LIMI
 from backupsync_aggregator.network.transport import Link, PeerUnreachable
 
 _MISSED_HEARTBEATS: Final = 2
-"""After this many, the chief is pinged to find out whether its connection has closed."""
+"""The missed heartbeats after which the aggregator pings the chief, the process that runs the script's
+optimizer, to find out whether its connection has closed."""
 _LONGEST_GAP: Final = 0.5
-"""Seconds between two checks that count as the chief's silence. In a longer gap the aggregator was busy."""
+"""The most seconds of silence that one liveness check counts against the chief, the process that runs the
+script's optimizer. A longer interval between two checks means that the aggregator itself was busy."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(eq=False, slots=True)
 class ChiefPeer:
-    """One connection of a chief."""
+    """One connection to the aggregator from a chief, the process that runs the script's optimizer."""
 
     route: bytes
     hello: chief.ChiefHello
@@ -61,43 +63,63 @@ class ChiefLink:
 
     @property
     def lost(self) -> bool:
-        """Whether the admitted chief has disconnected or has long been silent."""
+        """Whether the chief, which runs the script's optimizer, has disconnected or has long been silent."""
         peer = self.peer
         return peer is not None and (peer.closed or self.silence.seconds > self._wire.stall_seconds)
 
     @property
     def current(self) -> chief.ChiefHello | None:
-        """The HELLO of the admitted chief, unless the backend has replaced it."""
+        """The HELLO message of the admitted chief, the process that runs the script's optimizer.
+
+        None if no chief has connected yet, or if the job expects its replacement.
+        """
         return self.peer.hello if self.peer and self.peer.hello.attempt == self._desired else None
 
     def admits(self, route: bytes) -> bool:
-        """Whether this is the admitted chief's connection."""
+        """Whether the ZeroMQ peer `route` has authenticated as the process that runs the script's optimizer.
+
+        Only the most recently admitted connection of that process, the chief, counts.
+        """
         return self.peer is not None and self.peer.route == route
 
     def set_desired(self, attempt: int) -> None:
-        """Admit only this attempt from now on, and dismiss another."""
+        """Set which chief (the process that runs the script's optimizer) may connect, and dismiss any other.
+
+        `attempt` is that chief's number, which each replacement raises.
+        """
         self._desired = attempt
         if self.peer is not None and self.peer.hello.attempt != attempt:
             self.dismiss(Leave("fenced", "a newer chief has replaced this one"))
 
     def dismiss(self, leave: Leave) -> None:
-        """Tell the chief to exit, and ignore its later messages."""
+        """Tell the chief, which runs the script's optimizer, to exit, and mark its connection as closed.
+
+        `leave` is the message to send, which gives the reason.
+        """
         self.send(leave)
         if self.peer is not None:
             self.peer.closed = True
 
     def send(self, message: Message, payload: Buffer | None = None) -> None:
-        """Send a message to the chief, if it is connected."""
+        """Send a message to the chief, the process that runs the script's optimizer, if it is connected."""
         if self.peer is not None:
             self._send(self.peer, message, payload)
 
     def send_mean(self, message: chief.MeanChunk | chief.Mean, payload: Buffer | None = None) -> None:
-        """Send part of a mean, but never to a later connection, whose chief may be at another step."""
+        """Send the workers' mean gradient, or a chunk of it, to the chief, which runs the script's optimizer.
+
+        Nothing is sent if the chief has reconnected since it sent its model, because it may now be at another
+        step.
+        """
         if self.peer is self.source:
             self.send(message, payload)
 
     def check(self) -> None:
-        """Count the chief's silence, and notice a closed connection, which only a send reveals."""
+        """Update how long the chief, the process that runs the script's optimizer, has been silent.
+
+        It is pinged if its heartbeats are overdue, because only a failed send reveals that its connection has
+        closed.
+        """
         now = time.monotonic()
         self.silence.advance(now, _LONGEST_GAP)
         if self.peer is None:
@@ -110,7 +132,11 @@ class ChiefLink:
     def decode(
         self, route: bytes, frames: Sequence[zmq.Frame]
     ) -> tuple[chief.FromChief, Buffer | None] | None:
-        """Decode a message if it comes from a chief, and else return None. Raises FrameError."""
+        """Return (message, payload) if the ZeroMQ `frames` come from a chief, and None for any other peer.
+
+        A chief, the process that runs the script's optimizer, may send only its handshake until it is
+        admitted. Raises FrameError if the admitted chief sends a malformed message.
+        """
         admitted = self.admits(route)
         try:
             decoded = decode(
@@ -123,12 +149,19 @@ class ChiefLink:
         return decoded if admitted or isinstance(decoded[0], chief.ChiefHello | chief.ChiefProof) else None
 
     def on_hello(self, route: bytes, hello: chief.ChiefHello) -> None:
-        """Answer with a challenge. Raises Rejected."""
+        """Answer the HELLO of a connecting chief with an authentication challenge.
+
+        The chief is the process that runs the script's optimizer. Raises Rejected if the HELLO is refused.
+        """
         peer = ChiefPeer(route, hello, self._auth.challenge(route, hello))
         self._send(peer, peer.challenge)
 
     def on_proof(self, route: bytes, proof: chief.ChiefProof) -> None:
-        """Admit the desired chief. Raises Rejected."""
+        """Verify a chief's answer to the authentication challenge, and admit it.
+
+        The chief is the process that runs the script's optimizer. Raises Rejected if the answer is wrong, or
+        if the job expects another chief, such as this one's replacement.
+        """
         hello, challenge, mac = self._auth.verify(route, proof)
         if hello.attempt != self._desired:
             raise Rejected(

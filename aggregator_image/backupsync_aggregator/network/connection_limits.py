@@ -16,39 +16,46 @@ import zmq
 from backupsync.runtime.process import BASE_FILES, allowed_files
 
 SEND_LIMIT: Final = 100_000
-"""Messages queued for one peer. A peer has at most one version of the parameters outstanding, so a queue this
-long means that the peer is gone.
-"""
+"""The most messages that may be queued for one peer. A peer has at most one version of the parameters
+outstanding, so a queue this long means that the peer is gone."""
 RECEIVE_LIMIT: Final = 1024
-"""Messages that a connection may send without joining before it is closed."""
+"""The most messages that a connection may send without authenticating. After that it is closed."""
 UNAUTHENTICATED_LIMIT: Final = 256
-"""Peers between HELLO and PROOF; beyond this the oldest is dropped."""
+"""The most peers that may be in the middle of the authentication handshake at once. Beyond this, the oldest
+is dropped."""
 JOIN_SECONDS: Final = 30.0
-"""Time that a peer has to authenticate."""
+"""How long a connecting worker has to answer the authentication challenge."""
 DISMISSED_LIMIT: Final = 4096
-"""Connections remembered after they were sent LEAVE."""
+"""How many connections of dismissed or lost workers are remembered, so that their last messages are still
+recognized."""
 REFUSAL_LIMIT: Final = 64
-"""Distinct refusals kept for the status."""
+"""The most refusals of peers' messages that are kept for the status, counting each pair of peer and error
+code once."""
 WARNINGS_PER_MINUTE: Final = 64
-"""Refusals that are logged; the rest are only counted."""
+"""The most refused messages that are logged per minute; the rest are only counted."""
 CONNECTION_LIMIT: Final = 64
-"""Concurrent HTTP connections; beyond this the oldest is closed."""
+"""The most connections that the aggregator's HTTP server keeps open. Beyond this, the oldest is closed."""
 _MIN_UNJOINED: Final = 16
-"""At least this many connections may always be joining."""
+"""The number of unauthenticated connections that is always allowed, however few file descriptors are
+spare."""
 _MONITOR: Final = "inproc://connections"
 _EVENT: Final = struct.Struct("=HI")
-"""A monitor event and its file descriptor; see zmq_socket_monitor(3)."""
+"""The binary layout of a ZeroMQ monitor event and its file descriptor; see zmq_socket_monitor(3)."""
 
 _log = logging.getLogger(__name__)
 
 
 class ConnectionLimiter:
-    """Monitors a socket's connections. Create it before binding, and use it in the socket's thread."""
+    """Closes a ZeroMQ socket's unauthenticated connections if they are too many or send too much.
+
+    Create it before binding the socket, and use it only in the socket's thread.
+    """
 
     def __init__(self, router: "zmq.Socket[bytes]") -> None:
         self._router = router
         self._unjoined: dict[int, tuple[int, int]] = {}
-        """Local port and message count by file descriptor, oldest first."""
+        """For each connection that has not authenticated, by file descriptor and oldest first: its local
+        port, and how many messages it has sent."""
         self._members: set[int] = set()
         self._warned = False
         router.monitor(_MONITOR, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
@@ -57,7 +64,10 @@ class ConnectionLimiter:
         self._events.connect(_MONITOR)
 
     def count_message(self, frame: zmq.Frame, *, joined: bool) -> None:
-        """Count a message from a connection that had not joined; `joined` if this message admitted it."""
+        """Count a message from an unauthenticated connection, and close it after `RECEIVE_LIMIT` of them.
+
+        `joined` means that this message completed its authentication, after which no limit applies.
+        """
         self._read_events()
         descriptor = _source(frame)
         if descriptor not in self._unjoined:
@@ -72,9 +82,9 @@ class ConnectionLimiter:
             self._disconnect(descriptor)
 
     def enforce_limit(self) -> None:
-        """Close the oldest unjoined connections beyond half of the spare descriptors.
+        """Close the oldest unauthenticated connections that exceed half of the spare file descriptors.
 
-        The other half is left for checkpoints.
+        The other half is left for checkpoints. At least `_MIN_UNJOINED` such connections are always allowed.
         """
         self._read_events()
         allowed = allowed_files()

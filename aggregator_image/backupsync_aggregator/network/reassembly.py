@@ -15,7 +15,8 @@ from backupsync.wire.messages import Initial, InitialDone, RefusalCode
 from backupsync.wire.schema import ITEM_BYTES, Schema, chunks, gradient_chunks, shared_buffers, shared_ranges
 
 _SMALL: Final = 8192
-"""libzmq's read size. A smaller message would keep the whole read buffer alive, so it is copied."""
+"""The size in bytes up to which a received payload is copied before it is kept. This is the size of libzmq's
+read buffer, all of which a smaller message would otherwise keep alive."""
 
 
 class Assembly:
@@ -40,7 +41,10 @@ class Assembly:
         return [self._arrived[offset] for offset in sorted(self._arrived)]
 
     def put(self, offset: int, payload: Buffer | None) -> None:
-        """Store one chunk. Raises Rejected."""
+        """Store `payload` as the chunk that starts at byte `offset`.
+
+        Raises Rejected for a payload of None, a wrong offset or size, or a duplicate.
+        """
         if payload is None:
             raise Rejected(RefusalCode.MALFORMED, "the worker sent a tensor chunk without any data")
         size = self._sizes.get(offset)
@@ -58,7 +62,7 @@ class Assembly:
         self._arrived[offset] = self._keep(offset, payload)
 
     def joined(self) -> Buffer:
-        """Return the bytes of a complete assembly."""
+        """Return all chunks concatenated in order of offset. Call this only once all have arrived."""
         return b"".join(self.chunks)
 
     def _keep(self, _offset: int, payload: Buffer) -> Buffer:
@@ -66,7 +70,7 @@ class Assembly:
 
 
 class SpooledAssembly(Assembly):
-    """An assembly in a temporary file, for an aggregator that has no memory for the whole model."""
+    """Collects received chunks in a temporary file, for an aggregator without memory for the model."""
 
     def __init__(self, total: int, chunk_bytes: int) -> None:
         super().__init__(total, chunk_bytes)
@@ -75,7 +79,7 @@ class SpooledAssembly(Assembly):
         weakref.finalize(self, self._file.close)
 
     def joined(self) -> Buffer:
-        """Return the file's bytes as a private mapping."""
+        """Return all received bytes, as a copy-on-write memory mapping of the temporary file."""
         return mmap.mmap(self._file.fileno(), self.total, access=mmap.ACCESS_COPY) if self.total else b""
 
     def _keep(self, offset: int, payload: Buffer) -> Buffer:
@@ -98,12 +102,12 @@ def _spooling() -> Iterator[None]:
 
 
 def detached(payload: Buffer) -> Buffer:
-    """Return a received payload in a form that may be kept for long."""
+    """Return a received payload to keep; a small one is copied, so that it frees ZeroMQ's read buffer."""
     return bytearray(payload) if len(payload) <= _SMALL else payload
 
 
 class GradientLayout:
-    """The chunk sizes and shared-memory offsets of a schema's gradients and buffers."""
+    """The chunk sizes and shared-memory offsets in which a worker sends a model's gradients and buffers."""
 
     def __init__(self, schema: Schema, wire: WireSpec) -> None:
         self.schema = schema
@@ -112,29 +116,31 @@ class GradientLayout:
         self.gradient_bytes = sum(sizes)
         self.buffer_bytes = schema.section_bytes(schema.buffer_section)
         self.stretches = shared_ranges(sizes)
-        """The gradient's byte ranges in shared memory."""
+        """The byte ranges that a worker's flat gradient occupies in shared memory. There can be gaps between
+        them, because large tensors are page-aligned."""
         self.buffers = slice(*shared_buffers(schema, item_bytes))
-        """The buffers' byte range in shared memory."""
+        """The byte range of the model's buffers in the shared memory that a worker writes its gradient to."""
         self._chunk_bytes = wire.chunk_bytes
         self._chunks = dict(gradient_chunks(sizes, wire.chunk_bytes))
 
     def gradient(self) -> Assembly:
-        """Return an empty assembly for a gradient."""
+        """Return an empty collector for the chunks of one worker's gradient."""
         return Assembly(self.gradient_bytes, self._chunk_bytes, self._chunks)
 
     def buffer_pieces(self) -> Assembly:
-        """Return an empty assembly for buffers that are sent before COMMIT."""
+        """Return an empty collector for the chunks of model buffers that a worker sends separately."""
         return Assembly(self.buffer_bytes, self._chunk_bytes)
 
 
 class InitialState:
-    """A worker's initial state while it is being received: the `moving` and `frozen` sections."""
+    """Collects the model's initial parameters and buffers while a worker sends them in chunks."""
 
     def __init__(self, schema: Schema, chunk_bytes: int, *, spool: bool = False) -> None:
         self.schema = schema
         self.moving: Buffer = b""
         self.frozen: Buffer = b""
-        """The bytes of the trainable tensors and buffers, and of the frozen tensors; set by `close`."""
+        """The bytes of the frozen tensors. Like `moving`, which has the trainable tensors and the buffers, it
+        is empty until `close`."""
         assembly = SpooledAssembly if spool else Assembly
         self._sections = {
             "moving": assembly(schema.section_bytes(schema.moving), chunk_bytes),
@@ -142,11 +148,18 @@ class InitialState:
         }
 
     def put(self, message: Initial, payload: Buffer | None) -> None:
-        """Store one chunk. Raises Rejected."""
+        """Store `payload` as the chunk of the model's initial weights whose position `message` gives.
+
+        Raises Rejected for a payload of None, a wrong offset or size, or a duplicate.
+        """
         self._sections[message.section].put(message.offset, payload)
 
     def close(self, done: InitialDone) -> str:
-        """Verify that the state is complete and intact; return its SHA-256 in hex. Raises Rejected."""
+        """Verify that the model's initial weights have arrived complete and intact from the worker.
+
+        Returns their SHA-256 in hex. Raises Rejected if a chunk is missing, or the checksum in `done`
+        differs.
+        """
         missing = [name for name, section in self._sections.items() if not section.complete]
         if missing:
             raise Rejected(

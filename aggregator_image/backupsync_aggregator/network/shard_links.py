@@ -30,32 +30,45 @@ from backupsync_aggregator.network.transport import Link, PeerUnreachable
 _POLL_MS: Final = 50
 _MISSED_HEARTBEATS: Final = 2
 _MIN_SUSPICION_SECONDS: Final = 1.0
-"""A shard is suspected after both this many heartbeats and this time without a message."""
+"""The least time without a message before a shard is suspected of having failed, however short its heartbeat
+interval is."""
 _LONGEST_GAP: Final = 0.5
-"""Seconds between two checks that count as a shard's silence. In a longer gap the aggregator was busy."""
+"""The most seconds that the interval between two liveness checks adds to a shard's time without a message. A
+longer interval means that the aggregator itself was busy."""
 _DETECTION_SECONDS: Final = 120.0
-"""With Kubernetes' default times, an unreachable node or a frozen pod is known as such well within this."""
+"""The least time that the aggregator allows the operator or the local runner for noticing that a silent shard
+is lost. With Kubernetes' default settings, an unreachable node or a frozen pod is detected well within
+this."""
 _DETECTION_TIMEOUTS: Final = 6
-"""With a long `wire.timeoutSeconds`, the backend needs four timeouts to give up a frozen shard."""
+"""The least time that the aggregator allows the operator or the local runner for noticing that a silent shard
+is lost, as a multiple of `wire.timeoutSeconds`. With a long timeout, they need four times that timeout to
+give up a frozen shard."""
 
 _log = logging.getLogger(__name__)
 
 
 def last_copy_seconds(spec: JobSpec) -> float:
-    """Return the longest wait for a silent last copy. The backend ends it sooner, unless it is down."""
+    """Return how long the aggregator waits at most for a silent shard whose parameters no other shard has.
+
+    The operator or the local runner normally ends the wait sooner, by declaring the shard lost.
+    """
     timeout_seconds = spec.aggregation.wire.timeout_seconds
     detection_seconds = max(_DETECTION_SECONDS, _DETECTION_TIMEOUTS * timeout_seconds)
     return detection_seconds + spec.run_policy.node_lost_grace_seconds
 
 
 def link_wire(spec: JobSpec) -> WireSpec:
-    """Return the settings for the aggregator's end of a shard's connection, which outlasts that wait."""
+    """Return the network settings for the aggregator's socket to the shards.
+
+    Their timeout is raised, so that TCP keeps a connection open for as long as the aggregator may wait for a
+    silent shard.
+    """
     return spec.aggregation.wire.model_copy(update={"timeout_seconds": last_copy_seconds(spec)})
 
 
 @dataclass(eq=False, slots=True)
 class ShardLink:
-    """The connection of one shard replica."""
+    """The aggregator's connection to one parameter server shard, and what it knows of that shard's state."""
 
     route: bytes
     hello: shard.ShardHello
@@ -63,35 +76,37 @@ class ShardLink:
     stalled_seconds: float = 0.0
     progress: int = -1
     leaving_since: float | None = None
-    """When it reported a SIGTERM."""
+    """The monotonic time at which the shard reported that it had received SIGTERM; None if it has not."""
     write_failed: bool = False
-    """It could not write its file of a checkpoint."""
+    """Whether the shard could not write its file of a checkpoint."""
     used: bool = False
-    """It holds or has held an up-to-date copy of a part."""
+    """Whether the shard holds or has held an up-to-date copy of some part of the parameters."""
     slow: bool = False
-    """It has handed its part over because it delayed the iterations."""
+    """Whether the shard has handed its part of the parameters to another shard, because it delayed the
+    iterations."""
     retry_at: float = 0.0
-    """It could not follow a primary, and gets no new copy before this time."""
+    """The monotonic time before which the shard is not made a mirror again, because it has failed to receive
+    a primary shard's updates."""
     lost: str = ""
-    """Why it is lost; empty while it is connected."""
+    """Why the shard is lost; empty while it is connected."""
 
     @property
     def id(self) -> DesiredShard:
-        """Its index and attempt."""
+        """The shard's identity: its index, and its attempt number, which each replacement raises."""
         return DesiredShard(self.hello.index, self.hello.attempt)
 
     @property
     def name(self) -> str:
-        """Its name in logs and messages."""
+        """The shard's name in logs and messages."""
         return f"shard {self.hello.index} (attempt {self.hello.attempt})"
 
 
 class ShardLost(Exception):  # noqa: N818 -- a state, not a fault
-    """The last copy of a part is gone."""
+    """Raised when the only up-to-date copy of a part of the parameters is lost with its shard."""
 
 
 class PendingReply:
-    """A request's reply, once it has arrived."""
+    """A request that was sent to a shard; `result` holds the reply and its payload once they arrive."""
 
     def __init__(self, link: ShardLink) -> None:
         self.link = link
@@ -99,10 +114,14 @@ class PendingReply:
 
 
 class ShardLinks:
-    """All connected shards. Sending never raises, but marks the link as lost.
+    """The aggregator's connections to all of its shards.
 
-    A shard that is silent for a timeout is lost, unless training waits for a silent last copy. All shards
-    are then kept, because the aggregator itself may be cut off.
+    The service creates it, and only the event loop's thread uses it. A shard receives commands and messages
+    in the order in which they were given, although commands are sent in batches. Sending never raises, but
+    marks the shard as lost.
+
+    A shard is also lost after `wire.timeoutSeconds` of silence. But while a silent shard holds the only copy
+    of some parameters, all shards get a longer timeout, because the aggregator itself may be cut off.
     """
 
     def __init__(
@@ -111,14 +130,18 @@ class ShardLinks:
         self.socket = link.socket
         self.count = spec.aggregation.shard_replicas
         self.is_auto = is_auto
-        """Whether `count` comes from `shards: Auto`, and so takes no account of the model's size."""
+        """Whether the number of shards was chosen by `shards: Auto`, and so takes no account of the model's
+        size."""
         self.lost: dict[DesiredShard, ShardLink] = {}
-        """The desired shards that have lost their connection."""
+        """The links of the shards that have lost their connection to the aggregator, but still belong to the
+        job. They are keyed by the shard's index and its attempt number, which each replacement raises."""
         self.on_report: Callable[[ShardLink, shard.Report | shard.MirrorReport], None] = lambda *_: None
         self.awaited: Callable[[], list[ShardLink]] = list
-        """Returns the suspected shards whose parts no responsive shard can take over."""
+        """Returns the unresponsive shards that training must wait for, because no responsive shard has a copy
+        of their parameters."""
         self.on_long_wait: Callable[[], None] = lambda: None
-        """Called again and again if a wait for a reply keeps the event loop from running during a silence."""
+        """Called repeatedly while the event loop is blocked waiting for a silent shard, so that the status
+        can still be published."""
         self.silence: ShardSilence | None = None
         self._first_silent: tuple[tuple[int, int], ...] = ()
         self._link = link
@@ -128,7 +151,9 @@ class ShardLinks:
         self._suspect_after = min(missed_seconds, self._wire.timeout_seconds)
         self._last_copy_seconds = last_copy_seconds(spec)
         self._keeps_all_until = 0.0
-        """On the clock of `_timer`. After an outage, TCP resumes each connection at another time."""
+        """The time, on the clock of `_timer`, until which silent shards get the long timeout instead of the
+        normal one. It extends past a network outage, because TCP resumes each connection at a different
+        time."""
         self._desired: frozenset[DesiredShard] = frozenset()
         self._admitted: dict[bytes, ShardLink] = {}
         self._commands: deque[shard.Command] = deque()
@@ -140,30 +165,39 @@ class ShardLinks:
 
     @property
     def connected(self) -> list[ShardLink]:
-        """All admitted shards."""
+        """The links of all shards that the aggregator has admitted, and has not lost or dismissed since."""
         return list(self._admitted.values())
 
     def is_suspected(self, link: ShardLink) -> bool:
-        """Whether a shard is lost or has missed two heartbeats."""
+        """Whether a shard is lost or has missed two heartbeats.
+
+        The silence that counts as such is at least 1 s, unless `wire.timeoutSeconds` is shorter.
+        """
         return bool(link.lost) or link.silent_seconds > self._suspect_after
 
     def is_responsive(self, link: ShardLink) -> bool:
-        """Whether a shard has missed no heartbeat. If none is, the aggregator's own link may be at fault."""
+        """Whether a shard is connected and has missed no heartbeat.
+
+        If no shard is responsive, the aggregator's own network may be at fault.
+        """
         return not link.lost and link.silent_seconds <= self._suspect_after / 2
 
     def shorten_wait(self, seconds: float) -> None:
-        """From now on, give up a silent last copy this long after its timeout, at the latest."""
+        """Wait at most `seconds` beyond the normal timeout for a silent shard that has no mirror."""
         self._last_copy_seconds = min(self._last_copy_seconds, self._wire.timeout_seconds + seconds)
 
     def available(self) -> dict[int, ShardLink]:
-        """Return the highest attempt of each index that is neither suspected nor terminating."""
+        """Map each shard index to its newest connected shard that is neither unresponsive nor terminating.
+
+        An index without such a shard is left out.
+        """
         usable = (
             link for link in self.connected if link.leaving_since is None and not self.is_suspected(link)
         )
         return {link.hello.index: link for link in sorted(usable, key=lambda link: link.hello.attempt)}
 
     def set_desired(self, shards: Iterable[DesiredShard]) -> None:
-        """Admit only these shards from now on, and dismiss the others."""
+        """Let only these shards connect to the aggregator from now on, and tell all others to exit."""
         self._desired = frozenset(shards)
         self.lost = {key: link for key, link in self.lost.items() if key in self._desired}
         for link in self.connected:
@@ -173,7 +207,7 @@ class ShardLinks:
                 self.dismiss(link, Leave("fenced", "the job no longer needs this replica of the shard"))
 
     def dismiss(self, link: ShardLink, leave: Leave) -> None:
-        """Tell a shard to exit."""
+        """Send a shard the message `leave`, which tells it to exit, and forget its connection."""
         self.send(link, leave)
         self.lose(link, leave.detail or "the aggregator told it to exit")
         self.lost.pop(link.id, None)
@@ -185,18 +219,21 @@ class ShardLinks:
             self.dismiss(link, leave)
 
     def lose(self, link: ShardLink, why: str) -> None:
-        """Forget a shard's connection; its later messages are refused."""
+        """Mark a shard as lost for the reason `why`; the aggregator refuses its later messages."""
         link.lost = link.lost or why
         if self._admitted.pop(link.route, None) is not None:
             self.lost[link.id] = link
 
     def command(self, command: shard.Command, *, urgent: bool = True) -> None:
-        """Queue a command for all shards. One that is not `urgent` waits for the next batch."""
+        """Queue a command for all shards; the queue is later sent as one message.
+
+        An `urgent` command makes the next `flush_urgent` send it. Others wait until it is sent anyway.
+        """
         self._commands.append(command)
         self._urgent = self._urgent or urgent
 
     def flush_urgent(self) -> None:
-        """Send the queued commands if a worker waits for any of them."""
+        """Send the shards their queued commands if any of them is urgent, because a worker waits for it."""
         if self._urgent:
             self.flush()
 
@@ -216,7 +253,10 @@ class ShardLinks:
         self._send_frames(link, encode(message, payload))
 
     def ask(self, link: ShardLink, part: int, question: shard.Question) -> PendingReply:
-        """Send a request. Its reply is discarded unless the result is kept."""
+        """Send a shard a request about one part of the parameters; return the object that gets the reply.
+
+        The reply is discarded unless the caller keeps a reference to that object.
+        """
         number = next(self._numbers)
         pending = PendingReply(link)
         self._pending[number] = pending
@@ -231,7 +271,7 @@ class ShardLinks:
             self.on_long_wait()
 
     def receive(self) -> None:
-        """Handle every waiting message."""
+        """Handle every message from the shards that has already arrived, without blocking."""
         while (received := self._link.receive()) is not None:
             route, frames = received
             was_admitted = route in self._admitted
@@ -244,7 +284,7 @@ class ShardLinks:
                 self._link.limiter.count_message(frames[0], joined=route in self._admitted)
 
     def check(self) -> None:
-        """Find silent and hanging shards; call it after `receive`."""
+        """Mark shards that have been silent or hanging for too long as lost; call it after `receive`."""
         now = time.monotonic()
         if now - self._timer.checked_at < _POLL_MS / 1000:
             return
@@ -262,7 +302,11 @@ class ShardLinks:
             self.flush()
 
     def _record_silence(self, awaited_seconds: float) -> None:
-        """Begin, continue or end `silence`, given for how long a last copy has been silent."""
+        """Update `silence`, the status entry that says that training is waiting for silent shards.
+
+        `awaited_seconds` is the longest silence of a shard that no other can take over from, or 0. The entry
+        is active while that exceeds the timeout.
+        """
         latest = self.silence
         is_ongoing = latest is not None and not latest.has_ended
         if awaited_seconds <= self._wire.timeout_seconds:

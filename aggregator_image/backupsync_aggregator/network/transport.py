@@ -38,7 +38,8 @@ _LINGER_MS: Final = 2000
 _KEEPALIVES: Final = 8
 """Unanswered keepalive probes after which a connection is closed."""
 _MAX_THREADS = 8
-"""Enough for 100 Gbit/s; each thread uses file descriptors."""
+"""The most ZeroMQ I/O threads for one socket. This many are enough for 100 Gbit/s, and each uses file
+descriptors."""
 Section = Literal["moving", "frozen", "ema"]
 
 
@@ -51,10 +52,14 @@ class CannotBind(BackupSyncError):  # noqa: N818 -- what happened
 
 
 class Link:
-    """A bound ROUTER socket that assigns the routing ids itself."""
+    """A listening ZeroMQ ROUTER socket that counts its traffic, and never blocks on a peer."""
 
     def __init__(self, endpoint: str, wire: WireSpec, curve_secret: bytes | None, threads: int = 1) -> None:
-        """`threads` is the number of ZeroMQ I/O threads."""
+        """Create a ZeroMQ ROUTER socket that listens on `endpoint`, with this many I/O `threads` (at most 8).
+
+        `wire` gives the timeout and the message size limit. With a `curve_secret`, the socket's secret key,
+        the traffic is encrypted with CURVE. Raises CannotBind.
+        """
         self.received_bytes = 0
         self.sent_bytes = 0
         self._context = zmq.Context(min(threads, _MAX_THREADS))
@@ -73,7 +78,10 @@ class Link:
         return self.socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def receive(self) -> tuple[bytes, list[zmq.Frame]] | None:
-        """Return (route, frames) of the next message, or None if there is none. Extra frames are dropped."""
+        """Return the sender's ZeroMQ routing id and the frames of the next message; None if none is queued.
+
+        Frames after the third are dropped.
+        """
         try:
             route = self.socket.recv(zmq.DONTWAIT)
         except zmq.Again:
@@ -89,7 +97,10 @@ class Link:
         return route, frames
 
     def send(self, route: bytes, frames: Sequence[Part]) -> None:
-        """Queue one message without copying large parts. Raises PeerUnreachable, and then queues nothing."""
+        """Queue one message for the peer with the ZeroMQ routing id `route`, without copying large parts.
+
+        Raises PeerUnreachable, and then queues nothing.
+        """
         try:
             send_frames(self.socket, [route, *frames])
         except zmq.Again:
@@ -202,7 +213,7 @@ class Sender:
         self.send_frames(peer, encode(message))
 
     def forget_version(self, section: Section) -> None:
-        """Release the cached frames of a section."""
+        """Drop the cached messages with the trainable ("moving"), frozen or EMA parameters, to free them."""
         self._version.pop(section, None)
 
     def send_section(self, peer: Peer, section: Section, iteration: int, data: memoryview) -> None:
@@ -215,7 +226,10 @@ class Sender:
             self.send_frames(peer, frames)
 
     def send_weights(self, route: bytes, header: WeightsHeader, tensors: Sequence[memoryview]) -> None:
-        """Send the starting weights to a peer that has not joined, without copying them."""
+        """Send the weights that training starts from to a peer that has not joined yet, without a copy.
+
+        `route` is the peer's ZeroMQ routing id. Nothing is raised if the peer is unreachable.
+        """
         with suppress(PeerUnreachable):  # the peer will ask again
             self._link.send(route, encode(header))
             for index, data in enumerate(tensors):
@@ -224,12 +238,12 @@ class Sender:
                     self._link.send(route, [*encode(WeightsChunk(index, offset)), payload])
 
     def refuse(self, route: bytes, refused: Refused) -> None:
-        """Send a refusal, unless the peer is already gone."""
+        """Tell the peer with the ZeroMQ routing id `route` that its message was refused, if reachable."""
         with suppress(PeerUnreachable):
             self._link.send(route, encode(refused))
 
     def lose(self, peer: Peer, detail: str) -> None:
-        """Mark the peer as lost; nothing more is sent to it."""
+        """Mark the peer as lost for the reason `detail`; nothing more is sent to it."""
         if not peer.lost:
             peer.lost = True
             self.lost.append((peer, detail))
@@ -258,7 +272,7 @@ def section_messages(
 
 
 def section_chunks(data: memoryview, chunk_bytes: int, order: ParameterOrder | None) -> Sequence[SentChunk]:
-    """Return the chunks of a section, in the order in which they are sent."""
+    """Cut parameter bytes into chunks, sorted by the `order` in which a worker needs them, if given."""
     total = len(data)
     wanted = order.offsets if order is not None and order.total == total else ()
     cuts = sorted({0, total, *(offset for offset in wanted if offset < total)})
@@ -277,7 +291,12 @@ def delta_messages(
     versions: Sequence[Sequence[SentChunk]],
     order: ParameterOrder | None = None,
 ) -> list[list[Part]]:
-    """Encode consecutive compressed versions of the `moving` section, of which the last is `iteration`."""
+    """Encode the compressed updates that bring a worker's parameters up to `iteration`.
+
+    `versions` holds the chunks for consecutive iterations, and `total` is the parameters' uncompressed size
+    in bytes. Returns each message's frames, with each iteration's chunks in the `order` in which the worker
+    needs them, if given.
+    """
     return [
         message
         for number, version in enumerate(versions, iteration - len(versions) + 1)
@@ -290,7 +309,11 @@ def delta_messages(
 def chunk_message(
     header: Parameters, index: int, chunk: SentChunk, order: ParameterOrder | None
 ) -> list[Part]:
-    """Encode the chunk that is sent as number `index`."""
+    """Return the frames of the message for one chunk of the parameters: a copy of `header`, and the data.
+
+    `index` is the chunk's position in the sending order. It is sent only if the worker has asked for an
+    `order`.
+    """
     message = structs.replace(header, offset=chunk.offset, form=chunk.form, index=index if order else UNSET)
     return [*encode(message), zmq.Frame(chunk.data)]
 
@@ -302,7 +325,11 @@ def _encode(
 
 
 def _in_order(pieces: Sequence[SentChunk], total: int, order: ParameterOrder | None) -> Sequence[SentChunk]:
-    """Sort consecutive chunks so that each comes as early as any range that it overlaps."""
+    """Return the chunks of the parameters, sorted into the `order` in which a worker needs their byte ranges.
+
+    A chunk that overlaps several ranges is sent with the earliest of them. `total` is the parameters' size in
+    bytes. If `order` is None or was made for another size, the chunks stay as they are.
+    """
     if order is None or order.total != total:
         return pieces
     turn = {0: 0} | {offset: index for index, offset in enumerate(order.offsets)}

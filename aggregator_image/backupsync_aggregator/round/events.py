@@ -11,7 +11,8 @@ from backupsync.control_api import MemberId as MemberId  # noqa: PLC0414 -- most
 from backupsync.wire.messages import Commit, DataShard, Mobility, Timing, is_exception_reason
 
 DISCONNECTED: Final = "disconnected: "
-"""Starts the detail of `MemberLeft` if the worker said goodbye. Its own reason follows."""
+"""The prefix of `MemberLeft.detail` if the worker announced that it leaves, instead of timing out. The
+worker's own reason follows it."""
 
 
 def is_exception(detail: str) -> bool:
@@ -21,7 +22,10 @@ def is_exception(detail: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class DesiredState:
-    """A new desired state; it takes effect between iterations."""
+    """The operator or the local runner has said which workers the job should have, or that it should stop.
+
+    A change of N or b takes effect between iterations.
+    """
 
     members: tuple[DesiredMember, ...]
     workers: int
@@ -29,16 +33,23 @@ class DesiredState:
     suspend: bool = False
     stop: bool = False
     restart: tuple[MemberId, ...] = ()
-    """Workers that should restart in place; listed until their start count has risen."""
+    """The workers that should restart their process in place. Each stays listed until it has rejoined with a
+    higher restart count."""
     waiting: bool = False
-    """Whether the missing workers cannot start yet; the backend has its own deadline for that."""
+    """Whether the operator or `backupsync run` reports that the job's missing workers cannot start yet. The
+    aggregator then pauses its own deadline for those workers, because the reporter enforces one."""
     suspend_grace_seconds: float | None = None
-    """Replaces the spec's value, after an edit."""
+    """How long a job that is being suspended waits for its current iteration to complete. It overrides
+    `runPolicy.suspendGraceSeconds` in the aggregator's copy of the manifest, which an edit may have outdated.
+    None means that the copy applies."""
 
 
 @dataclass(frozen=True, slots=True)
 class SplitChosen:
-    """The backup advisor chose another N for the same N + b; it applies until the job is rescaled."""
+    """The automatic choice of backup workers has picked another N, the number of gradients per update.
+
+    `workers` is the new N, and `machines` the unchanged N + b. The choice applies until the job is rescaled.
+    """
 
     workers: int
     machines: int
@@ -51,9 +62,10 @@ class MemberJoined:
     member: MemberId
     start: int
     lost_shard: bool = False
-    """Only its connections to the shards are new, so its mini-batch is not suspected of crashing it."""
+    """Whether the worker rejoins only because it lost its connection to a parameter shard. It has not
+    crashed, so its mini-batch is not suspected of causing a crash."""
     takes_shares: bool = False
-    """Whether it can accumulate several batches into one gradient, which an older worker cannot."""
+    """Whether the worker can accumulate several batches into one gradient, which an older worker cannot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,25 +78,36 @@ class MemberLeft:
 
 @dataclass(frozen=True, slots=True)
 class MemberReady:
-    """A worker can compute; `holds` is the iteration of the parameters it has, or -1."""
+    """A worker is ready for a mini-batch.
+
+    `holds` is the iteration of the parameters that it already has, or -1 if it has none.
+    """
 
     member: MemberId
     holds: int
     batches_per_epoch: int | None = None
-    """Mini-batches in one epoch of its dataset, if known."""
+    """Mini-batches in one epoch of the worker's dataset, if known."""
     dataset_length: int | UnsetType | None = UNSET
-    """The examples in its dataset; None for a stream, and UNSET if it has none or is too old to say."""
+    """The number of examples in the worker's dataset. None for a stream; UNSET if the worker has no dataset,
+    or its version does not report this."""
     reads_own_shard: bool = False
-    """Its stream has a `shard` method."""
+    """Whether the worker's streamed dataset has a `shard` method, so that each worker reads only its own part
+    of the data."""
     is_implied: bool = False
-    """It comes with a COMMIT, which says nothing about the dataset."""
+    """Whether the worker's readiness was implied by a finished gradient instead of a READY message. The event
+    then says nothing about the dataset."""
     mobility: Mobility | None = None
-    """With `reads_own_shard`, whether it can also read other data shards; None if it is too old to say."""
+    """For a sharded stream, whether the worker can take over the data shards of others, or why it cannot.
+    None if its version does not report this."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """A worker has loaded a mini-batch of `size` elements, or expects to finish in `remaining` seconds."""
+    """A worker reports on its current step, so that `adaptiveWait` can decide whether to wait for it.
+
+    If `remaining` is None, it has loaded a mini-batch of `size` tensor elements. Otherwise it expects to
+    finish in `remaining` seconds.
+    """
 
     member: MemberId
     iteration: int
@@ -95,7 +118,10 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class CatchingUp:
-    """A worker has read its stream up to mini-batch `position`, and needs mini-batch `target`."""
+    """A worker is skipping ahead in a streamed dataset to reach its assigned mini-batch.
+
+    It has come to mini-batch `position`, and needs mini-batch `target`.
+    """
 
     member: MemberId
     position: int
@@ -104,19 +130,26 @@ class CatchingUp:
 
 @dataclass(frozen=True, slots=True)
 class StreamStateTaken:
-    """A worker has sent a state from which mini-batch `first` of the stream, or of its shard, can be read."""
+    """A worker has sent a `state_dict` of its streamed dataset, or of one data shard of it.
+
+    Mini-batch `first` and all later ones can be read from that state.
+    """
 
     member: MemberId
     first: int
     data: bytes
     is_shard: bool = False
     shard: DataShard | None = None
-    """With `is_shard`, which data shard; None for the one with the index of the worker's rank."""
+    """The data shard (part of the stream) that the `state_dict` belongs to, if `is_shard` is set. None then
+    means the data shard whose index is the worker's rank."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardRestored:
-    """A worker has restored a data shard, and has seen whether it continues with the same examples."""
+    """A worker has loaded the saved state of a data shard, which is one part of a streamed dataset.
+
+    `is_exact` says whether the data shard then continued with the same examples.
+    """
 
     member: MemberId
     shard: DataShard
@@ -125,7 +158,12 @@ class ShardRestored:
 
 @dataclass(frozen=True, slots=True)
 class ShardRead:
-    """A worker that counts its own mini-batches has read the one before `position` for `ticket`."""
+    """A worker has reported how far it has read its data shard, which is its part of a streamed dataset.
+
+    If the gradient of the job's mini-batch `ticket` is applied, the data shard continues at its own
+    mini-batch `position`. The report is needed if the aggregator did not say which one to read, as for a
+    worker of an older version.
+    """
 
     member: MemberId
     ticket: int
@@ -134,29 +172,39 @@ class ShardRead:
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """A worker committed a gradient, and the parameter store has checked it."""
+    """A worker has finished sending a gradient, and the parameter store has checked it."""
 
     member: MemberId
     commit: Commit
     whole: bool
-    """Whether every chunk has arrived."""
+    """Whether every chunk of the gradient has arrived."""
     finite: bool
-    """Whether neither the worker nor the store found NaN or infinity."""
+    """Whether the gradient is free of NaN and infinity, according to both its worker and the parameter
+    server."""
 
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """The answer to `Prepare`. The update can be applied unless a failover has left gradients incomplete."""
+    """The parameter shards have averaged an update's gradients, but have not run the optimizer step yet.
+
+    This answers the aggregator's `Prepare` request. The update can be applied, unless the failover of a shard
+    has left gradients incomplete.
+    """
 
     incomplete: frozenset[MemberId] = frozenset()
-    """The workers with such a gradient. If one has sent several, none of them counts."""
+    """The workers whose accepted gradient lost a part when a parameter shard failed over. If such a worker
+    has sent several gradients, none of them counts."""
     resending: frozenset[MemberId] = frozenset()
-    """The workers that have been asked to send the missing part again."""
+    """The workers that have been asked to send again the part of their gradient that was lost with a
+    parameter shard."""
 
 
 @dataclass(frozen=True, slots=True)
 class GradientResent:
-    """A gradient that a failover had left incomplete is complete again, or late."""
+    """A worker has sent a new shard the part of its gradient that was lost in a failover.
+
+    The gradient is then complete again, unless its iteration has ended meanwhile.
+    """
 
     member: MemberId
     finite: bool = True
@@ -164,22 +212,23 @@ class GradientResent:
 
 @dataclass(frozen=True, slots=True)
 class BatchAbandoned:
-    """A worker abandoned a stale or unreadable mini-batch."""
+    """A worker has ended its step without a gradient, as when it was late or could not read its data."""
 
     member: MemberId
     iteration: int
     ticket: int
     timing: Timing | None = None
-    """The time spent on it, by the worker's clock."""
+    """The time that the worker spent on the abandoned mini-batch, by its own clock; None if unknown."""
     unreadable: str = ""
-    """The dataset's error, if that was the cause."""
+    """The dataset's error if the mini-batch could not be read, or `SKIPPED_BATCH` if the program's `loss`
+    returned None. Empty if the mini-batch was abandoned for another reason."""
     repeat: bool = False
-    """Whether the worker asks for the same ticket again."""
+    """Whether the worker asks to be assigned the abandoned mini-batch again."""
 
 
 @dataclass(frozen=True, slots=True)
 class DataExhausted:
-    """A worker has no mini-batch for this ticket or any later one."""
+    """A worker's data has ended: it has no mini-batch with the index `ticket`, or any later one."""
 
     member: MemberId
     iteration: int
@@ -198,7 +247,8 @@ class EvaluationDone:
     not_finite: tuple[str, ...] = ()
     """Names of the returned metrics that were NaN or infinite; not included in `metrics`."""
     invalid: str | None = None
-    """Why a metric that `stopWhen` or `checkpoint.best` needs is not a number, although others are."""
+    """An error message if the evaluation returned usable metrics, but one that `stopWhen` or
+    `checkpoint.best` needs is not a number; otherwise None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,14 +271,17 @@ class ProgramWarning:
 
 @dataclass(frozen=True, slots=True)
 class DataLength:
-    """The number of mini-batches in one epoch; None if the data has no length."""
+    """The job has learned its number of mini-batches per epoch, which is None if the data has no length."""
 
     batches_per_epoch: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class ChiefJoined:
-    """The chief has begun to send its parameters; the job continues from its iteration."""
+    """The chief, which runs the script's optimizer, has connected and begun to send its parameters.
+
+    The job continues from the chief's iteration and position in the data.
+    """
 
     iteration: int
     examples: int
@@ -238,25 +291,28 @@ class ChiefJoined:
 
 @dataclass(frozen=True, slots=True)
 class ParametersPublished:
-    """The chief's parameters for the current iteration are complete."""
+    """The chief, which runs the script's optimizer, has sent all parameters for the current iteration."""
 
     batches_per_epoch: int | None = None
     whole_passes: bool = False
-    """Whether a step ends with the last ticket of a pass. False for an older chief."""
+    """Whether an update ends at the last mini-batch of each pass over the script's data loader, even with
+    fewer than N gradients. False if the chief, the copy of the script that runs the optimizer, uses an older
+    version of BackupSync."""
     restart_at: int | None = None
-    """The next ticket, if the script has left the unfinished ones behind."""
+    """If the user's script has begun a new pass over its data, the index of that pass's first mini-batch. The
+    aggregator continues there, and forgets the unfinished mini-batches. None within a pass."""
 
 
 @dataclass(frozen=True, slots=True)
 class TotalSteps:
-    """The chief has reported the step at which its script will stop."""
+    """The chief, which runs the script's optimizer, has reported the step at which the script will stop."""
 
     steps: int
 
 
 @dataclass(frozen=True, slots=True)
 class ChiefFinished:
-    """The chief's script has ended without an error."""
+    """The script has ended without an error in the chief, the process that runs its optimizer."""
 
 
 @dataclass(frozen=True, slots=True)

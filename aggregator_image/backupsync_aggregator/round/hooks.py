@@ -16,27 +16,37 @@ from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerS
 
 
 def before_offers(state: State) -> None:
-    """Let a due evaluation take an idle worker, before the idle workers get tickets."""
+    """Start an evaluation on an idle worker if one is due, before idle workers are given mini-batches."""
     if evaluation_scheduler.may_start(state):
         evaluation_scheduler.start(state)
 
 
 def allow_start(state: State, worker: WorkerState) -> bool:
-    """Whether no feature keeps an idle worker from computing."""
+    """Whether an idle worker may start a mini-batch now, as far as the optional features are concerned.
+
+    It may not if the update is about to complete, or is an epoch's short last one and has enough workers.
+    """
     return chief.needs_another_rank(state, worker) and not adaptive_wait.is_too_late_to_start(state)
 
 
 def on_commit(
     state: State, worker: WorkerState, assignment: Assignment, commit: Commit, *, late: bool
 ) -> None:
-    """Time a gradient that has arrived during training, whatever its outcome."""
+    """Tell the optional features that a worker's gradient has arrived, whether or not it is accepted.
+
+    They record the worker's step time, and which data shards of a stream it has open. `commit` is the message
+    that completes the gradient, and `late` says that the gradient is too old for the current update.
+    """
     adaptive_wait.note_answer(state, worker, assignment)
     batch_sizes.measure(state, worker, assignment, commit, late=late)
     shard_reports.on_commit(state, worker, assignment, commit)
 
 
 def on_accept(state: State, worker: WorkerState, assignment: Assignment) -> None:
-    """Note the examples and the batch size of a gradient that has become part of the update."""
+    """Tell the optional features that a worker's gradient has become part of the update.
+
+    They note that its batch size works and, if workers are missing, which of the update's examples are done.
+    """
     if assignment.share is not None:
         redistribution.on_accepted(state, worker, assignment.share)
     if assignment.unusual_share is None:
@@ -44,7 +54,10 @@ def on_accept(state: State, worker: WorkerState, assignment: Assignment) -> None
 
 
 def after_update(state: State, loss: float | None) -> None:
-    """Tell the features of an update with this mean loss, while `state.current` still describes it."""
+    """Tell the optional features, such as data shards and `adaptiveWait`, that an update is complete.
+
+    `loss` is its mean loss. Call it before `state.current` is replaced for the next iteration.
+    """
     chief.await_step(state, loss)
     data_shards.note_update(state)
     adaptive_wait.note_late_workers(state)  # first, as it must see whether the iteration was redistributed
@@ -52,25 +65,32 @@ def after_update(state: State, loss: float | None) -> None:
 
 
 def before_iteration(state: State) -> None:
-    """Choose the batch sizes and the data shards' readers, and request an evaluation if one is due."""
+    """Let the optional features prepare an iteration.
+
+    They choose each worker's batch size and who reads which part of a stream, and request an evaluation if
+    one is due.
+    """
     batch_sizes.rebalance(state)
     data_shards.before_iteration(state)
     evaluation_scheduler.request_if_due(state)
 
 
 def before_suspension(state: State) -> None:
-    """Request an evaluation that the last update has made due, so that the resumed job runs it."""
+    """Before the job is suspended, request any evaluation that is due, so that it runs after the resume."""
     evaluation_scheduler.request_if_due(state)
 
 
 def on_worker_left(state: State, worker: WorkerState) -> None:
-    """Tell the features that a worker was lost or dismissed, while it still has its assignment."""
+    """Tell the optional features that a worker was lost or dismissed.
+
+    Call it before the worker's mini-batch is released for another worker to compute.
+    """
     streams.end_catching_up(state, worker.member)
     shard_reports.forget(state, worker)
     redistribution.forget(state, worker)
 
 
 def on_tick(state: State, silent: frozenset[MemberId]) -> None:
-    """Tell the features that time has passed, and which workers have missed their heartbeats."""
+    """Tell the optional features that time has passed, and which workers have missed their heartbeats."""
     adaptive_wait.note_silent(state, silent)
     redistribution.note_silent(state, silent)

@@ -22,7 +22,10 @@ from backupsync_aggregator.store.factory import AnyChiefStore
 
 
 class ChiefService(Service):
-    """Continues from the chief's step and parameters."""
+    """The aggregator of a job in which a chief process runs the user's script with its own optimizer.
+
+    It only averages the gradients, and continues from the step and the parameters that the chief sends.
+    """
 
     _script_reports = ChiefScriptReports
 
@@ -66,7 +69,11 @@ class ChiefService(Service):
         return DataPosition(self._round.examples, self._round.next_ticket, self._round.returned)
 
     def _follow_chief(self, iteration: int, position: DataPosition) -> None:
-        """Continue at the chief's step. After a suspension, the stored position is better than its guess."""
+        """Continue at the step and the data position that the chief, which runs the optimizer, has sent.
+
+        If the chief has only estimated the position, and the aggregator has saved one for that step, as after
+        a suspension, the saved one is used.
+        """
         if iteration and self._follows_aggregator:  # that one would have stored a keyed order
             self._order.use_list_unless_fixed()
         if position.estimated and iteration == self._round.iteration:

@@ -67,7 +67,8 @@ class ManifestService(Service):
             evaluations = replace(evaluations, due=True, earlier=None)
         progress["evaluations"] = msgspec.to_builtins(evaluations)
         self._unwritten_best: Best | None = None
-        """The score of the checkpoint's own parameters, if they are a best model that was not written."""
+        """The evaluation score of the parameters in the checkpoint that the job resumes from, if they were
+        the best so far but have not been saved as the best model; else None."""
         super().__init__(launch, spec, claim.directory, progress, memory, self._source, self._begin)
         if isinstance(claim.directory, CheckpointDirectory):
             field = launch.storage_field or None
@@ -98,7 +99,7 @@ class ManifestService(Service):
         )
 
     def _begin(self, initial: ReceivedState) -> None:
-        """Start training with a worker's initial state."""
+        """Start training once the first worker has sent its model's initial parameters."""
         if self._unmigrated is None:
             store = self._create_store(initial)
         else:
@@ -107,7 +108,10 @@ class ManifestService(Service):
         self._handshake.enter_all()
 
     def _migrate(self, store: InProcessStore, initial: ReceivedState) -> Store:
-        """Rename the tensors of a first-version checkpoint, which needs the whole model in this process."""
+        """Give the tensors from a checkpoint in the oldest format the names that a worker's model has.
+
+        This needs the whole model in this process.
+        """
         warning = store.migrate_names(initial.state, self._clock.now())
         self._unmigrated = None
         if warning is not None:
@@ -115,7 +119,10 @@ class ManifestService(Service):
         return self._stores.from_migrated(store)
 
     def _create_store(self, initial: ReceivedState) -> Store:
-        """Create a new job's store, and write checkpoint 0 before iteration 0."""
+        """Create a new job's `Store`, which holds and updates the parameters, and write checkpoint 0.
+
+        It starts from the first worker's model, `initial`, and from the weights in `checkpoint.from`, if any.
+        """
         store = self._stores.from_worker(initial.state)
         self._initial_digest = initial.digest
         self._batches_per_epoch = initial.batches_per_epoch
@@ -142,7 +149,11 @@ class ManifestService(Service):
         return store
 
     def _check_volume(self, store: Store, starting_weights: int = 0) -> None:
-        """Warn if the volume is too small. Raises CannotWrite if not even the models fit."""
+        """Warn if the checkpoint volume is too small for the job's checkpoints and models.
+
+        Raises CannotWrite if not even the model files fit. `starting_weights` is the size in bytes of a file
+        of initial weights that is about to be written.
+        """
         if self._saver.volume is not None:
             try:
                 self._saver.volume.check(store.parameters.schema, starting_weights)
@@ -150,7 +161,7 @@ class ManifestService(Service):
                 raise CannotWrite(str(error)) from error
 
     def _write_first_files(self, store: Store) -> None:
-        """Write the starting weights and checkpoint 0. Raises CannotWrite."""
+        """Write the weights that training starts from, and checkpoint 0. Raises CannotWrite."""
         volume = self._saver.volume
         try:
             with self._mailbox.writing():
@@ -219,7 +230,11 @@ class ManifestService(Service):
 
 
 def _with_batching(progress: dict[str, Any], launch: AggregatorLaunch, spec: JobSpec) -> dict[str, Any]:
-    """Add the batching to the progress of an older checkpoint. Raises BackupSyncError."""
+    """Return a checkpoint's `progress` data with the batch size in which it counts its mini-batches.
+
+    That goes under the key "batching". An older checkpoint lacks it, so it is reconstructed. Raises
+    BackupSyncError.
+    """
     header = earlier_header(launch)
     first_batch_size = (
         None if header is None else header.manifest.get("spec", {}).get("training", {}).get("batchSize")
@@ -230,7 +245,11 @@ def _with_batching(progress: dict[str, Any], launch: AggregatorLaunch, spec: Job
 def _load_earlier_model(
     iteration: int | None, loaded: LoadedCheckpoint | None, spec: JobSpec, claim: Claim
 ) -> dict[str, torch.Tensor] | None:
-    """Load the parameters that were being evaluated at the checkpoint, if they may be the best model."""
+    """Load the state dict of `iteration`, whose evaluation was running when checkpoint `loaded` was written.
+
+    It may yet become the best model. Return None if the checkpoint directory in `claim` has no such state
+    dict, or the job has no `checkpoint.best`.
+    """
     if iteration is None or loaded is None or claim.directory is None or spec.checkpoint.best is None:
         return None
     return EvaluatedModelFile(claim.directory).load(iteration, loaded.model_state.schema)
@@ -276,10 +295,11 @@ def _load_newest(
 
 
 def _must_resume(launch: AggregatorLaunch, *, followed: bool) -> bool:
-    """Whether starting from 0 would lose the progress of an earlier aggregator.
+    """Whether this aggregator needs a checkpoint, because an earlier one may have made progress.
 
-    The backend may know that training has started. Otherwise an earlier claim shows that this is the right
-    directory, and that checkpoint 0 was never written.
+    The operator or `backupsync run` may have said whether training has started. If not, a restarted
+    aggregator assumes so, unless `followed` says that an earlier aggregator has used this same checkpoint
+    directory. An empty directory then shows that not even checkpoint 0 was written.
     """
     if launch.epoch <= 1:
         return False
@@ -287,7 +307,7 @@ def _must_resume(launch: AggregatorLaunch, *, followed: bool) -> bool:
 
 
 def _skipped(loaded: LoadedCheckpoint, at: float) -> Noticed:
-    """Return the warning that the job resumed from an older checkpoint than its newest."""
+    """Return the warning, with timestamp `at`, that the job resumed from a checkpoint before its newest."""
     return Noticed(
         at=at,
         iteration=loaded.iteration,

@@ -17,7 +17,11 @@ from backupsync_aggregator.tensors.published_model import PublishedModel
 
 
 class ChiefShardState:
-    """Averages one part of the gradients, and holds what the chief returns for it."""
+    """A shard's slice of the mean gradient and the parameters, in a job whose script runs its own optimizer.
+
+    The shard has no optimizer. The chief, the copy of the script that takes the optimizer steps, reads the
+    mean, and sends back new parameters for the shard to serve.
+    """
 
     def __init__(self, spec: JobSpec, threads: int) -> None:
         self._wire = spec.aggregation.wire
@@ -27,11 +31,14 @@ class ChiefShardState:
         self._mean = memoryview(b"")
 
     def allocate(self, message: shard.Allocate) -> None:
-        """Prepare to hold this part of the model."""
+        """Allocate this shard's slice of the parameters, with the tensors that the message lists."""
         self.model = PublishedModel(Schema(message.schema), self._wire)
 
     def write(self, message: shard.WriteParameters, payload: Buffer) -> None:
-        """Store pieces of the next parameters."""
+        """Store byte ranges of the new parameters that the script's own optimizer has produced.
+
+        Workers do not get them until a later message tells the shard to serve them.
+        """
         data = memoryview(payload)
         at = 0
         for offset, size in message.ranges:
@@ -41,7 +48,11 @@ class ChiefShardState:
     def average(
         self, message: shard.ComputeMean, chunks: Sequence[Sequence[torch.Tensor]]
     ) -> shard.StepResult:
-        """Compute the mean from each term's chunks."""
+        """Average this shard's slice of the accepted gradients, and keep the mean for the script's optimizer.
+
+        `chunks` holds the received chunks of each gradient in `message.terms`. The result says how long this
+        took.
+        """
         began = time.perf_counter()
         self._mean = memoryview(b"")
         schema = self.model.schema if message.schema is None else Schema(message.schema)
@@ -53,5 +64,5 @@ class ChiefShardState:
         return shard.StepResult(message.iteration, time.perf_counter() - began)
 
     def read(self, message: shard.Read) -> Buffer:
-        """Return bytes of the mean, without a copy."""
+        """Return the requested byte range of this shard's mean gradient, without a copy."""
         return self._mean[message.offset : message.offset + message.size]

@@ -37,17 +37,18 @@ from backupsync_aggregator.shard.state import CheckpointWriter, ShardState
 from backupsync_aggregator.shard.successor_probe import SuccessorProbe
 
 _LINK_TIMEOUT_SECONDS: Final = 7 * 24 * 3600.0
-"""Stands for never: a shard gains nothing by leaving a silent aggregator, unless there is a newer one."""
+"""The timeout of a shard's connection to the aggregator, which is so long that it never expires. A shard
+gains nothing by leaving a silent aggregator, unless there is a newer one."""
 
 _log = logging.getLogger(__name__)
 
 
 class _Stopped(Exception):  # noqa: N818 -- a state, not a fault
-    """The shard received SIGTERM while it had no aggregator."""
+    """The shard received SIGTERM while it was still trying to connect to an aggregator."""
 
 
 def main(launch: ShardLaunch) -> int:
-    """Serve until the job ends or the shard is replaced; return the exit code."""
+    """Run a parameter server shard until the job ends or the shard is replaced; return the exit code."""
     logs.configure(launch.log_format, "shard", job=launch.job, index=launch.index, attempt=launch.attempt)
     setproctitle(f"backupsync shard {launch.job} {launch.index}")
     raise_open_file_limit()
@@ -57,7 +58,11 @@ def main(launch: ShardLaunch) -> int:
 
 
 class Shard:
-    """One shard replica."""
+    """The process of a parameter server shard, which holds a part of the model and of its optimizer state.
+
+    When it loses its connection to the aggregator, it discards that state and reconnects, possibly to a new
+    aggregator.
+    """
 
     def __init__(
         self, launch: ShardLaunch, stop: StopSignal, context: "zmq.Context[zmq.Socket[bytes]]"
@@ -81,7 +86,10 @@ class Shard:
         )
 
     def run(self) -> int:
-        """Return the exit code. Raises CannotBind."""
+        """Run the shard until the aggregator dismisses or refuses it, or it is terminated.
+
+        Returns the process's exit code. Raises CannotBind.
+        """
         while not self._stop.count:
             try:
                 return self._serve_next_aggregator()
@@ -173,7 +181,12 @@ class Shard:
 
 
 def _advertised(listen: str, bound: str, aggregator: str) -> str:
-    """Return the endpoint for workers. A wildcard becomes the address that reaches the `aggregator`."""
+    """Return the address at which workers can reach this shard.
+
+    `listen` is its configured address, and `bound` the one that its socket got. If it listens on all
+    interfaces, the result names the interface through which it reaches the address `aggregator`. Raises
+    ConnectionLost if there is no route to it.
+    """
     if not listen.startswith("tcp://*"):
         return bound
     target = urlsplit(aggregator)

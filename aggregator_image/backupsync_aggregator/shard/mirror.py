@@ -18,7 +18,10 @@ from backupsync_aggregator.shard.state import ShardState, transfer_pieces
 
 
 def state_messages(state: ShardState, *, copy: bool) -> Iterator[Sequence[Part]]:
-    """Encode a part's state. Without `copy`, it must not change until the mirror has it."""
+    """Yield the messages that send a primary shard's parameters and optimizer state to a mirror.
+
+    Without `copy`, they refer to the live tensors, which must not change until the mirror has received them.
+    """
     for entry in state.list_state()[0]:
         data = state.bytes_of(entry.name)
         changes = copy and not entry.name.startswith(("frozen.", "snapshot."))
@@ -31,12 +34,18 @@ def state_messages(state: ShardState, *, copy: bool) -> Iterator[Sequence[Part]]
 
 
 def mean_message(number: int, piece: Buffer, *, last: bool) -> Sequence[Part]:
-    """Encode a piece of a flat mean without copying it."""
+    """Encode a piece of the flattened mean gradient for a mirror (standby) shard, without copying it.
+
+    `number` identifies the mean gradient, and `last` marks its final piece.
+    """
     return [*encode(shard.MeanPiece(number, last)), zmq.Frame(piece)]
 
 
 class PrimaryConnection:
-    """A mirror's connection to its primary, to which it attaches like a worker."""
+    """The connection of a mirror (standby) shard to the primary shard whose state it copies.
+
+    The mirror authenticates in the same way as a worker.
+    """
 
     def __init__(
         self, link: Link[shard.PrimaryToMirror], follow: shard.Follow, key: bytes, wire: WireSpec
@@ -47,11 +56,14 @@ class PrimaryConnection:
         own_nonce = secrets.token_bytes(32)
         signed = (follow.nonce, follow.connection, own_nonce)
         self._expected: bytes | None = attach_proof(key, "shard", *signed)
-        """The proof that the primary must send; None once it has."""
+        """The MAC that the primary shard must send to prove that it holds the job's key; None once it has."""
         link.try_send(shard.Attach(follow.connection, own_nonce, attach_proof(key, "worker", *signed)))
 
     def receive(self) -> Iterator[tuple[shard.PrimaryToMirror, Buffer | None]]:
-        """Yield the waiting messages. Raises ConnectionLost."""
+        """Yield each message, with its payload, that this mirror shard has received from its primary shard.
+
+        Raises ConnectionLost if the primary refuses the mirror, or does not authenticate itself in time.
+        """
         while (received := self.link.receive()) is not None:
             message, _ = received
             if isinstance(message, Refused):

@@ -36,13 +36,14 @@ from backupsync_aggregator.tensors.compression import SentChunk
 from backupsync_aggregator.tensors.parallel import EarlyRead
 
 _SHORTEST_WAIT: Final = 0.001
-"""Seconds; the resolution of a poll."""
+"""The resolution of a socket poll, in seconds. A report to the aggregator that could be delayed by less than
+this is sent at once."""
 
 _log = logging.getLogger(__name__)
 
 
 class ShardContext(NamedTuple):
-    """What all parts of a shard share."""
+    """The connections, settings and factories that are common to all parts of the model on one shard."""
 
     aggregator: ClientLink[shard.AggregatorToShard]
     listener: Link
@@ -54,7 +55,10 @@ class ShardContext(NamedTuple):
 
 
 class ReportBatching:
-    """Decides when to report complete gradients. Fewer than N cannot end an iteration, so they can wait."""
+    """Decides when a shard tells the aggregator about the gradients that it has received in full.
+
+    Fewer gradients than an update needs cannot end an iteration, so their report may wait briefly for more.
+    """
 
     def __init__(self, gradients: int = 0, delay: float = 0.0) -> None:
         self._missing = gradients
@@ -62,7 +66,10 @@ class ReportBatching:
         self._deadline: float | None = None
 
     def seconds_left(self, unreported: int, now: float) -> float:
-        """Return how much longer these gradients may wait; infinity if there are none."""
+        """Return how much longer a shard may delay reporting its `unreported` gradients to the aggregator.
+
+        That is 0 once they are enough for an update, and infinity if there are none.
+        """
         if not unreported:
             return math.inf
         if self._deadline is None:
@@ -70,13 +77,19 @@ class ReportBatching:
         return 0.0 if unreported >= self._missing else max(0.0, self._deadline - now)
 
     def reported(self, gradients: int) -> None:
-        """Count gradients that have been reported."""
+        """Note that this many gradients were reported to the aggregator, and restart the delay."""
         self._missing = self._missing - gradients
         self._deadline = None
 
 
 class PartServer:
-    """Runs a part's commands in order. On a mirror, they wait for the state and the means that they need."""
+    """Holds one part of the model on a shard, and runs the aggregator's commands on it.
+
+    The shard's server creates one for each part of which it has a copy, and calls `advance` from its loop. It
+    decides nothing: all copies run the same commands in the same order, which keeps a mirror (a standby copy)
+    equal to the primary, which serves the workers. On a mirror, a command waits until the state and the mean
+    gradient that it needs have arrived from the primary.
+    """
 
     def __init__(self, index: int, context: ShardContext) -> None:
         self.workers: WorkerServer | None = None
@@ -89,14 +102,17 @@ class PartServer:
         self._mirrors: set[int] = set()
         self._filling = False
         self._awaited: shard.Average | None = None
-        """On a mirror, the command whose mean the next step needs."""
+        """On a mirror (a standby copy), the `Average` command whose mean gradient has yet to arrive from the
+        shard that it mirrors. The next optimizer step waits for it. None if no mean is awaited."""
         self._means: dict[int, list[torch.Tensor]] = {}
         self._pieces: list[torch.Tensor] = []
         self._steps: list[shard.StepResult] = []
         self._encoded: dict[tuple[object, ...], Sequence[Sequence[Part]]] = {}
-        """The messages of each section that the current batch of commands has sent."""
+        """A cache of the encoded parameter messages for the current batch of commands, so that workers that
+        need the same parameters share one encoding."""
         self._unsent: dict[int, list[Sequence[Part]]] = {}
-        """The parameters for each connection whose worker computes while they arrive."""
+        """The parameter messages still to be sent, by connection number, to workers that start their forward
+        pass while parameters arrive. They are sent interleaved, so that all these workers can start early."""
         self._batching = ReportBatching()
         self._averaged = 0
 
@@ -131,7 +147,10 @@ class PartServer:
         self._encoded.clear()
 
     def _use_awaited_mean(self) -> None:
-        """On a mirror, set the mean for the next step if it has arrived, and free the older ones."""
+        """On a mirror (a standby copy), set the mean gradient for the next optimizer step, if it has arrived.
+
+        It comes from the shard that receives the workers' gradients. Older means are freed.
+        """
         if self._awaited is None:
             return
         number = self._awaited.number or 0
@@ -141,12 +160,20 @@ class PartServer:
             self._means = {later: mean for later, mean in self._means.items() if later > number}
 
     def seconds_until_report(self) -> float:
-        """Return how much longer the part's news may wait."""
+        """Return how much longer this shard may delay its next report to the aggregator.
+
+        That is 0 if an optimizer step has finished since the last report, and infinity if there is neither a
+        step nor a received gradient to report.
+        """
         left = self._batching.seconds_left(len(self._workers.completed), time.monotonic())
         return left if left >= _SHORTEST_WAIT and not self._steps else 0.0
 
     def take_report(self, progress: int) -> shard.Report:
-        """Return the gradients and steps that have not been reported."""
+        """Return this shard's next report to the aggregator, and start collecting for the one after it.
+
+        It lists the gradients received and the optimizer steps finished since the last report. `progress` is
+        the counter by which the aggregator notices a hung shard.
+        """
         completed = self._workers.completed
         report = shard.Report(progress, tuple(completed), tuple(self._steps), part=self._index)
         self._batching.reported(len(completed))
@@ -279,9 +306,11 @@ class PartServer:
             self._batching = ReportBatching(self._averaged, command.report_delay)
 
     def _take_waiting_workers(self, iteration: int) -> dict[ParameterOrder | None, list[Connection]]:
-        """Take the next commands that send a step's result, and return their workers by the order they want.
+        """Remove the queued commands that send workers the parameters of `iteration`; return those workers.
 
-        Compressed parameters exist only after the whole step, so their commands stay in the backlog.
+        They can then be sent each chunk during the optimizer step, and are grouped by the chunk order that
+        they want. Compressed parameters exist only after the whole step, so with compression the commands
+        stay queued.
         """
         waiting = dict[ParameterOrder | None, list[Connection]]()
         if self.workers is None or self._shard.wire.compresses:
@@ -339,7 +368,11 @@ class PartServer:
                 return shard.Reply(number), None
 
     def _replace_state(self, question: shard.Restore | shard.ChangeRoles) -> str:
-        """Build a new state; return the error if that fails."""
+        """Rebuild the parameters and the optimizer state of this shard's part of the model.
+
+        `Restore` takes them from the tensors that the shard was sent, and `ChangeRoles` changes which tensors
+        are trainable or frozen. Returns the error message if that fails, and otherwise "".
+        """
         release_freed_memory()
         try:
             if isinstance(question, shard.Restore):
@@ -393,7 +426,7 @@ class PartServer:
             self._unsent.setdefault(command.connection, []).extend(self._encoded[key])
 
     def _send_in_turns(self) -> None:
-        """Send every worker its first chunk before any gets its second, so that all can start early."""
+        """Send the queued parameter chunks to the workers round-robin, so that all can start early."""
         for turn in range(max(map(len, self._unsent.values()), default=0)):
             for number, messages in self._unsent.items():
                 self._workers.send(self._workers.connection(number), messages[turn : turn + 1])

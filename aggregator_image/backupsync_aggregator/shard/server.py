@@ -28,7 +28,8 @@ class ShardServer:
         self._progress = 0
         self._leaving = False
         self._is_paused = False
-        """It sends no reports, which would fill the connection's queue and then block the event loop."""
+        """Whether the shard has stopped sending reports and heartbeats, because the aggregator has long been
+        silent. They would fill the connection's queue, and then block the shard's event loop."""
         self._reported_at = 0.0
         self._reported_bytes = (0, 0)
 
@@ -42,10 +43,13 @@ class ShardServer:
         check_silence: Callable[[float], None],
         pause_after_seconds: float,
     ) -> Leave | None:
-        """Serve until dismissed, or until `terminated` while the shard is empty. Raises ConnectionLost.
+        """Run the shard's event loop until the aggregator dismisses it; return the aggregator's message.
 
-        `check_silence` gets the seconds since the aggregator's last message, and may raise that too. After
-        `pause_after_seconds` of such silence, the shard sends nothing until it hears the aggregator again.
+        Returns None if `terminated` is true while the shard holds no parameters. Raises ConnectionLost.
+
+        `check_silence` gets the seconds since the aggregator's last message, and may raise ConnectionLost
+        too. After `pause_after_seconds` without a message, the shard sends nothing until it hears the
+        aggregator again.
         """
         heard_at = time.monotonic()
         ended = threading.Event()
@@ -92,7 +96,7 @@ class ShardServer:
         self._progress += 1
 
     def _run_heartbeats(self, ended: threading.Event) -> None:
-        """Show that the process is alive during a long optimizer step."""
+        """Send the aggregator heartbeats from a second thread until `ended`, even during a long step."""
         while not ended.wait(self._wire.heartbeat_seconds):
             if not self._is_paused:
                 self._aggregator.try_send(shard.Report(self._progress))

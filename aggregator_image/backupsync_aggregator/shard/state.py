@@ -71,10 +71,12 @@ class ShardState:
         self._pool = ThreadPoolExecutor(threads)
         self._model: ModelState | None = None
         self._written: dict[str, torch.Tensor] = {}
-        """Tensors from the aggregator that wait for the message that uses them."""
+        """The tensors that the shard has been sent, by name, until a later command (such as a restore or a
+        step) uses them."""
         self._snapshots: dict[str, Buffer] = {}
         self._readable: dict[str, torch.Tensor] | None = None
-        """The state under its checkpoint keys, until it changes."""
+        """A cache of the shard's parameters and optimizer state, under their keys in a checkpoint. It is
+        reset to None whenever they change."""
         self._mean: GradientMean | None = None
 
     @property
@@ -91,7 +93,7 @@ class ShardState:
         return self._model
 
     def write(self, message: shard.Write, payload: Buffer | None) -> None:
-        """Store a piece of a tensor."""
+        """Store a received piece of a tensor, for a later command such as `restore` to use."""
         entry = message.tensor
         if entry.name not in self._written:
             self._written[entry.name] = torch.zeros(entry.shape, dtype=DTYPES[entry.dtype])
@@ -99,7 +101,10 @@ class ShardState:
             bytes_of(self._written[entry.name])[message.offset : message.offset + len(payload)] = payload
 
     def restore(self, message: shard.Restore) -> None:
-        """Replace the state by the written tensors. Raises BackupSyncError."""
+        """Replace the shard's parameters and optimizer state with the tensors that it has just been sent.
+
+        They have arrived in pieces, through `write`. Raises BackupSyncError.
+        """
         tensors = self._take_written()
         self._model = None
         self._readable = None
@@ -109,7 +114,7 @@ class ShardState:
         self._model = restore(self._spec, message.document, tensors)
 
     def change_roles(self, message: shard.ChangeRoles) -> None:
-        """Convert the state to a schema in which tensors have new roles. Raises BackupSyncError."""
+        """Convert the state after a change of which tensors are trained or frozen. Raises BackupSyncError."""
         self._readable = None
         self._model = migrate_roles(self.model, Schema(message.schema), self._take_written())
 
@@ -125,39 +130,52 @@ class ShardState:
         return self.bytes_of(message.key)[message.offset : message.offset + message.size]
 
     def bytes_of(self, key: str) -> Buffer:
-        """Return the bytes of a whole tensor, without a copy."""
+        """Return the bytes of the tensor or parameter snapshot that the shard holds as `key`, uncopied."""
         return self._snapshots[key] if key in self._snapshots else bytes_of(self._tensors()[key])
 
     def save(self, message: shard.Save) -> str:
-        """Write the state to the job's checkpoints, and return its SHA-256. Raises CheckpointError."""
+        """Write the shard's checkpoint file, and return its SHA-256 (hex). Raises CheckpointError."""
         return self._writer.write(message.file, self._tensors())
 
     def take_snapshot(self, message: shard.TakeSnapshot) -> None:
-        """Keep the current parameters. The next update publishes into other memory."""
+        """Keep the current parameters, or their moving average, under the message's snapshot number.
+
+        Nothing is copied, because the next update writes its result to other memory.
+        """
         moving = self.model.evaluation_section() if message.averaged else self.model.published()
         self._snapshots[shard.snapshot_key(message.snapshot, "moving")] = moving
         self._snapshots[shard.snapshot_key(message.snapshot, "frozen")] = self.model.frozen_section()
 
     def release_snapshot(self, message: shard.ReleaseSnapshot) -> None:
-        """Free a snapshot."""
+        """Free the older parameters that `take_snapshot` has kept under the message's number."""
         self._snapshots.pop(shard.snapshot_key(message.snapshot, "moving"), None)
         self._snapshots.pop(shard.snapshot_key(message.snapshot, "frozen"), None)
 
     def take_earlier(self) -> memoryview:
-        """Return the `moving` section of the earlier parameters that the aggregator has written."""
+        """Return an earlier iteration's parameters, which the aggregator has sent to repeat an evaluation.
+
+        They exclude the frozen ones, and are packed as workers receive them. The shard's received tensors are
+        released.
+        """
         schema = self.model.schema
         tensors = {key.removeprefix(shard.EARLIER): value for key, value in self._take_written().items()}
         return section_of(schema, schema.moving, tensors)
 
     def average(self, terms: Sequence[shard.MeanTerm], chunks: Sequence[Sequence[torch.Tensor]]) -> None:
-        """Set the mean from each term's chunks. It is computed piece by piece when it is used."""
+        """Set up the mean of the accepted gradients `terms`, whose received chunks are in `chunks`.
+
+        The mean is computed later, piece by piece, when it is used.
+        """
         schema = self.model.schema
         dtype = DTYPES[self._spec.aggregation.wire.gradient_dtype]
         gradients = [gradient_of(schema, dtype, *term) for term in zip(terms, chunks, strict=True)]
         self._mean = GradientMean(schema, gradients)
 
     def flatten_mean(self, send: Callable[[Buffer, bool], None]) -> torch.Tensor:
-        """Compute the whole mean. Meanwhile, `send` gets each finished piece, and whether it is the last."""
+        """Compute the shard's entire slice of the mean gradient now, and return it as one flat tensor.
+
+        Meanwhile, `send` is called with the bytes of each finished piece, and whether it is the last.
+        """
         assert self._mean is not None
         flat = torch.empty(self.model.schema.gradient_elements, dtype=self.mean_dtype)
         data = bytes_of(flat)
@@ -172,19 +190,27 @@ class ShardState:
         return flat
 
     def set_mean(self, terms: Sequence[shard.MeanTerm], chunks: Sequence[torch.Tensor]) -> None:
-        """Use the flat mean of `terms`. A primary and its mirror both do, and so get the same bits."""
+        """Use `chunks`, an already computed mean gradient, for the next optimizer step.
+
+        `terms` describe the gradients in that mean. A shard and its mirror, which holds a copy of its state,
+        both call this with the same bytes, so their steps give identical results.
+        """
         absent = set.intersection(*(set(term.absent) for term in terms))
         self.average([shard.MeanTerm(0, 1, 1.0, None, tuple(absent))], [chunks])
 
     def squared_norm(self) -> float:
-        """Return the squared 2-norm of the mean."""
+        """Return the squared 2-norm of this shard's slice of the mean gradient."""
         assert self._mean is not None, (
             "the shard was asked to use the mean gradient before it had computed it"
         )
         return self.model.squared_norm(self._mean, self._threads)
 
     def step(self, message: shard.Step, reads: Sequence[EarlyRead] = ()) -> shard.StepResult:
-        """Step the optimizer with the mean, and publish the parameters."""
+        """Step the optimizer with the mean gradient, and make the new parameters available to workers.
+
+        Each of `reads` is a byte range of the parameters, with a callback that gets it as soon as it is
+        updated. The result holds the time taken and, if requested, the mean's squared norm.
+        """
         assert self._mean is not None, (
             "the shard was asked to use the mean gradient before it had computed it"
         )
@@ -225,7 +251,11 @@ def transfer_pieces(data: Buffer) -> list[tuple[int, int]]:
 def gradient_of(
     schema: Schema, dtype: torch.dtype, term: shard.MeanTerm, chunks: Sequence[torch.Tensor]
 ) -> WeightedGradient:
-    """Return a shard's part of an accepted gradient, in the layout of `schema`."""
+    """Build the shard's slice of an accepted gradient from its `chunks`, in the layout of `schema`.
+
+    `term` gives the gradient's weight and scale, and the tensors that it lacks. `dtype` is used only if there
+    are no chunks.
+    """
     flat = ChunkedArray(chunks or [torch.empty(0, dtype=dtype)])
     if omitted := set(term.omitted):
         sent_schema = Schema(tuple(entry for entry in schema.trainable if entry.name not in omitted))

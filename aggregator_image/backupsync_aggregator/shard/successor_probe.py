@@ -10,11 +10,12 @@ from backupsync.zmq_client import ConnectionLost, Link
 
 
 class SuccessorProbe:
-    """Asks the job's address for its aggregator's attempt, over a second connection that never joins.
+    """Lets a shard whose aggregator has gone silent find out whether a newer aggregator has replaced it.
 
-    A shard keeps its part through a silence, since that may be the last copy. But an aggregator on a dead
-    node closes no connection, and its successor cannot start without the shard. The shard's event loop calls
-    `check`, which waits for no answer.
+    It asks the job's address for the aggregator's attempt number, which each replacement raises, over a
+    second connection that never joins. The shard keeps its parameters during the silence, since they may be
+    the last copy. But an aggregator on a dead node closes no connection, and its successor cannot start
+    without the shard. The shard's event loop calls `check`, which waits for no answer.
     """
 
     def __init__(
@@ -23,7 +24,11 @@ class SuccessorProbe:
         hello: Callable[[str], shard.ShardHello],
         timeout_seconds: float,
     ) -> None:
-        """`hello` returns the shard's HELLO for an endpoint of the aggregator."""
+        """Set up a shard's check for whether a newer aggregator has replaced its own.
+
+        The check begins after `timeout_seconds` of silence. `hello` returns the shard's first handshake
+        message for an endpoint of the aggregator.
+        """
         self._connector = connector
         self._hello = hello
         self._timeout_seconds = timeout_seconds
@@ -31,7 +36,10 @@ class SuccessorProbe:
         self._expires_at = 0.0
 
     def check(self, silent_seconds: float) -> None:
-        """Raise ConnectionLost if the aggregator has been silent for a timeout, and a newer one answers."""
+        """Raise ConnectionLost if this shard's aggregator is silent, and a newer one has replaced it.
+
+        The job's address is asked only once `silent_seconds` exceeds the timeout.
+        """
         is_silent = silent_seconds > self._timeout_seconds
         if not is_silent or time.monotonic() >= self._expires_at:
             self.close()
@@ -39,7 +47,7 @@ class SuccessorProbe:
             raise ConnectionLost(f"attempt {attempt} of the aggregator has replaced the silent one")
 
     def close(self) -> None:
-        """Give up the current question, if there is one."""
+        """Close the extra connection that asks for a newer aggregator, if one is open."""
         if self._link is not None:
             self._link.close()
         self._link = None

@@ -21,31 +21,37 @@ from backupsync_aggregator.store.incoming_gradients import all_finite
 from backupsync_aggregator.tensors.flat_storage import DTYPES
 
 _BURST: Final = 64
-"""Messages handled in a row before the aggregator's commands get their turn."""
+"""The most messages from workers that a shard handles in a row before it checks for the aggregator's
+commands."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class Connection:
-    """One worker's connection, which the aggregator may use before the worker has attached."""
+    """A worker's connection to a shard. Messages can be queued on it before the worker has connected."""
 
     route: bytes | None = None
     unsent: list[Sequence[Part]] = field(default_factory=list)
-    """Messages that wait for the worker to attach."""
+    """The messages that are queued until the worker has connected and authenticated."""
     version: int | None = None
-    """Iteration of the compressed parameters that it was last sent."""
+    """The iteration of the compressed parameters that the worker was last sent, from which the next deltas
+    start. None if it needs a full copy."""
     order: ParameterOrder | None = None
-    """The order in which the worker wants its parameters, if it computes while they arrive."""
+    """The order in which the worker needs the parameters, if it starts its forward pass while they still
+    arrive; otherwise None."""
     discarded: int = -1
-    """The highest serial that the aggregator has discarded."""
+    """The highest serial number among this worker's gradients that the aggregator has discarded. Chunks of
+    gradients up to that number are ignored."""
     closing: bool = False
-    """It is forgotten as soon as its messages are sent."""
+    """Whether the aggregator has told the shard to end this worker's connection with a confirmation. If the
+    worker has yet to connect, the shard keeps the connection until it has, and has got its queued
+    messages."""
 
 
 @dataclass(slots=True)
 class _Gradient:
-    """The shard's part of one gradient."""
+    """The chunks of one worker's gradient that have arrived for this shard's part of the model."""
 
     missing: int
     chunks: dict[int, torch.Tensor] = field(default_factory=dict)
@@ -53,11 +59,15 @@ class _Gradient:
 
 
 class WorkerServer:
-    """Serves one part to the workers and to its mirrors."""
+    """Receives workers' gradients for one part of the model, and sends messages to the workers.
+
+    It also sends messages to the mirror, the second shard that holds this part.
+    """
 
     def __init__(self, link: Link, wire: WireSpec, key: bytes, nonce: bytes) -> None:
         self.completed: list[tuple[int, bool]] = []
-        """The serial and finiteness of each gradient that is complete and has not been reported."""
+        """The gradients that have arrived in full and are not yet reported to the aggregator, each as its
+        serial number and whether all its values are finite."""
         self._link = link
         self._wire = wire
         self._key = key
@@ -68,13 +78,20 @@ class WorkerServer:
         self._gradients: dict[int, _Gradient] = {}
 
     def connection(self, number: int) -> Connection:
-        """Return a connection, which either the aggregator or its worker may name first."""
+        """Return the worker connection with this number, creating it if it is new.
+
+        Either a command of the aggregator or the worker itself may be the first to use the number.
+        """
         if number not in self._connections:
             self._connections[number] = Connection()
         return self._connections[number]
 
     def send(self, connection: Connection, messages: Sequence[Sequence[Part]]) -> None:
-        """Send encoded messages. A worker whose connection has closed tells the aggregator itself."""
+        """Send encoded messages to a worker or mirror shard, or queue them until it has connected.
+
+        Messages to an unreachable peer are dropped, because a worker reports a broken connection to the
+        aggregator itself.
+        """
         if connection.route is None:
             connection.unsent += messages
             return
@@ -83,7 +100,11 @@ class WorkerServer:
                 self._link.send(connection.route, frames)
 
     def disconnect(self, command: shard.Disconnect) -> None:
-        """Forget a connection. A confirmation waits for a worker that has not attached yet."""
+        """Forget a worker's connection.
+
+        With `command.confirm`, the worker is first told that no more messages follow. If it has not connected
+        yet, the connection is then kept until it has, so that it still gets its queued messages.
+        """
         connection = self.connection(command.connection)
         if command.confirm:
             connection.closing = True
@@ -99,27 +120,31 @@ class WorkerServer:
             connection.discarded = max(connection.discarded, command.serial)
 
     def gradient(self, serial: int) -> list[torch.Tensor]:
-        """Return a gradient's chunks in order; none if the part has no elements of it."""
+        """Return the received chunks of gradient `serial` in order; empty if none of it is on this shard."""
         chunks = self._gradients[serial].chunks if serial in self._gradients else {}
         return [chunks[offset] for offset in sorted(chunks)]
 
     def refuse_all(self) -> None:
-        """Tell everyone who is attached that the part has moved."""
+        """Tell the connected workers and mirror shards that another shard now serves this model part."""
         refused = encode(Refused(RefusalCode.NOT_JOINED, "another shard has taken over this part"))
         for connection in self._attached.values():
             self.send(connection, [refused])
 
     def serves(self, route: bytes) -> bool:
-        """Whether this route has attached to the part."""
+        """Whether the ZeroMQ peer `route` has authenticated for the model part that this server holds."""
         return route in self._attached
 
     def verifies(self, attach: shard.Attach) -> bool:
-        """Whether the message proves the job's key for this part."""
+        """Whether an `Attach` request is signed with the job's key, for this part of the model."""
         expected = attach_proof(self._key, "worker", self._nonce, attach.connection, attach.nonce)
         return matches(expected, attach.mac)
 
     def attach(self, route: bytes, attach: shard.Attach) -> None:
-        """Accept a verified connection. Raises Rejected."""
+        """Accept a worker or mirror shard whose `Attach` request was verified, and send its queued messages.
+
+        Raises Rejected if the ZeroMQ peer `route` is already attached, or the request's connection number,
+        which is valid only once, has been used before.
+        """
         number = attach.connection
         if number in self._closed or self.connection(number).route is not None or route in self._attached:
             raise Rejected(
@@ -142,7 +167,11 @@ class WorkerServer:
             del self._attached[route]
 
     def put(self, route: bytes, chunk: shard.GradientChunk | ParameterOrder, payload: Buffer) -> None:
-        """Store a worker's order, or a chunk unless its gradient has been discarded. Raises Rejected."""
+        """Store a chunk of a worker's gradient, or the order in which the worker wants its parameters.
+
+        Chunks of a gradient that the aggregator has discarded are ignored. Raises Rejected for a malformed
+        chunk.
+        """
         if isinstance(chunk, ParameterOrder):
             self._attached[route].order = chunk
             return
@@ -172,7 +201,7 @@ class WorkerServer:
 
 
 def receive(link: Link, wire: WireSpec, servers: Sequence[WorkerServer]) -> None:
-    """Pass up to one burst of messages to the servers of their parts."""
+    """Pass up to `_BURST` waiting messages from workers to the server of the model part that each is for."""
     for _ in range(_BURST):
         if (received := link.receive()) is None:
             return

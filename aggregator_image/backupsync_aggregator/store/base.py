@@ -29,22 +29,30 @@ class StoreBase(ABC):
 
     @abstractmethod
     def _update(self, update: Apply, gradients: list[WeightedGradient]) -> UpdateStats:
-        """Average the gradients, step the optimizer and publish the parameters."""
+        """Average the gradients, step the optimizer, publish the parameters; return the step's statistics."""
 
     @abstractmethod
     def _roles(self) -> Schema:
-        """Return the schema in which gradients are averaged."""
+        """Return the schema that says which tensors are trainable, and so how gradients are laid out."""
 
     @abstractmethod
     def _adopt(self, schema: Schema) -> None:
-        """Switch to a schema in which tensors have new roles."""
+        """Switch to a schema in which other tensors are trainable, frozen or buffers."""
 
     def prepare(self, update: Apply) -> Prepared:  # noqa: ARG002
-        """Do the work of an update that a lost shard can undo. Without shards there is none."""
+        """Have the parameter shards average an update's gradients, without stepping the optimizer yet.
+
+        The result names the workers whose gradients lost a part with a failed shard, in which case this may
+        have to be repeated. A store without shards does nothing, and names none.
+        """
         return Prepared()
 
     def apply(self, update: Apply) -> UpdateStats:
-        """Average the update's gradients in order of place, step, publish, and free the gradients."""
+        """Average the update's gradients, step the optimizer, and publish the new parameters.
+
+        The gradients are summed in the order of their `Contribution.place`, and are freed afterwards. Returns
+        the step's statistics, such as its learning rate and gradient norm.
+        """
         parts = sorted(update.contributions, key=lambda part: part.place)
         held = [self.gradients.held(part.member, part.ticket) for part in parts]
         weighted = self._weighted(parts)
@@ -74,7 +82,11 @@ class StoreBase(ABC):
         ]
 
     def change_roles(self, member: MemberId, roles: Roles) -> bool:
-        """Merge a worker's tensor roles into the schema; return whether it changed. Raises Rejected."""
+        """Merge a worker's change of which tensors are trained or synchronized into the job's schema.
+
+        Returns whether the schema has changed. Raises Rejected if the worker's tensors do not match the job's
+        model.
+        """
         old = self._roles()
         worker_schema = Schema(roles.schema)
         try:
@@ -91,13 +103,13 @@ class StoreBase(ABC):
 
 
 class OptimizerStore(StoreBase):
-    """A store that runs the manifest's optimizer, and so has the state that checkpoints contain."""
+    """A parameter store that runs the optimizer declared in the manifest, and writes the checkpoints."""
 
     parameters: State
 
     @abstractmethod
     def _migrate(self, schema: Schema) -> None:
-        """Convert the parameters to a schema in which tensors have new roles."""
+        """Convert the parameters and optimizer state to a schema with other trainable or frozen tensors."""
 
     def _roles(self) -> Schema:
         return self.parameters.schema
@@ -108,17 +120,20 @@ class OptimizerStore(StoreBase):
         self.gradients.change_schema(schema, buffers.are_valid, lambda: buffers.section)
 
     def save_initial(self) -> None:
-        """Write checkpoint 0. Raises CheckpointError, Fenced."""
+        """Write the checkpoint of iteration 0, before any training.
+
+        Raises CheckpointError if that fails, and Fenced if a newer aggregator has taken over.
+        """
         self._saver.save_or_raise(0, self.parameters)
 
     def save(self, iteration: int) -> bool:
-        """Write a checkpoint; return whether that succeeded."""
+        """Write a checkpoint of the state after `iteration` updates; return whether that succeeded."""
         return self._saver.save(iteration, self.parameters)
 
     def save_when_due(self, iteration: int) -> None:
-        """Write a checkpoint if one is due."""
+        """Write or begin a checkpoint if the checkpoint interval calls for one after `iteration` updates."""
         self._saver.save_when_due(iteration, self.parameters)
 
     def save_model(self, iteration: int) -> bool:
-        """Write the final model files; return whether that succeeded."""
+        """Write the final model's files after `iteration` updates; return whether that succeeded."""
         return self._saver.save_model(self.parameters, iteration)

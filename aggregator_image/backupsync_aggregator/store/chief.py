@@ -39,17 +39,20 @@ from backupsync_aggregator.tensors.update_plan import needs_norm, record_noise
 
 
 class MeanPiece(NamedTuple):
-    """Some byte ranges of a flat mean, and their joined bytes."""
+    """A piece of the flattened mean gradient: its (offset, size) byte ranges, and their joined bytes."""
 
     ranges: tuple[tuple[int, int], ...]
     data: Buffer
 
 
 class ChiefStore(StoreBase, ABC):
-    """A `ParameterStore` without an optimizer, which is also its own `PublishedParameters`.
+    """A parameter store for a job whose optimizer runs in the chief, a copy of the user's script.
 
-    When a worker changes the roles of tensors, only the gradients take the new layout at once. The parameters
-    follow with the chief's next step, because only the chief can provide them.
+    It sends the chief each mean gradient, and serves the parameters that come back. The service creates it,
+    and only the event loop calls it. After `apply`, there are no current parameters until `on_publish`.
+
+    When a worker changes which tensors are trained, only the gradients take the new layout at once. The
+    parameters follow with the chief's next step, because only the chief can provide them.
     """
 
     averaged = False
@@ -65,7 +68,8 @@ class ChiefStore(StoreBase, ABC):
         self.frozen_digest = b""
         self.buffers = BufferState(self.schema, torch.empty(0, dtype=torch.uint8), local_steps=False)
         self.logged: dict[str, float] = {}
-        """What the chief has logged since the last update."""
+        """The metrics, by name, that were logged since the last update by the chief: the copy of the user's
+        script that runs the optimizer and evaluation."""
         self._link = link
         self._position = position
         self._dtype = sum_dtype(DTYPES[spec.aggregation.wire.gradient_dtype])
@@ -73,31 +77,49 @@ class ChiefStore(StoreBase, ABC):
         self._norm: float | None = None
         self._is_new = False
         self._last_values: tuple[float, dict[str, float]] = 1.0, {}
-        """The loss and the logged values of the last mean, which a step without gradients repeats."""
+        """The loss and the logged metrics of the last update. They are reported again for a step in which all
+        mini-batches were skipped."""
 
     @property
     def parameters(self) -> Self:
-        """The outgoing parameters."""
+        """The parameters that are sent to workers, which this store provides itself."""
         return self
 
     @abstractmethod
     def _allocate(self, *, maps: bool) -> None:
-        """Prepare to hold the parameters of `schema`."""
+        """Prepare to hold the parameters that the chief sends after each step of the script's optimizer.
+
+        `maps` means that the chief can write them to shared memory.
+        """
 
     @abstractmethod
     def _write(self, section: Section, offset: int, data: Buffer) -> None:
-        """Store part of the next parameters."""
+        """Store a chunk of the new parameters, as it arrives from the script's own optimizer.
+
+        `section` is "moving" (trainable tensors and buffers) or "frozen", and `offset` is in bytes within it.
+        """
 
     @abstractmethod
     def _publish(self, *, keeps_mean: bool) -> Buffer:
-        """Serve the stored parameters from now on, and return their buffers."""
+        """Start serving the newly received parameters, and return the bytes of the model's buffers.
+
+        `keeps_mean` means that their sender, the process that runs the script's optimizer, still uses the
+        mean gradient's shared memory, which must then not be reused.
+        """
 
     def _shared_regions(self) -> tuple[Region | None, Region | None]:
-        """Return the shared memory of the last mean, and that for the next parameters."""
+        """Return the shared memory regions for the mean gradient and for the next parameters.
+
+        The process that runs the script's optimizer reads the first and writes the second. Each is None if
+        that data is sent over the socket instead.
+        """
         return None, None
 
     def knows(self, schema: Schema) -> bool:
-        """Whether a worker's model has the chief's tensors, whatever their roles."""
+        """Whether a worker's model has the same tensors as the job's, whichever of them are trainable.
+
+        The job's model is that of the chief, the copy of the script that runs the optimizer.
+        """
         try:
             union(self.schema, schema)
         except ValueError:
@@ -105,24 +127,36 @@ class ChiefStore(StoreBase, ABC):
         return True
 
     def digest(self) -> None:
-        """Return no digest: the chief does not publish the result of its last step."""
+        """Return None in place of a SHA-256 of the final parameters, which the aggregator does not have.
+
+        The chief, which runs the script's optimizer, does not send the result of its last step.
+        """
 
     def on_model(self, message: chief.Model) -> None:
-        """Begin to receive both sections of the chief's model."""
+        """Prepare to receive the whole model, including its frozen parameters.
+
+        It comes from the chief, the copy of the user's script that runs the optimizer.
+        """
         self.schema = Schema(message.schema)
         self.updates = message.iteration
         self._is_new = True
         self._allocate(maps=message.maps)
 
     def on_chunk(self, message: chief.ParameterChunk, payload: Buffer) -> None:
-        """Store part of the next parameters. Raises Rejected."""
+        """Store a chunk of new parameters from the chief, the process that runs the script's optimizer.
+
+        Raises Rejected if the chunk lies beyond the model's size.
+        """
         slots = self.schema.moving if message.section == "moving" else self.schema.frozen
         if message.offset + len(payload) > self.schema.section_bytes(slots):
             raise Rejected(RefusalCode.MALFORMED, "the chief sent more bytes than its model has")
         self._write(message.section, message.offset, payload)
 
     def on_publish(self, message: chief.Publish) -> bool:
-        """Serve the received parameters; return whether the frozen ones are new too."""
+        """Start serving the parameters that have come from the process that runs the script's optimizer.
+
+        Return whether it has sent a whole new model, including the frozen parameters.
+        """
         buffers = copy_in(self._publish(keeps_mean=message.keeps_mean))
         self.frozen_digest = message.frozen_digest
         self._learning_rate = message.learning_rate
@@ -135,7 +169,11 @@ class ChiefStore(StoreBase, ABC):
         return is_new
 
     def _send_gradient(self, gradients: list[WeightedGradient], mean: Iterable[MeanPiece]) -> None:
-        """Send the chief the mean's elements. Sending them again replaces them."""
+        """Send the mean gradient to the chief, the process that runs the script's optimizer.
+
+        Nothing is sent if the chief reads the mean from shared memory. The mean's norm is measured too, if it
+        is needed. This may be repeated after a shard's failover, and the chief then keeps the later values.
+        """
         measure = needs_norm(self.spec, self.updates, gradients)
         squares = []
         for ranges, data in mean:
@@ -147,7 +185,10 @@ class ChiefStore(StoreBase, ABC):
         self._norm = math.sqrt(math.fsum(squares)) if measure else None
 
     def _update(self, update: Apply, gradients: list[WeightedGradient]) -> UpdateStats:
-        """Complete the mean whose elements the chief has been sent."""
+        """Send the averaged buffers to the process that runs the script's optimizer, and tell it to step.
+
+        The mean gradient itself must already have been sent. Returns the step's statistics for the trace.
+        """
         normalized = self._send_buffers(gradients)
         self.updates += 1
         mean = self._describe(update, gradients)
@@ -157,7 +198,11 @@ class ChiefStore(StoreBase, ABC):
         return UpdateStats(self._learning_rate, noise=noise, normalized=normalized)
 
     def apply(self, update: Apply) -> UpdateStats:
-        """Send the chief the mean of the update's gradients. Workers must then wait for `on_publish`."""
+        """Send the update's mean gradient to the chief, the process that steps the script's optimizer.
+
+        Workers get new parameters only once the chief has sent them back (`on_publish`). If all mini-batches
+        were skipped, the chief steps without a gradient. Returns the step's statistics for the trace.
+        """
         skipped = [(part.member, part.ticket) for part in update.contributions if part.skipped]
         losses = [self.gradients.held(*key).loss for key in skipped]
         for key in skipped:
@@ -169,7 +214,11 @@ class ChiefStore(StoreBase, ABC):
         return stats._replace(logged=[*stats.logged, (logged_by_chief, dict.fromkeys(logged_by_chief, 1.0))])
 
     def _send_no_gradient(self, update: Apply, skipped_loss: float) -> UpdateStats:
-        """Complete a step whose mini-batches were all skipped."""
+        """Tell the process that runs the script's optimizer to step without a gradient, as none was usable.
+
+        The previous loss is reported again. If `skipped_loss`, the sum of the skipped mini-batches' losses,
+        is not finite, it is reported instead. Returns the step's statistics for the trace.
+        """
         self._link.send_mean(chief.MeanChunk("gradient", ((0, 1),)), b"\0")  # a mean has at least one chunk
         self.updates += 1
         loss, logged = self._last_values
@@ -182,7 +231,11 @@ class ChiefStore(StoreBase, ABC):
         return UpdateStats(self._learning_rate)
 
     def _send_buffers(self, gradients: list[WeightedGradient]) -> bool:
-        """Send the mean of the buffers, if any changed; return whether unit vectors were normalized."""
+        """Send the mean of the workers' model buffers to the process that runs the script's optimizer.
+
+        Nothing is sent if no worker's buffers have changed. Returns whether a buffer that holds a unit
+        vector, as in spectral normalization, was rescaled after averaging.
+        """
         if all(gradient.buffers is None for gradient in gradients):
             return False
         schema = self._gradient_schema
@@ -223,7 +276,11 @@ class ChiefStore(StoreBase, ABC):
         return self._gradient_schema
 
     def _adopt(self, schema: Schema) -> None:
-        """Keep the known buffers. NaN in a parameter that is new among them makes the chief keep its own."""
+        """Switch the stored gradients and buffers to a schema in which a worker trains different tensors.
+
+        Existing buffers keep their values. A parameter that is now synchronized like a buffer is filled with
+        NaN, which tells the chief (the process that runs the script's optimizer) to keep its own value.
+        """
         current_buffers = dict(zip(self._gradient_schema.buffers, self.buffers.tensors(), strict=True))
         section = torch.zeros(schema.section_bytes(schema.buffer_slots), dtype=torch.uint8)
         for slot in schema.buffer_slots:
@@ -240,7 +297,10 @@ class ChiefStore(StoreBase, ABC):
         self.gradients.change_schema(schema, buffers.are_valid, lambda: buffers.section, self.schema)
 
     def save(self, iteration: int) -> bool:
-        """Write the job's progress. The chief's script writes the checkpoints."""
+        """Write the aggregator's progress file, with its counters; always return True, for success.
+
+        It writes no checkpoint, because a script that runs its own optimizer also saves its own checkpoints.
+        """
         self._saver.save_progress(iteration)
         return True
 
@@ -250,12 +310,16 @@ class ChiefStore(StoreBase, ABC):
             self.save(iteration)
 
     def save_model(self, iteration: int) -> bool:  # noqa: ARG002
-        """Write nothing: the chief's script saves the model."""
+        """Write nothing and report success: a script that runs its own optimizer also saves the model."""
         return True
 
 
 class InProcessChiefStore(ChiefStore):
-    """Averages in the aggregator's own process, and shares memory with a chief on the same host."""
+    """The parameter store of a job without shards whose optimizer runs in the chief, a copy of the script.
+
+    It averages the gradients in the aggregator's own process. A chief on the same host exchanges the mean and
+    the parameters through shared memory.
+    """
 
     shards = None
 
@@ -275,24 +339,29 @@ class InProcessChiefStore(ChiefStore):
         self._maps = False
         self._means = PagePool(0)
         self._shared_mean: tuple[SharedMemory, memoryview] | None = None
-        """The mean that the chief reads directly, until its next step."""
+        """The shared memory with the last mean gradient, and a view that keeps it from being reused while the
+        chief, the process that runs the script's optimizer, reads it. None once the chief has published new
+        parameters, or if the mean is sent over the socket."""
 
     @property
     def quantized(self) -> QuantizedParameters | None:
-        """The quantized copy that workers have with compression."""
+        """The parameters as workers have them after compressed transfers; None without compression."""
         return self._model.quantized
 
     @property
     def shared_memory(self) -> SharedMemory | None:
-        """The shared memory that holds `published()`, if any."""
+        """The shared memory with the latest parameters, for workers on this host; None if there is none."""
         return self._model.shared_memory
 
     def published(self) -> memoryview:
-        """Return the trainable tensors and buffers."""
+        """Return the packed bytes of the latest trainable tensors and buffers, which workers are sent.
+
+        They come from the chief, the process that runs the script's optimizer.
+        """
         return self._model.published()
 
     def frozen_section(self) -> memoryview:
-        """Return the frozen tensors."""
+        """Return the packed bytes of the model's frozen tensors, which workers are sent only once."""
         return self._model.frozen_section()
 
     def _allocate(self, *, maps: bool) -> None:
@@ -330,6 +399,6 @@ class InProcessChiefStore(ChiefStore):
 
 
 def pieces_of(data: memoryview) -> Iterator[MeanPiece]:
-    """Cut a flat array into the payloads of messages."""
+    """Cut a byte array into pieces that each fit one message to the process that runs the optimizer."""
     for offset, size in chunks(len(data), chief.CHUNK_BYTES):
         yield MeanPiece(((offset, size),), data[offset : offset + size])

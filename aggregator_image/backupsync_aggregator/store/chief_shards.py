@@ -35,7 +35,11 @@ _log = logging.getLogger(__name__)
 
 
 class ShardedChiefStore(ChiefStore):
-    """A `ChiefStore` made of S shards. Its methods raise ShardLost once all of them are gone."""
+    """The aggregator's access to the parameters, in a job with shards whose script runs its own optimizer.
+
+    The shards average the gradients and serve the parameters. The optimizer runs in the chief, one more copy
+    of the script. The methods raise ShardLost once all shards are gone.
+    """
 
     gradients: ShardedGradients
     quantized = shared_memory = None
@@ -55,21 +59,24 @@ class ShardedChiefStore(ChiefStore):
         self.shards = WorkerConnections(self._parts, self)
         self.gradients = ShardedGradients(self._parts, self, self.shards)
         self._spool = tempfile.TemporaryFile(prefix="backupsync-")  # noqa: SIM115
-        """The `moving` and then the `frozen` section, as the shards have them."""
+        """A temporary file with the parameters last received from the process that runs the script's
+        optimizer: the trainable tensors and buffers, and then the frozen ones. A shard that takes over from
+        another is filled from it."""
         weakref.finalize(self, self._spool.close)
         self._is_published = False
         self._pieces: dict[Section, tuple[list[Piece], list[int]]] = {}
-        """The pieces of each section on the shards, and their offsets in the whole section."""
+        """For the trainable ("moving") and the frozen tensors: the byte ranges into which they are divided
+        among the shards, and the offset at which each range starts in the undivided bytes."""
         self._next_buffers = bytearray()
         self._published = memoryview(b"")
         self._mean_parts = lru_cache(maxsize=1)(self._split_mean)
 
     def published(self) -> memoryview:
-        """Return the aggregator's own part of the `moving` section: the buffers."""
+        """Return the bytes of the model's buffers, which workers get from the aggregator, not a shard."""
         return self._published
 
     def frozen_section(self) -> memoryview:
-        """Return the aggregator's own part of the `frozen` section, which is empty."""
+        """Return the frozen tensors that workers get from the aggregator: none, as the shards serve them."""
         return memoryview(b"")
 
     def _allocate(self, *, maps: bool) -> None:  # noqa: ARG002
@@ -117,7 +124,12 @@ class ShardedChiefStore(ChiefStore):
         return 0 if section == "moving" else self.schema.section_bytes(self.schema.moving)
 
     def _refill(self, index: int) -> None:
-        """Send a part to its new primary. If the chief is still sending, its next chunks complete it."""
+        """Send the portion of the parameters with this `index` to the shard that has taken it over.
+
+        The aggregator keeps them in a temporary file as they come from the chief, the process that runs the
+        optimizer. If the chief is in the middle of sending new parameters, its remaining chunks complete
+        them.
+        """
         self._parts.send(index, shard.Allocate(self.partition.parts[index].entries))
         for section, (pieces, cuts) in self._pieces.items():
             for piece, start in zip(pieces, cuts, strict=False):
@@ -153,19 +165,31 @@ class ShardedChiefStore(ChiefStore):
         return self._published
 
     def prepare(self, update: Apply) -> Prepared:
-        """Make the shards average the gradients, and pass the mean on to the chief."""
+        """Make the shards average the update's gradients, and send the mean to the script's optimizer.
+
+        That optimizer runs in the chief process. If a shard's failover has left gradients incomplete, the
+        result names their workers instead.
+        """
         gradients = self._weighted([part for part in update.contributions if not part.skipped])
         return self.gradients.prepare(update, lambda terms: self._send_gradient(gradients, self._mean(terms)))
 
     def apply(self, update: Apply) -> UpdateStats:
-        """Let the chief step, free the gradients on the shards, and move parts."""
+        """Tell the chief, the process that runs the script's optimizer, to step with the mean gradient.
+
+        Then free the gradients on the shards, and rebalance the shards if needed. Returns the step's
+        statistics, such as its learning rate.
+        """
         stats = super().apply(update)
         self._parts.links.flush()
         self._placement.after_update()
         return stats
 
     def _mean(self, terms: tuple[shard.MeanTerm, ...]) -> Iterator[MeanPiece]:
-        """Yield the mean in the layout of `_gradient_schema`. Raises PartMoved."""
+        """Make the parameter shards average gradients, and yield the mean in pieces as it arrives.
+
+        `terms` identifies the gradients, which the shards already hold. Raises PartMoved if a shard fails
+        over meanwhile.
+        """
         item_bytes = self._dtype.itemsize
         partition, parts = self._mean_parts(self._gradient_schema)
         changed = self._gradient_schema.hash != self.schema.hash
@@ -186,7 +210,11 @@ class ShardedChiefStore(ChiefStore):
                 yield MeanPiece(ranges, data)
 
     def _split_mean(self, schema: Schema) -> tuple[Partition, list[tuple[int, GradientPart]]]:
-        """Divide a flat mean into parts that each come from one shard and fit into one message."""
+        """Divide the flat mean gradient into message-sized pieces that each come from one parameter shard.
+
+        Returns how the tensors that `schema` lists are divided among the shards, and each piece with the
+        index of its shard.
+        """
         partition = Partition(schema, self.partition.owners, self._parts.count)
 
         def parts() -> Iterator[tuple[int, GradientPart]]:

@@ -22,17 +22,27 @@ AnyChiefStore = InProcessChiefStore | ShardedChiefStore
 
 
 class StoreFactory(NamedTuple):
-    """Creates stores. Call a store's `fill` before it is used, once any shards have connected."""
+    """Creates a job's parameter store, which holds the model's parameters and applies the updates.
+
+    The store is in the aggregator's own process, or split over several processes (shards). Call its `fill`
+    before using it, once any shards have connected.
+    """
 
     spec: JobSpec
     saver: Saver
     threads: int
     shards: ShardPlacement | None
     groups_tensors: bool
-    """See `assign_owners`. A job with a chief cannot be replayed, and always does."""
+    """Whether a job with many shards may spread tensors of similar size over them as a group, which saves
+    messages (see `assign_owners`). This affects rounding, so a run that began without it is resumed and
+    replayed without it. A job whose script runs its own optimizer cannot be replayed, and always groups
+    them."""
 
     def from_worker(self, state: InitialState) -> Store:
-        """Create a new job's store. Raises BackupSyncError if the manifest does not fit the model."""
+        """Create a new job's parameter store from the initial model that a worker has sent.
+
+        Raises BackupSyncError if the manifest does not fit the model.
+        """
         if self.shards is None:
             return InProcessStore.from_worker(state, self.spec, self.saver, self.threads)
         return ShardedStore.from_worker(
@@ -40,20 +50,31 @@ class StoreFactory(NamedTuple):
         )
 
     def for_chief(self, link: ChiefLink, position: Callable[[], DataPosition]) -> AnyChiefStore:
-        """Create the store of a job with a chief, which the chief fills."""
+        """Create the empty parameter store of a job whose script runs its own optimizer.
+
+        The copy of the script that does so, the chief, then sends the store the model. `position` returns the
+        job's position in the data, which the chief gets with each mean gradient.
+        """
         if self.shards is None:
             return InProcessChiefStore(self.spec, link, self.saver, position, self.threads)
         return ShardedChiefStore(self.spec, link, self.saver, position, self.shards)
 
     def from_checkpoint(self, loaded: LoadedCheckpoint) -> Store:
-        """Create the store of a job that resumes. Tensor names of the first version need the whole model."""
+        """Create the parameter store of a job that resumes from a checkpoint.
+
+        A checkpoint with the tensor names of BackupSync's first version is loaded into this process even in a
+        job with shards, because renaming its tensors needs the whole model.
+        """
         state = loaded.model_state
         if self.shards is None or not isinstance(state, SavedState) or has_legacy_names(state.schema):
             return InProcessStore(state, self.saver, self.threads)
         return ShardedStore(state, self.shards, self.saver, groups_tensors=self.groups_tensors)
 
     def from_migrated(self, store: InProcessStore) -> Store:
-        """Return the job's store once the tensor names of the first version are migrated."""
+        """Return the store to train with, after an old checkpoint's tensors have been renamed in `store`.
+
+        In a job with shards, that is a new sharded store with the same state, and otherwise `store` itself.
+        """
         if self.shards is None:
             return store
         sharded = ShardedStore(store.saved(), self.shards, self.saver, groups_tensors=self.groups_tensors)

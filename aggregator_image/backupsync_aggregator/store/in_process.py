@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 
 class InProcessStore(OptimizerStore):
-    """A `ParameterStore` made of one `ModelState` and the incoming `IncomingGradients`."""
+    """A parameter store that keeps the model, optimizer and gradients in the aggregator's own process."""
 
     parameters: ModelState
     shards = None
@@ -54,7 +54,10 @@ class InProcessStore(OptimizerStore):
 
     @classmethod
     def from_worker(cls, state: InitialState, spec: JobSpec, saver: Saver, threads: int) -> Self:
-        """Create a store from a worker's model. Raises BackupSyncError if the manifest does not fit it."""
+        """Create a store from a worker's model. Raises BackupSyncError if the manifest does not fit it.
+
+        `saver` writes the checkpoints, and `threads` is the number of CPU threads for gradients and updates.
+        """
         try:
             model = ModelState.initial(state.schema, spec, state.moving, state.frozen)
         except (BackupSyncError, MemoryError):
@@ -65,13 +68,21 @@ class InProcessStore(OptimizerStore):
         return cls(model, saver, threads)
 
     def warm_start(self, source: WarmStartSource, at: float, *, loaded: bool) -> tuple[str, Noticed | None]:
-        """Load another job's weights before training; return their digest and any warning."""
+        """Load the weights that a new job starts from, and their optimizer state if it fits.
+
+        Returns the model's SHA-256 (hex), and a warning with the timestamp `at` if optimizer state was not
+        reused, or else None. `loaded` means that the first worker has already loaded these weights.
+        """
         model, warning = warm_start(source, self.parameters, at, loaded=loaded)
         self._load(model)
         return initial_digest(model), warning
 
     def migrate_names(self, state: InitialState, at: float) -> Noticed | None:
-        """Rename a first-version checkpoint's tensors after a worker's. Raises Rejected for another model."""
+        """Rename the tensors of a checkpoint from BackupSync's first version to match a worker's model.
+
+        Returns a warning with the timestamp `at` if buffers that the checkpoint lacks were reset, or else
+        None. Raises Rejected for a different model.
+        """
         try:
             model, reset = migrate_names(self.parameters, state.schema, state.moving)
         except ValueError as error:
@@ -82,14 +93,14 @@ class InProcessStore(OptimizerStore):
         return buffers_reset_warning(reset, at, model.updates) if reset else None
 
     def fill(self) -> None:
-        """Do nothing: this store already holds its tensors."""
+        """Do nothing: only a sharded store has to send its tensors to shards before training."""
 
     def share(self) -> None:
-        """Publish the parameters in shared memory from now on."""
+        """Put the parameters in shared memory from now on, where workers on this host can read them."""
         self.parameters.share()
 
     def saved(self) -> SavedState:
-        """Return the state in the form of a checkpoint."""
+        """Return the model's parameters and the optimizer's state, in the form that a checkpoint stores."""
         return saved_from(self.parameters)
 
     def _update(self, update: Apply, gradients: list[WeightedGradient]) -> UpdateStats:
@@ -113,12 +124,15 @@ class InProcessStore(OptimizerStore):
         self.parameters = model
 
     def begin_evaluation(self, iteration: int) -> memoryview:
-        """Return the parameters to evaluate, and keep them in case they are the best model."""
+        """Return the parameter bytes to send a worker for evaluation: the EMA's, if there is one.
+
+        They are also kept as the weights of `iteration`, in case they turn out to be the best so far.
+        """
         section = self.parameters.evaluation_section()
         self._saver.best.hold(partial(named_tensors, self.parameters, section), iteration)
         return section
 
     def repeat_evaluation(self, state_dict: NamedTensors) -> memoryview:
-        """Return the section to evaluate for these earlier parameters."""
+        """Return the bytes to send a worker so that it evaluates the earlier parameters in `state_dict`."""
         schema = self.parameters.schema
         return section_of(schema, schema.moving, state_dict)

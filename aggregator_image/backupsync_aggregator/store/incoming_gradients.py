@@ -25,12 +25,12 @@ from backupsync_aggregator.round.events import GradientResent, MemberId
 from backupsync_aggregator.tensors.gradient_mean import LayoutConverter
 
 _THREADED_CHECK_BYTES: Final = 1 << 20
-"""Chunks of at least this many bytes are checked for NaN and infinity in another thread."""
+"""The size from which a chunk is checked for NaN and infinity in another thread."""
 
 
 @dataclass(slots=True)
 class IncomingGradient:
-    """One gradient, complete or partly received."""
+    """A worker's gradient for one mini-batch, which the aggregator has received in full or in part."""
 
     iteration: int
     ticket: int
@@ -40,31 +40,39 @@ class IncomingGradient:
     """Shared memory that the worker may write the gradient to; None if the worker sends it."""
     finite: bool = True
     checks: list[Future[bool]] = field(default_factory=list)
-    """Pending finiteness checks of large chunks."""
+    """The checks of this gradient's large chunks for NaN and infinity, which run in other threads. Each
+    yields True if its chunk is finite."""
     accepted: bool = False
-    """An accepted gradient is kept until it is averaged."""
+    """Whether the gradient was accepted for an update, and so is kept until it has been averaged."""
     absent: tuple[int, ...] = ()
     norm: float = 0.0
-    """The norm before clipping, as reported by the worker."""
+    """The gradient's norm before clipping, as reported by its worker."""
     loss: float = 0.0
     outputs: tuple[tuple[bytes, float], ...] = ()
     metrics: dict[str, float] = field(default_factory=dict)
     metric_weights: dict[str, float] = field(default_factory=dict)
     pieces: Assembly | None = None
-    """Buffer chunks received before COMMIT."""
+    """Collects the chunks of the model's buffers, if the worker sends them ahead of the COMMIT message that
+    ends its gradient."""
     buffers: Buffer | None = None
-    """None means that the buffers are unchanged."""
+    """The model's buffers that came with the gradient; None if they are unchanged."""
     flat: ChunkedArray[torch.Tensor] = field(default_factory=lambda: ChunkedArray([]))
-    """The flattened gradient in the wire dtype; set on commit."""
+    """The flattened gradient, in the dtype in which it was sent. It is empty until the worker has finished
+    sending it."""
     complete: bool = False
     serial: int = 0
-    """With shards, the number under which they receive its elements."""
+    """In a job with parameter server shards, the serial number that identifies this gradient to the shards,
+    which receive its elements."""
 
 
 class IncomingGradients:
     """All gradients that are being received or are waiting to be averaged.
 
-    `buffers_are_valid` checks whether the buffers sent with a gradient may be averaged.
+    The aggregator's parameter store creates it, and calls it from one thread; a pool of threads only helps to
+    check the values. A gradient passes through `expect`, `put`, `commit`, `settle` and `release`, in that
+    order. Chunks for any mini-batch but the worker's current one are ignored, so a late worker cannot spoil
+    its next gradient. `buffers_are_valid` checks whether the model buffers sent with a gradient may be
+    averaged.
     """
 
     def __init__(
@@ -72,7 +80,8 @@ class IncomingGradients:
     ) -> None:
         self._checkers = ThreadPoolExecutor(threads - 1, "check") if threads > 1 else None
         self.discarded = 0
-        """Number of unexpected or outdated chunks."""
+        """The number of gradient chunks that were ignored, because they belonged to a mini-batch that was not
+        expected from their worker."""
         self._wire = wire
         self._buffers_are_valid = buffers_are_valid
         self._own_buffers: Callable[[], torch.Tensor] | None = None
@@ -92,7 +101,11 @@ class IncomingGradients:
     def expect(
         self, member: MemberId, iteration: int, ticket: int, memory: SharedMemory | None = None
     ) -> int | None:
-        """Accept only this ticket's gradient from the worker, sent in chunks or written to `memory`."""
+        """Prepare to receive a worker's gradient for the mini-batch `ticket`, and no other from that worker.
+
+        It arrives in chunks, or is written to the shared `memory`. Returns None; in a job with shards, the
+        subclass returns the serial number that identifies the gradient to them.
+        """
         if memory is not None:
             self._copy_out(memory)
         self._receiving[member] = IncomingGradient(
@@ -107,9 +120,11 @@ class IncomingGradients:
         buffers: Callable[[], torch.Tensor],
         assigned: Schema | None = None,
     ) -> None:
-        """Switch to a schema with new tensor roles; `buffers` fills in what held gradients lack.
+        """Switch to a new list of trainable and frozen tensors, `schema`, and convert the gradients held.
 
-        `assigned` is the schema that workers receive with new tickets, if that has not changed yet.
+        `buffers_are_valid` checks whether the model buffers sent with a gradient may be averaged. `buffers`
+        returns the job's current buffers, which fill in those that a converted gradient lacks. `assigned` is
+        the schema that workers still receive with new mini-batches, if that has not changed yet.
         """
         self._layout = self._assigned = GradientLayout(schema, self._wire)
         if assigned is not None and assigned.hash != schema.hash:
@@ -120,9 +135,10 @@ class IncomingGradients:
             self._convert_layout(gradient)
 
     def expect_schema(self, member: MemberId, iteration: int, ticket: int, schema: Schema) -> None:
-        """Receive the rest of a worker's gradient in the layout of `schema`.
+        """Expect a worker's gradient to follow `schema`, its new list of trainable and frozen tensors.
 
-        No gradient chunk has arrived yet, unless the trainable tensors are unchanged.
+        If the trainable tensors differ, the gradient is collected from the start, since no chunk of it has
+        been sent yet. Nothing happens unless `ticket` is the worker's current mini-batch.
         """
         gradient = self._receiving.get(member)
         if gradient is None or (gradient.iteration, gradient.ticket) != (iteration, ticket):
@@ -135,7 +151,10 @@ class IncomingGradients:
             gradient.memory = None
 
     def put(self, member: MemberId, chunk: Chunk | Buffers, payload: Buffer | None) -> None:
-        """Store a chunk of a gradient or its buffers, unless it is unexpected. Raises Rejected."""
+        """Store a chunk of a worker's gradient, or of the model buffers that it sends with it.
+
+        A chunk for any but the worker's current mini-batch is ignored. Raises Rejected if it is malformed.
+        """
         gradient = self._receiving.get(member)
         if gradient is None or (gradient.iteration, gradient.ticket) != (chunk.iteration, chunk.ticket):
             self.discarded += 1
@@ -156,13 +175,18 @@ class IncomingGradients:
             gradient.finite = all_finite(self._tensor(payload))
 
     def can_commit(self, member: MemberId, commit: Commit) -> bool:  # noqa: ARG002
-        """Whether a COMMIT can be handled now, which it always can: it follows its chunks."""
+        """Whether a worker's COMMIT message, which ends its gradient, can be handled now.
+
+        Without shards this is always True, because the chunks arrive before it on the same connection.
+        """
         return True
 
     def commit(self, member: MemberId, commit: Commit, payload: Buffer | None) -> tuple[bool, bool]:
-        """Finish receiving a gradient and hold it; return (complete, finite). Raises Rejected if malformed.
+        """Finish receiving a worker's gradient and keep it; return whether it is (complete, finite).
 
-        A commit for an unexpected ticket counts as incomplete.
+        `commit` is the message that ends the gradient, and `payload` holds any model buffers sent in it. A
+        gradient for any but the worker's current mini-batch is not kept, and counts as incomplete. Raises
+        Rejected if the message is malformed.
         """
         gradient = self._receiving.get(member)
         if gradient is None or (gradient.iteration, gradient.ticket) != (commit.iteration, commit.ticket):
@@ -193,36 +217,42 @@ class IncomingGradients:
         return True, gradient.finite and valid
 
     def take_resent(self) -> GradientResent | None:
-        """Return None, because only shards can lose part of a gradient."""
+        """Return None: a gradient is sent again only after a shard's failover, and this job has no shards."""
         return None
 
     def held(self, member: MemberId, ticket: int) -> IncomingGradient:
-        """Return a committed gradient."""
+        """Return the gradient that a worker has finished sending for the mini-batch `ticket`."""
         return self._held[member, ticket]
 
     def settle(self, member: MemberId, ticket: int, *, accepted: bool) -> None:
-        """Keep or discard a committed gradient. Once accepted, it stays until it is released."""
+        """Keep a fully received gradient for the update if it is `accepted`, and otherwise free it.
+
+        Once accepted, it stays until `release`.
+        """
         if gradient := self._held.get((member, ticket)):
             gradient.accepted |= accepted
             if not gradient.accepted:
                 self.release(member, ticket)
 
     def release(self, member: MemberId, ticket: int) -> None:
-        """Free a committed gradient."""
+        """Free the gradient that a worker has finished sending for the mini-batch `ticket`."""
         self._held.pop((member, ticket), None)
 
     def abandon(self, member: MemberId, iteration: int, ticket: int) -> None:
-        """Discard the chunks that the worker has sent for this ticket."""
+        """Discard the partly received gradient of a mini-batch that the worker has given up."""
         gradient = self._receiving.get(member)
         if gradient is not None and (gradient.iteration, gradient.ticket) == (iteration, ticket):
             del self._receiving[member]
 
     def leave(self, member: MemberId) -> None:
-        """Discard a disconnected worker's partial gradient; committed gradients await their outcome."""
+        """Discard a disconnected worker's partial gradient; any that it has sent in full are kept."""
         self._receiving.pop(member, None)
 
     def _unpacked(self, chunk: Chunk, payload: Buffer) -> Buffer:
-        """Return the float32 bytes of an Int8 chunk of any wire version. Raises Rejected."""
+        """Dequantize an Int8 chunk of a gradient, from any protocol version, and return its float32 bytes.
+
+        Raises Rejected if it is malformed.
+        """
         try:
             if chunk.companded:
                 return decode_gradient(self._wire, payload, chunk.pieces or ())
@@ -232,7 +262,7 @@ class IncomingGradients:
         return values.view("uint8").data
 
     def _collect(self, _: MemberId, gradient: IncomingGradient, memory: SharedMemory | None, /) -> bool:
-        """Join a committed gradient's elements; return whether all of them are there."""
+        """Set `gradient.flat` from the received chunks or shared `memory`; return whether it is complete."""
         gradient.flat = (
             self._flat(gradient.assembly.chunks)
             if memory is None
@@ -241,7 +271,7 @@ class IncomingGradients:
         return len(gradient.flat) * self._dtype.itemsize == gradient.layout.gradient_bytes
 
     def _convert_layout(self, gradient: IncomingGradient) -> None:
-        """Convert a gradient that was sent in another layout to the current one."""
+        """Convert a complete gradient to the job's current trainable tensors, if it was sent for others."""
         if gradient.layout is self._layout or self._own_buffers is None or not gradient.complete:
             return
         converter = LayoutConverter(gradient.layout.schema, self._layout.schema)
@@ -262,7 +292,10 @@ class IncomingGradients:
             )
 
     def _separate_buffers(self, gradient: IncomingGradient, memory: SharedMemory | None) -> Buffer:
-        """Return the buffers that arrived before COMMIT, in `memory` or in chunks."""
+        """Return the model buffers that a worker sent in chunks or shared `memory`, apart from its COMMIT.
+
+        COMMIT is the message that ends a gradient. The result is empty if no buffers have arrived.
+        """
         pieces = gradient.pieces
         gradient.pieces = None
         if memory is not None and pieces is None:
@@ -281,7 +314,7 @@ class IncomingGradients:
             raise Rejected(RefusalCode.MALFORMED, detail)
 
     def _copy_out(self, memory: SharedMemory) -> None:
-        """Copy held gradients out of shared memory that is about to be overwritten."""
+        """Copy the stored gradients that lie in a worker's shared `memory`, before it writes there again."""
         for gradient in self._held.values():
             if gradient.memory is memory:
                 gradient.flat = ChunkedArray([part.clone() for part in gradient.flat])

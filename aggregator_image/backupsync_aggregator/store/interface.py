@@ -25,7 +25,10 @@ NamedTensors = Mapping[str, torch.Tensor]
 
 
 class GradientReceiver(Protocol):
-    """Receives gradients and holds them until they are applied or dropped. Bad input raises Rejected."""
+    """Receives workers' gradients, and holds them until they are applied or dropped.
+
+    Its methods raise Rejected for a malformed message, and that error is sent back to the worker.
+    """
 
     discarded: int
 
@@ -36,75 +39,108 @@ class GradientReceiver(Protocol):
     def expect(
         self, member: MemberId, iteration: int, ticket: int, memory: SharedMemory | None
     ) -> int | None:
-        """Accept only this ticket's gradient from the worker; return its serial if it goes to shards."""
+        """Prepare to receive a worker's gradient for the mini-batch `ticket`, and no other from that worker.
+
+        `memory` is the shared memory to which the worker may write it instead of sending chunks. Returns the
+        serial number under which the worker must send it to the shards, or None in a job without shards.
+        """
 
     def put(self, member: MemberId, chunk: Chunk | Buffers, payload: Buffer | None) -> None:
-        """Store one chunk of a gradient or of its buffers."""
+        """Store one chunk of a worker's gradient, or of the model buffers that it sends with it.
+
+        `chunk` is the message and `payload` its data. A chunk for any but the worker's current mini-batch is
+        ignored. Raises Rejected if the data is missing or malformed.
+        """
 
     def can_commit(self, member: MemberId, commit: Commit) -> bool:
-        """Whether nothing more of this gradient is awaited."""
+        """Whether a worker's COMMIT message, which ends its gradient, can be handled now.
+
+        It must wait while shards have yet to receive their parts of a gradient that could still be accepted.
+        """
 
     def commit(self, member: MemberId, commit: Commit, payload: Buffer | None) -> tuple[bool, bool]:
-        """Finish receiving a gradient; return (complete, finite)."""
+        """Finish receiving a gradient; return whether all of it arrived, and whether it is finite.
+
+        `commit` is the message that ends the gradient, and `payload` holds any model buffers sent in it.
+        """
 
     def take_resent(self) -> GradientResent | None:
-        """Return the next gradient that has been sent again after a shard's failover."""
+        """Remove and return the next notice that a worker has resent a gradient, or None if there is none.
+
+        A worker resends the part of its gradient that was lost in a shard's failover.
+        """
 
     def settle(self, member: MemberId, ticket: int, *, accepted: bool) -> None:
-        """Keep a committed gradient for the update, or discard it."""
+        """Keep a fully received gradient for the update if it is `accepted`, and otherwise free it.
+
+        `ticket` identifies the gradient's mini-batch.
+        """
 
     def abandon(self, member: MemberId, iteration: int, ticket: int) -> None:
-        """Discard the chunks of this ticket."""
+        """Discard the partly received gradient of the mini-batch `ticket`, which the worker has given up."""
 
     def leave(self, member: MemberId) -> None:
         """Discard a disconnected worker's partial gradient."""
 
 
 class PublishedParameters(Protocol):
-    """The current version of the parameters. With shards, its sections hold only the buffers."""
+    """The current parameters in the form in which they are sent to workers.
+
+    With shards, the bytes that it returns hold only the model's buffers, because the shards send the rest.
+    """
 
     schema: Schema
     updates: int
 
     @property
     def quantized(self) -> QuantizedParameters | None:
-        """The quantized copy that workers have with Int8 compression."""
+        """The parameters as workers have them after compressed transfers; None without compression."""
 
     @property
     def averaged(self) -> bool:
-        """Whether evaluations use a moving average."""
+        """Whether the job keeps a moving average (EMA) of the parameters, which evaluations then use."""
 
     @property
     def shared_memory(self) -> SharedMemory | None:
-        """The shared memory that holds `published()`, if any."""
+        """The shared memory from which workers on this host read the current parameters, or None."""
 
     @property
     def frozen_digest(self) -> bytes:
-        """The SHA-256 of the frozen section."""
+        """The SHA-256 of the frozen tensors, by which a worker's own copy is recognized as identical."""
 
     def published(self) -> memoryview:
-        """Return the trainable tensors and buffers, which stay unchanged while the view is referenced."""
+        """Return the packed bytes of the trainable tensors and the buffers, to send to workers.
+
+        They stay unchanged while the view is referenced.
+        """
 
     def frozen_section(self) -> memoryview:
-        """Return the frozen tensors."""
+        """Return the packed bytes of the model's frozen tensors; empty if shards hold them."""
 
     def digest(self) -> str | None:
-        """Return the SHA-256 of the newest parameters in hex; None if only a chief has them."""
+        """Return the SHA-256 of the newest parameters in hex.
+
+        Returns None if only the chief, the process that runs the script's own optimizer, has those
+        parameters.
+        """
 
     def knows(self, schema: Schema) -> bool:
-        """Whether this is the current schema, or one from before tensor roles changed."""
+        """Whether `schema` is the job's current one, or one from before tensors were frozen or unfrozen."""
 
 
 class ParameterStore(Protocol):
-    """Holds a job's tensors. It decides nothing: the round says which gradients make an update."""
+    """Holds a job's parameters and gradients, and applies updates, in this process or on shards.
+
+    It decides nothing: the training state machine says which gradients make an update.
+    """
 
     @property
     def gradients(self) -> GradientReceiver:
-        """The incoming gradients."""
+        """The object that receives workers' gradients, and holds them until they are applied or dropped."""
 
     @property
     def parameters(self) -> PublishedParameters:
-        """The outgoing parameters. Do not keep the result: `change_roles` replaces it."""
+        """The parameters that are sent to workers. Do not keep the result: `change_roles` replaces it."""
 
     @property
     def shards(self) -> WorkerConnections | None:
@@ -112,36 +148,59 @@ class ParameterStore(Protocol):
 
     @property
     def spec(self) -> JobSpec:
-        """The job's spec, with the reference N of the checkpoint that it resumed from."""
+        """The job's spec; after a resume, an unset `referenceWorkers` has the checkpoint's value."""
 
     @property
     def rate(self) -> LearningRate:
         """The learning-rate schedule and the gradient noise estimate."""
 
     def prepare(self, update: Apply) -> Prepared:
-        """Make sure that the update can be applied to every part, even if a shard is lost meanwhile."""
+        """Make the shards average an update's gradients, as the first phase of that update.
+
+        `apply` can then step the optimizer even if a shard is lost meanwhile. The result names the workers
+        whose gradients a shard's failover has left incomplete, if any. Without shards, this does nothing.
+        """
 
     def apply(self, update: Apply) -> UpdateStats:
-        """Average the update's gradients, step the optimizer and publish the new parameters."""
+        """Average the update's gradients, step the optimizer and publish the new parameters.
+
+        Returns the step's statistics, such as its learning rate and gradient norm.
+        """
 
     def change_roles(self, member: MemberId, roles: Roles) -> bool:
-        """Adopt a worker's new tensor roles; return whether the schema changed. Raises Rejected."""
+        """Adopt a worker's change of which tensors are trained or synchronized, such as an unfrozen layer.
+
+        Returns whether the job's schema has changed. Raises Rejected if the tensors do not match the job's
+        model.
+        """
 
     def save(self, iteration: int) -> bool:
-        """Write a checkpoint; return whether that succeeded. Raises Fenced."""
+        """Write a checkpoint; return whether that succeeded.
+
+        Raises Fenced if a newer aggregator has taken over the checkpoint directory.
+        """
 
     def save_when_due(self, iteration: int) -> None:
-        """Write a checkpoint if the job's interval calls for one. Raises Fenced."""
+        """Write a checkpoint if the job's checkpoint interval calls for one.
+
+        Raises Fenced if a newer aggregator has taken over the checkpoint directory.
+        """
 
     def save_model(self, iteration: int) -> bool:
-        """Write the final model files; return whether that succeeded. Raises Fenced."""
+        """Write the final model files; return whether that succeeded.
+
+        Raises Fenced if a newer aggregator has taken over the checkpoint directory.
+        """
 
 
 class ModelStore(ParameterStore, Protocol):
-    """A store that owns the model, so that workers can evaluate it and receive its final parameters."""
+    """A parameter store that owns the model, so that workers can evaluate it and get its final parameters."""
 
     def begin_evaluation(self, iteration: int) -> memoryview:
-        """Return the parameters to evaluate, and keep them in case they are the best model."""
+        """Return the packed parameters to evaluate, and keep them in case they are the best model."""
 
     def repeat_evaluation(self, state_dict: NamedTensors) -> memoryview:
-        """Return the section to evaluate for these earlier parameters. Shards get their parts of it."""
+        """Return the bytes to send a worker so that it evaluates the earlier parameters in `state_dict`.
+
+        With shards, these are only the buffers, and the shards are sent their slices of the rest.
+        """

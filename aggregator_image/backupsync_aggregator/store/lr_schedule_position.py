@@ -24,7 +24,7 @@ from backupsync_aggregator.tensors.schedule_checks import (
 
 
 class SchedulePosition:
-    """Fits the learning-rate schedule to the length of the job."""
+    """Fits the learning-rate schedule to the job's length, and keeps its progress across restarts."""
 
     def __init__(
         self,
@@ -33,9 +33,10 @@ class SchedulePosition:
         replay_file: str | None,
         batches_per_epoch: Callable[[], int | None] = lambda: None,
     ) -> None:
-        """`progress` comes from the resumed checkpoint, and is {} for a new job.
+        """Restore the learning-rate schedule's position from a checkpoint's `progress`; {} for a new job.
 
-        `batches_per_epoch` returns the current number, which may differ from the checkpoint's.
+        `replay_file` is the trace of a run to replay, whose schedule is then followed. `batches_per_epoch`
+        returns the current number, which may differ from the checkpoint's.
         """
         self._spec = spec
         saved = progress.get("schedule", {})
@@ -48,17 +49,22 @@ class SchedulePosition:
         size = spec.training.batch_size
         self._saved_batch_size: int = progress.get("batching", {}).get("batch_size", size)
         self._batch_size: int = saved.get("batch_size", self._saved_batch_size) if self._examples else size
-        """The size of the mini-batches that the schedule counts."""
+        """The batch size with which the job started. The learning-rate schedule counts mini-batches of this
+        size, even after a resume with another."""
         self._per_epoch: int | None = saved.get("batches_per_epoch") if spec.training.epochs else None
-        """In a job that ends by epochs, how many of them an epoch has."""
+        """The mini-batches per epoch, in a job that ends by epochs."""
         self._current_per_epoch = batches_per_epoch
         self._replayed = Path(replay_file) if replay_file else None
         self._rate: LearningRate | None = None
         self.pace: Pace | None = None
-        """The schedule position that is written to the trace."""
+        """The length of the learning-rate schedule, and how far it advances with each iteration, as written
+        to the trace. None until `configure`."""
 
     def configure(self, store: ParameterStore, batches_per_epoch: int | None) -> None:
-        """Set the length and position of the schedule. Raises ManifestError if the length is unknown."""
+        """Fit the learning-rate schedule of `store` to the job's length, and move it to the job's progress.
+
+        Raises ManifestError if the schedule needs the job's length, and that is unknown.
+        """
         training = store.spec.training
         self._rate = store.rate
         if self._gradients is None:
@@ -84,13 +90,19 @@ class SchedulePosition:
         store.rate.follow([(0, self.pace)], store.parameters.updates, self._gradients)
 
     def _batch_weight(self) -> float:
-        """Return how many of the schedule's mini-batches one of the current size counts as."""
+        """Return how many of the job's original mini-batches a current one counts as in the LR schedule.
+
+        That is 1 unless the job has resumed with another batch size or dataset length.
+        """
         if self._per_epoch and (current := self._current_per_epoch()):
             return self._per_epoch / current  # an epoch's short last mini-batch counts in full
         return self._spec.training.batch_size / self._batch_size
 
     def warnings(self, store: ParameterStore, at: float) -> list[Noticed]:
-        """Return warnings about a schedule that does not fit the job."""
+        """Return a warning if the learning-rate schedule does not fit the job, as a list of trace lines.
+
+        `at` is the line's timestamp. The list is empty if the schedule fits, or if a trace is being replayed.
+        """
         spec = store.spec
         warning = learning_rate_warning(
             spec.training, self.pace.steps if self.pace else None, spec.reference_workers
@@ -107,7 +119,7 @@ class SchedulePosition:
         ]
 
     def state(self) -> dict[str, Any]:
-        """Return the state to save in a checkpoint."""
+        """Return the learning-rate schedule's progress and the gradient noise estimate, for a checkpoint."""
         return {
             "workers": self._workers,
             "gradients": self._rate.gradients if self._rate else 0,

@@ -23,71 +23,92 @@ from backupsync_aggregator.checkpoints.serialization import state_dtype
 from backupsync_aggregator.store.sharded_model import divide
 
 CPU_PROCESS_BYTES: Final = 192 * MEBIBYTE
-"""A process without a model: 172Mi with torch's CPU build, and room for the code that is in use."""
+"""The memory assumed for an aggregator or shard process before it holds a model, with torch's CPU build: the
+172Mi that it takes, plus room for the code that is in use."""
 GPU_PROCESS_BYTES: Final = 352 * MEBIBYTE
-"""The same with a build for GPUs, which takes 332Mi."""
+"""The memory assumed for an aggregator or shard process before it holds a model, with a GPU build of torch.
+Such a process takes 332Mi."""
 OLDEST_GPU_PROCESS_BYTES: Final = 272 * MEBIBYTE
-"""The CUDA build of torch 2.6 takes 82Mi less than that of 2.16. Other versions get the larger value."""
+"""The memory assumed for a process before it holds a model, with the CUDA build of torch 2.6, which takes
+82Mi less than that of 2.16. Other GPU builds get `GPU_PROCESS_BYTES`."""
 TRANSFER_BUFFER_BYTES: Final = 32 * MEBIBYTE
-"""The pieces that are in flight to or from shards. The aggregator both receives and sends that much."""
+"""The memory assumed for tensor pieces in flight between the aggregator and its shards, in one direction. The
+aggregator both receives and sends that much."""
 PIECEWISE_STEP_BYTES: Final = 32 * MEBIBYTE
-"""A reserve for a shard that steps in pieces on several threads, whose peak varies from run to run."""
+"""The extra memory reserved for a shard with an elementwise optimizer, such as Adam. It updates slices of the
+tensors on several threads, so its peak varies from run to run."""
 OBJECT_STORE_BYTES: Final = 192 * MEBIBYTE
-"""The store's client library, and up to 150Mi of an upload."""
+"""The extra memory assumed for a process that uses an object store: its client library, and up to 150Mi of an
+upload."""
 FRAGMENTATION: Final = 1.05
-"""The allocator keeps freed blocks, and cannot always reuse them for blocks of another size."""
+"""The factor by which the memory estimate increases the size of the tensors. The allocator keeps freed
+blocks, and cannot always reuse them for blocks of another size."""
 TINY_BYTES: Final = 80 * MEBIBYTE
-"""Tensors of this size fit into the chart's request of 256Mi, beside the process's 172Mi."""
+"""A job gets no warning about memory if neither its aggregator nor any shard holds more bytes of tensors than
+this at its peak. That much fits into the Helm chart's request of 256Mi, beside the process's 172Mi."""
 _ROUNDING_MEBIBYTES: Final = 16
 _KEPT_DELTAS: Final = 4
-"""With compression, the three for workers that are behind, and the one being computed."""
+"""How many compressed parameter updates the memory estimate counts: three that are kept for workers that are
+behind, and the one being computed."""
 _WHOLE_TENSOR_COPIES: Final = 2
-"""An optimizer that cannot step in pieces needs a whole tensor's mean and its update."""
+"""How many temporary copies of the largest tensor are assumed for an optimizer that is not elementwise, and
+so must update each tensor as a whole: one for the mean gradient, and one for the update."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Sizes:
-    """The large buffers for one part of the model, or for all of it. Those that a job lacks are 0."""
+    """The bytes of each large allocation for the whole model or one shard's part; 0 if the job has none."""
 
     parameters: int
-    """The trainable tensors and the buffers, as workers receive them."""
+    """The bytes of the trainable tensors and the buffers, as workers receive them."""
     frozen: int
     gradients: int
-    """One from each worker."""
+    """The bytes of the incoming gradients, one from each worker."""
     mean: int
-    """It exists as a whole only if it is sent to a mirror or a chief."""
+    """The bytes of the mean gradient. It exists as a whole only if it is sent on: to a mirror (a shard's
+    standby copy), or to the process that runs the script's own optimizer. Otherwise this is 0."""
     quantized: int
-    """With compression, the workers' copy of the parameters."""
+    """In a job with compressed transfers, the bytes of the parameter server's copy of the parameters as
+    workers have them, that is, rounded by the compression."""
     deltas: int
     master_weights: int
-    """Only of tensors with fewer than 32 bits; the others are stepped in place."""
+    """The bytes of the float32 copies that the optimizer updates in place of bfloat16 and float16 parameters.
+    Other parameters are updated directly."""
     optimizer: int
     moving_average: int
     evaluated: int
-    """The moving average that an evaluation receives, and the parameters kept in case they are the best."""
+    """The bytes held for an evaluation: the moving average of the weights, which is sent to the evaluating
+    worker, and the parameters that are kept in case they get the best score so far."""
     step_temporaries: int
 
     @property
     def state(self) -> int:
-        """What a checkpoint or a new mirror is made from."""
+        """The bytes of the weights and optimizer state, as checkpointed or sent to a standby shard."""
         weights = self.parameters + self.frozen + self.master_weights + self.moving_average + self.quantized
         return weights + self.optimizer
 
     @property
     def mirrored(self) -> int:
-        """A part that is stepped with another shard's mean."""
+        """The bytes that a mirror, the standby copy of a shard, needs.
+
+        It steps its own optimizer with the mean gradient from the shard that serves the workers.
+        """
         next_quantized = self.quantized
         return self.state + self.mean + next_quantized + self.deltas + self.evaluated + self.step_temporaries
 
     @property
     def served(self) -> int:
-        """A part that workers use."""
+        """The bytes that the aggregator or a shard needs to train and serve workers.
+
+        That is what a shard's standby copy needs, plus the incoming gradients and the previous iteration's
+        parameters, which may still be on their way to late workers.
+        """
         still_sent_to_late_workers = self.parameters
         return self.mirrored + self.gradients + still_sent_to_late_workers
 
     @property
     def checkpoint_copies(self) -> int:
-        """A checkpoint joins the pieces of the optimizer's state and of the quantized parameters."""
+        """The extra bytes needed to write a checkpoint: copies of optimizer state and quantized weights."""
         return self.optimizer + self.quantized
 
     @property
@@ -98,7 +119,12 @@ class _Sizes:
 
 
 def estimate_memory(spec: JobSpec, schema: Schema, workers: int, mirrors_per_shard: int = 1) -> MemoryNeeds:
-    """Return what the pods need with `workers` workers in all, including a checkpoint and a replacement."""
+    """Estimate the peak memory of the aggregator's pod and of each shard's pod, for this model.
+
+    `schema` lists the model's tensors, and `workers` includes the backup workers. `mirrors_per_shard` is the
+    most standby copies of other shards' parameters that one shard holds. The estimate covers writing a
+    checkpoint and replacing a shard.
+    """
     optimizer_bytes = _optimizer_bytes_per_element(spec, schema)
     whole = _sizes(spec, schema, workers, optimizer_bytes)
     shards = spec.aggregation.shard_replicas
@@ -146,7 +172,11 @@ def _aggregator_peak(spec: JobSpec, schema: Schema, whole: _Sizes, workers: int)
 
 
 def _shard_peak(spec: JobSpec, parts: list[_Sizes], mirrors_per_shard: int) -> int:
-    """Any shard may get the largest parts, as the placement of mirrors depends on the nodes."""
+    """Return the most bytes that a shard may need, given the sizes of the model's `parts`, one per shard.
+
+    A shard may also hold standby copies of `mirrors_per_shard` other parts. Any shard may get the largest
+    parts, as the placement of those copies depends on the nodes.
+    """
     largest, second, *others = sorted(parts, key=lambda part: part.served, reverse=True)
     if spec.has_chief:
         return largest.served + second.served + largest.frozen  # the last is queued while a part is filled
@@ -204,7 +234,10 @@ def _master_bytes(entries: Iterable[TensorEntry]) -> int:
 
 
 def _optimizer_bytes_per_element(spec: JobSpec, schema: Schema) -> dict[str, float]:
-    """Return it by tensor, so that it also holds for a slice."""
+    """Return the bytes of optimizer state per element of each trainable tensor, by name.
+
+    The same ratio holds for a shard's slice of the tensor.
+    """
     if spec.has_chief:
         return {}
     sizes = optimizer_state_bytes(spec, schema)
@@ -234,7 +267,10 @@ def _process_bytes() -> int:
 
 
 def _with_process(spec: JobSpec, tensor_bytes: int, buffer_bytes: int = 0) -> int:
-    """Return the mebibytes of a whole process. Nothing is measured, so every run gives the same value."""
+    """Return the MiB of a process with these tensors and transfer buffers, including its own overhead.
+
+    The overhead is assumed rather than measured, so every run gives the same value.
+    """
     total = _process_bytes() + buffer_bytes + FRAGMENTATION * tensor_bytes
     if spec.addresses:
         total += OBJECT_STORE_BYTES

@@ -48,7 +48,7 @@ _log = logging.getLogger(__name__)
 
 
 class _RemoteTensor(NamedTuple):
-    """A tensor of the whole model, as ranges on the shards and bytes that the aggregator has."""
+    """A checkpoint tensor whose data is byte ranges on parameter server shards, or bytes held locally."""
 
     dtype: torch.dtype
     shape: tuple[int, ...]
@@ -66,15 +66,19 @@ class ShardCheckpoints:
             {entry.name: str(position) for position, entry in enumerate(part.trainable)}
             for part in partition.parts
         ]
-        """Each shard's positions of its trainable tensors, which its optimizer's keys contain."""
+        """For each shard, the index of each of its trainable tensors, by name. The keys of that shard's
+        optimizer state contain these indexes."""
 
     def fetch(self, entry: TensorEntry) -> torch.Tensor:
-        """Return one whole parameter, in the dtype that a checkpoint has."""
+        """Read one whole parameter from the shards, in the dtype in which a checkpoint stores it."""
         dtype, shape, ranges = self._remote(state_key(entry), entry)
         return copy_in(b"".join(read(self._parts, ranges))).view(dtype).view(shape)
 
     def scatter(self, writer: Writer, key: str, entry: TensorEntry, value: torch.Tensor) -> None:
-        """Send each shard its slice of a tensor that has the shape of the parameter `entry`."""
+        """Send each shard its slice of a tensor that has the shape of the parameter `entry`.
+
+        The shards store their slices under the name `key`.
+        """
         for index, part in self._slices(entry, value):
             writer.write(index, key, part, state_dtype(entry))
 
@@ -157,7 +161,12 @@ class ShardCheckpoints:
     def _index(
         self, remote: Mapping[str, _RemoteTensor], document: dict[str, Any], digests: dict[str, str]
     ) -> CheckpointContents:
-        """List where each tensor is stored. Bytes that no shard has go into the aggregator's own file."""
+        """Return the aggregator's share of a checkpoint for which the shards have written their own files.
+
+        Its metadata is `document`, extended with where the pieces of each tensor in `remote` are stored.
+        Bytes that no shard has go into the aggregator's own file, unless they are all zero. `digests` has the
+        digest of each shard's file, by file name.
+        """
         own: dict[str, torch.Tensor] = {}
 
         def stored(key: str, piece: ByteRange | bytes) -> StoredPiece:
@@ -178,7 +187,7 @@ class ShardCheckpoints:
         return CheckpointContents(document, own, AGGREGATOR_STATE, digests)
 
     def _slices(self, entry: TensorEntry, value: torch.Tensor) -> Iterator[tuple[int, torch.Tensor]]:
-        """Yield each holder of a parameter with its slice of `value`; a scalar goes to all of them."""
+        """Yield the index of each shard that holds `entry`, with its slice of `value` (a scalar in full)."""
         slices = self._partition.slices[entry.name]
         flat = value.reshape(-1) if len(slices) > 1 and value.dim() else None
         for index, start, stop in slices:
@@ -204,7 +213,7 @@ class ShardCheckpoints:
             at += size
 
     def _scatter_optimizer(self, writer: Writer, saved: SavedState) -> list[dict[str, Any]]:
-        """Send the tensors of the optimizer's state, and return each shard's scalars."""
+        """Send the shards their slices of the saved optimizer state; return each one's non-tensor state."""
         trainable = self._schema.trainable
         positions = self._positions
         for key, value in saved.tensors.items():
@@ -224,7 +233,11 @@ class ShardCheckpoints:
     def _gather_optimizer(
         self, listed: Sequence[shard.Reply]
     ) -> tuple[dict[str, _RemoteTensor], dict[str, Any]]:
-        """Return the whole optimizer's tensors and scalars. Step counts are equal on all shards."""
+        """Combine the shards' lists of their optimizer state into that of the whole model.
+
+        Returns where each tensor's bytes are, and the non-tensor state. Scalars such as step counts are equal
+        on all shards, so they are taken from the first.
+        """
         states: dict[tuple[int, str], dict[str, TensorEntry]] = {}
         for index, reply in enumerate(listed):
             for tensor in reply.tensors:
@@ -251,6 +264,10 @@ class ShardCheckpoints:
 
 
 def _is_volume_full(folder: str, error: str) -> bool:
-    """Whether a shard has run out of the space that it shares with the aggregator, which can change."""
+    """Whether a shard's write `error` means that the checkpoint volume is full.
+
+    The aggregator shares that volume and space may be freed, so this does not show that the shard can never
+    write.
+    """
     is_on_volume = folder.startswith(SCRATCH)
     return is_on_volume and error.endswith(tuple(map(os.strerror, NO_SPACE_ERRORS)))

@@ -29,46 +29,49 @@ _log = logging.getLogger(__name__)
 
 
 class PartMoved(Exception):  # noqa: N818 -- what happened
-    """A part's primary has changed, and its unfinished work is lost."""
+    """Raised when a shard fails over during work that the shard which takes over could not continue."""
 
 
 @dataclass(eq=False, slots=True)
 class Mirror:
-    """A copy of a part that follows the primary."""
+    """A standby copy of one part of the model on another shard, which repeats the primary shard's updates."""
 
     link: ShardLink
     mean: int
-    """The number of the newest mean that it has, or that the state which it is receiving includes."""
+    """The sequence number of the newest mean gradient that this standby copy has received from its primary
+    shard. For a new copy, that of the last mean in the state that it is being sent."""
     filled: bool
     connection: int | None = None
     failure: tuple[str, PendingReply] | None = None
-    """Its error, and a ping to the primary. If that has died, this copy is the last one."""
+    """If the mirror has reported an error, its text and a ping that was then sent to the primary. The mirror
+    is dropped only once the primary answers, because otherwise it may be the last copy."""
 
 
 @dataclass(eq=False, slots=True)
 class Part:
-    """The copies of one part."""
+    """One part of the model's parameters: the primary shard that serves it, and its mirrors."""
 
     index: int
     primary: ShardLink
     nonce: bytes = b""
     mirrors: list[Mirror] = field(default_factory=list)
     starting: PendingReply | None = None
-    """A ping to a new primary, to which nobody can attach until it has answered."""
+    """The unanswered ping to a shard that has just taken over this part of the model, or None. Workers and
+    mirrors are told to connect to that shard only after it has answered."""
 
     @property
     def holders(self) -> list[ShardLink]:
-        """The shards that have or are receiving a copy."""
+        """The shards that have or are receiving this part of the model: its primary, then its mirrors."""
         return [self.primary, *(mirror.link for mirror in self.mirrors)]
 
     @property
     def address(self) -> tuple[str, bytes]:
-        """The primary's endpoint and nonce."""
+        """The primary shard's endpoint, and the nonce with which workers and mirrors authenticate to it."""
         return self.primary.hello.endpoint, self.nonce
 
 
 class PendingAnswer(NamedTuple):
-    """A question about a part, and the replies of the shards that were asked."""
+    """A request about one part of the model, and the pending replies of the shards it was sent to."""
 
     part: Part
     question: shard.Question
@@ -76,14 +79,20 @@ class PendingAnswer(NamedTuple):
 
 
 class ShardParts:
-    """The parts of a job's model. Every method that waits raises ShardLost if a last copy is gone."""
+    """Knows the primary and the mirrors of each part of the model, and fails over between them.
+
+    The shard supervisor creates it, and only the event loop's thread uses it. Each part has one primary, and
+    only a mirror that is up to date may take its place. The methods that wait block the event loop, and raise
+    ShardLost if a part's last copy is gone.
+    """
 
     def __init__(self, links: ShardLinks, spec: JobSpec) -> None:
         self.links = links
         self.count = links.count
         self.timings = ShardTimings()
         self.all: list[Part] = []
-        """Empty until `assign`."""
+        """The parts into which the model's parameters are divided among the shards, by index; empty until
+        `assign` is called."""
         self.connection_numbers = count()
         self.on_report: Callable[[int, shard.Report], None] = lambda *_: None
         self.on_moved: Callable[[Part], None] = lambda _: None
@@ -98,7 +107,10 @@ class ShardParts:
         links.awaited = self._silent_last_copies
 
     def assign(self) -> None:
-        """Give each shard its own, empty part."""
+        """Make each shard the primary of the part of the model with its index, before any tensor is sent.
+
+        Raises ShardLost if a shard is missing.
+        """
         available = self.links.available()
         if missing := [index for index in range(self.count) if index not in available]:
             raise ShardLost(
@@ -110,7 +122,7 @@ class ShardParts:
         self.check()
 
     def up_to_date(self, part: Part) -> list[ShardLink]:
-        """Return the mirrors that could take over now."""
+        """Return the shards whose mirror of `part` has every update, and so could take over now."""
         return [
             mirror.link
             for mirror in part.mirrors
@@ -118,7 +130,11 @@ class ShardParts:
         ]
 
     def _silent_last_copies(self) -> list[ShardLink]:
-        """Return the suspected primaries that no mirror can replace now. A chief has a copy of all parts."""
+        """Return the unresponsive shards whose parameters have no up-to-date copy on a responsive shard.
+
+        The result is empty in a job with a chief, the process that runs the script's optimizer, because that
+        has all parameters.
+        """
         if self._spec.has_chief:
             return []
         suspected = (part for part in self.all if self.links.is_suspected(part.primary))
@@ -128,29 +144,39 @@ class ShardParts:
         return [part.primary for part in unserved]
 
     def served_by(self, link: ShardLink) -> list[Part]:
-        """Return the parts whose primary a shard is."""
+        """Return the parts of the model for which the shard `link` is the primary."""
         return [part for part in self.all if part.primary is link]
 
     def least_loaded(self) -> ShardLink | None:
-        """Return the responsive shard that can best serve one more part."""
+        """Return the responsive shard that serves the fewest parts of the model; None if none is responsive.
+
+        A shard that is marked as slow is chosen only if all responsive ones are.
+        """
         usable = filter(self.links.is_responsive, self.links.available().values())
         return min(usable, key=lambda link: (link.slow, len(self.served_by(link))), default=None)
 
     # ---- messages
 
     def send(self, index: int, message: shard.PartMessage, payload: Buffer | None = None) -> None:
-        """Send a message to every copy of a part."""
+        """Send a message to every shard that holds part `index` of the model: its primary and its mirrors."""
         for link in self.all[index].holders:
             self.links.send(link, shard.ForPart(index, message), payload)
 
     def ask(self, index: int, question: shard.Question) -> PendingAnswer:
-        """Ask a part's primary, and also its mirrors if the question changes the state."""
+        """Send a request to the shard that serves part `index` of the model, without awaiting its reply.
+
+        A `ChangeRoles` request, which changes the list of trainable tensors, also goes to the part's standby
+        copies.
+        """
         part = self.all[index]
         asked = part.holders if isinstance(question, shard.ChangeRoles) else [part.primary]
         return PendingAnswer(part, question, {link: self.links.ask(link, index, question) for link in asked})
 
     def wait(self, pending: PendingAnswer) -> tuple[shard.Reply, Buffer]:
-        """Return a reply and its payload. After a failover, the new primary is asked."""
+        """Block until a shard answers the request that `ask` returned as `pending`; return reply and payload.
+
+        After a failover, the request is sent again, to the shard that has taken over.
+        """
         part, question, replies = pending
         while True:
             if part.primary not in replies:
@@ -161,7 +187,10 @@ class ShardParts:
 
     @contextmanager
     def without_failover(self) -> Iterator[None]:
-        """Make waits raise PartMoved after a failover, for work that a new primary cannot continue."""
+        """Return a context in which waiting for a shard raises PartMoved if any shard fails over.
+
+        It is for work that the shard which takes over could not continue.
+        """
         self._pinned = [part.nonce for part in self.all]
         try:
             yield
@@ -169,12 +198,19 @@ class ShardParts:
             self._pinned = None
 
     def ask_all(self, questions: Iterable[shard.Question]) -> list[shard.Reply]:
-        """Ask each part its question at the same time, and wait for the replies."""
+        """Send the i-th request to the shard that serves part i of the model; return the replies in order.
+
+        All requests are sent before any reply is awaited.
+        """
         pending = list(map(self.ask, range(self.count), questions))
         return [self.wait(answer)[0] for answer in pending]
 
     def average(self, terms: tuple[shard.MeanTerm, ...], mean_bytes: int) -> None:
-        """Set each part's mean, and wait until every copy that could take over has it. Raises PartMoved."""
+        """Tell the shards to average the gradients `terms`, and wait until their mirrors have the mean.
+
+        A new mirror is waited for only if it has fallen too far behind. `mean_bytes` is the size of one
+        shard's mean. Raises PartMoved if a shard fails over meanwhile.
+        """
         if not self._spec.has_mirrors:
             self.links.command(shard.Average(terms))
             return
@@ -202,12 +238,15 @@ class ShardParts:
         self._connect(part, mirror, keeps_training=keeps_training)
 
     def wait_for_fills(self) -> None:
-        """Wait until every new copy is filled or has failed."""
+        """Wait until every new mirror has received its primary's state, or has been dropped."""
         while not all(mirror.filled for part in self.all for mirror in part.mirrors):
             self._poll()
 
     def drop(self, part: Part, mirror: Mirror) -> None:
-        """Give up a mirror. A shard that was only suspected frees the copy when it continues."""
+        """Remove a mirror of `part`, and tell its shard to free the copy.
+
+        A shard that was merely unresponsive does so when it recovers.
+        """
         part.mirrors.remove(mirror)
         self.links.send(mirror.link, shard.ForPart(part.index, shard.Drop()))
         if mirror.connection is not None:
@@ -270,7 +309,11 @@ class ShardParts:
         )
 
     def _check_primary(self, part: Part) -> None:
-        """Fail over on suspicion, but only to a shard that answers: a last copy is kept until it is lost."""
+        """If the primary shard of `part` is lost or unresponsive, let another shard take over.
+
+        An unresponsive primary is replaced only by a shard that answers, because it may hold the last copy.
+        Raises ShardLost if it is lost and none can take over.
+        """
         old = part.primary
         links = self.links
         if not links.is_suspected(old):

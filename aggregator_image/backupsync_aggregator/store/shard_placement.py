@@ -27,7 +27,11 @@ _log = logging.getLogger(__name__)
 
 
 class _SlowShard(NamedTuple):
-    """A slow shard, and the time, the window and the iteration time at which it handed its part over."""
+    """A shard whose part of the model was moved away because it was slow.
+
+    It records when that happened (as a time and as the number of the timing window), and how long an
+    iteration took before.
+    """
 
     link: ShardLink
     since: float
@@ -36,21 +40,28 @@ class _SlowShard(NamedTuple):
 
 
 class ShardPlacement:
-    """Adds, promotes and drops copies. Its methods raise ShardLost."""
+    """Decides which shards serve and mirror each part of the model, and moves the parts there.
+
+    Its methods raise ShardLost if the last copy of a part is lost meanwhile.
+    """
 
     def __init__(self, parts: ShardParts, spec: JobSpec) -> None:
         self.parts = parts
         self._spec = spec
         self._nodes = [""] * parts.count
-        """The last known node of each shard."""
+        """The name of the Kubernetes node on which each shard was last seen, by shard index; "" if
+        unknown."""
         self._slow: _SlowShard | None = None
 
     def is_proven_slow(self, link: ShardLink) -> bool:
-        """Whether the iterations have been faster since this shard handed its part over."""
+        """Whether iterations have become faster since this shard's part of the model was moved off it."""
         return link.slow and self._slow is not None and self.parts.timings.windows > self._slow.window
 
     def most_mirrors(self) -> int:
-        """Return the most mirrors that belong on one shard; 0 while a shard is missing."""
+        """Return the most parts of the model of which any one shard is meant to keep a standby copy (mirror).
+
+        Returns 0 in a job without mirrors, and while a shard is missing.
+        """
         available = self.parts.links.available()
         if not self._spec.has_mirrors or len(available) < self.parts.count:
             return 0
@@ -58,12 +69,16 @@ class ShardPlacement:
         return max(Counter(choose_mirrors(nodes)).values())
 
     def fill_mirrors(self) -> None:
-        """Give every part its mirror before training starts."""
+        """Copy each shard's part of the model to its mirror shard before training starts, and wait."""
         if self._spec.has_mirrors:
             self._add_copies(keeps_training=False)
 
     def after_update(self) -> None:
-        """Move parts now that no gradient is on its way to them."""
+        """Create missing standby copies (mirrors) of the model's parts, and move parts to their shards.
+
+        A part leaves a shard that is terminating, replaced or slow. Call this directly after an update, when
+        no gradient is on its way to the shards.
+        """
         self.parts.timings.iteration_ended(time.monotonic())
         if self._spec.shards_fail_over:
             self._check_slow()
@@ -72,14 +87,20 @@ class ShardPlacement:
         self._move(only_urgent=False)
 
     def during_iteration(self) -> None:
-        """Replace missing copies and leave terminating shards, even while no iteration completes."""
+        """Add missing standby copies (mirrors) of the model's parts, and move parts off terminating shards.
+
+        Unlike `after_update`, this may be called in the middle of an iteration.
+        """
         if self._spec.has_mirrors:
             self._add_copies(keeps_training=True)
         if self._spec.shards_fail_over:
             self._move(only_urgent=True)
 
     def _wanted(self) -> list[list[ShardLink]]:
-        """Return the available shards that should hold each part, its primary first."""
+        """Return, for each part of the model, the available shards that should hold it.
+
+        The first should serve the workers, and a second one keeps a standby copy.
+        """
         available = self.parts.links.available()
         for index, link in available.items():
             self._nodes[index] = link.hello.node or ""
@@ -151,7 +172,11 @@ class ShardPlacement:
                 links.dismiss(link, Leave("fenced", detail))
 
     def _check_slow(self) -> None:
-        """Hand over the part of a shard that is behind, and undo that unless the next window is faster."""
+        """Mark the shard that delays iterations most as slow, so that its part of the model is moved away.
+
+        The mark is removed unless iterations are faster by `_MIN_GAIN` in the next timing window (at least 10
+        iterations and 3 s). It is removed in any case once `_RETRY_SECONDS` and `_RETRY_WINDOWS` have passed.
+        """
         timings = self.parts.timings
         now = time.monotonic()
         slow = self._slow

@@ -34,13 +34,17 @@ from backupsync_aggregator.store.shard_parts import Part, PartMoved, ShardParts
 from backupsync_aggregator.tensors.buffer_mean import BufferState
 
 _RETRY_TIMEOUTS: Final = 3
-"""A worker that stays cut off reports that again within this many timeouts."""
+"""The time, as a multiple of `wire.timeoutSeconds`, within which a worker that still cannot reach a shard
+reports that again. After a longer pause, its earlier reports no longer count."""
 
 _log = logging.getLogger(__name__)
 
 
 class PartitionedModel(Protocol):
-    """A model whose parameters are on shards."""
+    """What the aggregator knows of a model whose parameters are on shards.
+
+    That is its tensors and their division among the shards, its buffers, and the number of updates so far.
+    """
 
     spec: JobSpec
     schema: Schema
@@ -50,24 +54,28 @@ class PartitionedModel(Protocol):
 
 
 class _Failures(NamedTuple):
-    """When a worker first and last reported, without a long pause, that it cannot reach a shard."""
+    """The first and the latest time in a run of one worker's reports that it cannot reach a shard."""
 
     first: float
     last: float
 
 
 class WorkerConnections:
-    """Tells workers where the shards are, and the shards what to send to them."""
+    """The aggregator's record of each worker's connection to the parameter shards.
+
+    It tells workers where the shards are, and the shards which parameters to send to which worker.
+    """
 
     def __init__(self, parts: ShardParts, model: PartitionedModel) -> None:
         self.notify: Callable[[MemberId, ShardMoved], bool] = lambda *_: False
-        """Sends a worker the message, unless it is too old for it."""
+        """Tells a worker that another shard now serves a part of the model. Returns False if the worker is
+        not connected, or its protocol version is too old for that message."""
         self._parts = parts
         self._links = parts.links
         self._model = model
         self._connections: dict[MemberId, int] = {}
         self.outdated: set[MemberId] = set()
-        """Workers that need a new connection before their next work."""
+        """The workers that must reconnect to all shards before their next mini-batch or evaluation."""
         self._failures: dict[MemberId, dict[ShardLink, _Failures]] = {}
         """The shards that each worker has failed to reach since its last gradient."""
 
@@ -75,31 +83,39 @@ class WorkerConnections:
         return len(self._connections)
 
     def partition(self) -> Partition:
-        """Return how the model is currently divided."""
+        """Return how the model's tensors are currently divided among the shards."""
         return self._model.partition
 
     def number_of(self, member: MemberId) -> int:
-        """Return a worker's connection."""
+        """Return the number that identifies a worker's current connection to the shards."""
         return self._connections[member]
 
     def renew_all(self) -> None:
-        """Give each worker a new connection with its next work, because the layout has changed."""
+        """Make every worker reconnect to the shards with its next task, as the tensor layout has changed."""
         self.outdated = set(self._connections)
 
     def announce(self, part: Part, serials: Mapping[int, int]) -> None:
-        """Tell the workers about a part's new primary, and which gradient each connection must send again."""
+        """Tell all workers that another shard now serves `part`, a portion of the model's parameters.
+
+        `serials` maps a worker's connection number to the serial number of the gradient that it must send
+        again to that shard. A worker that cannot be told must reconnect to all shards.
+        """
         for member, number in self._connections.items():
             if not self.notify(member, ShardMoved(part.index, part.address, serials.get(number))):
                 self.outdated.add(member)
 
     def prepare_result(self, member: MemberId) -> None:
-        """Fail over for a worker that joins after the job has ended, when nobody watches the shards."""
+        """Ping the shards before they send the final parameters to a worker that joins after the job's end.
+
+        Nothing else watches them by then, and the ping lets a lost shard's mirror (its standby copy) take
+        over. It does nothing in a job without mirrors.
+        """
         if member not in self._connections and self._model.spec.has_mirrors:
             with suppress(ShardLost):  # the worker warns, and the job has still succeeded
                 self._parts.ask_all(repeat(shard.Ping()))
 
     def is_open(self, member: MemberId, connection: int) -> bool:
-        """Whether a worker still has the connection over which it sent a gradient."""
+        """Whether a worker's numbered `connection` to the shards is still its current one."""
         return self._connections.get(member) == connection
 
     def connect(self, member: MemberId) -> Shards | None:
@@ -123,21 +139,31 @@ class WorkerConnections:
         exact: bool = False,
         written: bool = False,
     ) -> None:
-        """Make every shard send its part of a section to a worker."""
+        """Make every shard send a worker its slice of the trainable, frozen or averaged (EMA) parameters.
+
+        `exact` turns compression off. With `written`, the shards send an earlier iteration's parameters in
+        place of the EMA, to repeat their evaluation after a resume. The aggregator must have written those to
+        them.
+        """
         self._links.command(
             shard.SendParameters(self._connections[member], section, iteration, exact, written or UNSET)
         )
 
     def disconnect(self, member: MemberId, *, confirm: bool = False) -> None:
-        """End a worker's connection. With `confirm`, the shards tell it that they have sent everything."""
+        """End a worker's connection to the shards.
+
+        With `confirm`, each shard first tells the worker that it has sent all of its final parameters.
+        """
         self.outdated.discard(member)
         if (number := self._connections.pop(member, None)) is not None:
             self._links.command(shard.Disconnect(number, confirm), urgent=confirm)
 
     def record_failure(self, member: MemberId, message: ShardUnreachable, live_workers: int) -> bool:
-        """Handle a worker that cannot reach a shard; return False if it already has a newer connection.
+        """Handle a worker's report that it cannot reach a shard; return whether it should reconnect.
 
-        Raises ShardLost if the shard is gone, or if most workers have long been unable to reach it.
+        A report about a connection that has already been replaced returns False. A shard that most workers
+        have long been unable to reach is given up. Raises ShardLost if no other shard can take over from one
+        that is gone or given up.
         """
         if self._connections.get(member) != message.connection or message.shard >= self._links.count:
             return False
@@ -153,11 +179,14 @@ class WorkerConnections:
         return True
 
     def record_success(self, member: MemberId) -> None:
-        """Note that a worker has reached all shards."""
+        """Forget a worker's reports that it cannot reach a shard, because it has now reached all of them."""
         self._failures.pop(member, None)
 
     def _count_cut_off(self, member: MemberId, link: ShardLink) -> int:
-        """Record a worker's failure, and count the workers that have kept failing for a whole timeout."""
+        """Record that a worker cannot reach the shard `link`; return how many workers are cut off from it.
+
+        A worker counts once it has kept failing for longer than `wire.timeoutSeconds`.
+        """
         now = time.monotonic()
         timeout = self._model.spec.aggregation.wire.timeout_seconds
         recent = now - _RETRY_TIMEOUTS * timeout
@@ -183,14 +212,19 @@ class _Transfer:
     connection: int
     iteration: int
     arrived: dict[int, float] = field(default_factory=dict)
-    """When each shard reported its complete part."""
+    """The monotonic time at which each shard reported that it had received its whole slice of the gradient.
+    The key is the index of the portion of the parameters that the shard serves."""
     finite: bool = True
     layout: Schema | None = None
-    """The schema in which the worker sent it; set on commit."""
+    """The tensor schema with which the worker sent the gradient; None until the worker has finished sending
+    it."""
 
 
 class ShardedGradients(IncomingGradients):
-    """Gradients whose elements are on the shards. Only their buffers and scalars reach the aggregator."""
+    """Tracks gradients that workers send straight to the shards.
+
+    Only their scalars, such as the loss, and the model's buffers reach the aggregator.
+    """
 
     def __init__(self, parts: ShardParts, model: PartitionedModel, workers: WorkerConnections) -> None:
         super().__init__(model.schema, model.spec.aggregation.wire, model.buffers.are_valid)
@@ -203,14 +237,19 @@ class ShardedGradients(IncomingGradients):
         self._newest_serials: dict[MemberId, int] = {}
         self._holders: dict[bytes, frozenset[int]] = {}
         self._resending: dict[MemberId, IncomingGradient] = {}
-        """Gradients that were accepted, and of which a part must reach a new primary."""
+        """By worker, the gradients that had been accepted when a shard failed over, and whose slice the
+        worker must send again to the new shard."""
         parts.on_report = self.on_report
         parts.on_moved = self._on_moved
 
     def expect(
         self, member: MemberId, iteration: int, ticket: int, memory: SharedMemory | None = None
     ) -> int:
-        """Accept only this ticket's gradient from the worker; return the serial that it must have."""
+        """Prepare to track the gradient that a worker will send to the shards for the mini-batch `ticket`.
+
+        Any gradient that it was still sending is discarded. Returns the serial number under which the worker
+        must send the new one. `memory` is only passed on to the base class, for gradients in shared memory.
+        """
         self._discard(self._receiving.get(member))
         super().expect(member, iteration, ticket, memory)
         serial = next(self._serials)
@@ -220,7 +259,10 @@ class ShardedGradients(IncomingGradients):
         return serial
 
     def put(self, member: MemberId, chunk: Chunk | Buffers, payload: Buffer | None) -> None:
-        """Store a chunk of a gradient's buffers. Raises Rejected."""
+        """Store a chunk of the model buffers that a worker sends with its gradient.
+
+        Raises Rejected if it is malformed, or is a chunk of the gradient itself, which belongs on the shards.
+        """
         if isinstance(chunk, Chunk):
             raise Rejected(
                 RefusalCode.MALFORMED,
@@ -230,7 +272,10 @@ class ShardedGradients(IncomingGradients):
         super().put(member, chunk, payload)
 
     def on_report(self, index: int, report: shard.Report) -> None:
-        """Record the gradients and step times that a part's primary reports."""
+        """Record a shard's report of which gradients it has received, and how long its optimizer steps took.
+
+        `index` identifies the portion of the parameters that the shard serves.
+        """
         for step in report.steps:
             self._timings.stepped(step.iteration, index, step.seconds, time.monotonic())
         for serial, finite in report.gradients:
@@ -247,7 +292,11 @@ class ShardedGradients(IncomingGradients):
         self._workers.announce(part, serials)
 
     def prepare(self, update: Apply, average: Callable[[tuple[shard.MeanTerm, ...]], None]) -> Prepared:
-        """Call `average`, unless a failover has left gradients incomplete; those are no longer accepted."""
+        """Call `average` with the update's gradients, if the shards still have all of them in full.
+
+        Otherwise, as after a failover, the incomplete ones are no longer accepted. The result names their
+        workers, and those among them that can send their gradient again.
+        """
         parts = sorted(
             (part for part in update.contributions if not part.skipped), key=lambda part: part.place
         )
@@ -274,12 +323,20 @@ class ShardedGradients(IncomingGradients):
         return Prepared(incomplete, resending)
 
     def _can_resend(self, member: MemberId, gradient: IncomingGradient) -> bool:
-        """Whether the worker still has the gradient, which it forgets with its next ticket."""
+        """Whether a worker can send this gradient to the shards again.
+
+        A worker keeps a gradient only until its next mini-batch. It must also not have reconnected to the
+        shards since it first sent it.
+        """
         is_newest = self._newest_serials.get(member) == gradient.serial
         return is_newest and self._workers.is_open(member, self._transfers[gradient.serial].connection)
 
     def take_resent(self) -> GradientResent | None:
-        """Return the event for a gradient that is complete again, or that is late by now."""
+        """Return the event for one gradient that a worker had to send again after a shard's failover.
+
+        A gradient is returned once it has arrived in full, or its iteration is over. Returns None if there is
+        no such gradient.
+        """
         for member, gradient in self._resending.items():
             if (member, gradient.ticket) not in self._held:
                 continue
@@ -292,20 +349,30 @@ class ShardedGradients(IncomingGradients):
         return self._has_arrived(gradient) and self._transfers[gradient.serial].finite
 
     def record_arrival(self, index: int, serial: int, *, finite: bool) -> None:
-        """Note that a shard has its whole part of a gradient."""
+        """Note that a shard has received its whole slice of the gradient with the number `serial`.
+
+        `index` identifies the portion of the parameters that the shard serves. `finite` is False if the slice
+        has a NaN or an infinity.
+        """
         if (transfer := self._transfers.get(serial)) is not None:
             transfer.arrived[index] = time.monotonic()
             transfer.finite = transfer.finite and finite
 
     def can_commit(self, member: MemberId, commit: Commit) -> bool:
-        """Whether every shard has its part, or the gradient cannot be accepted anyway."""
+        """Whether a worker's COMMIT message, which ends its gradient, can be handled now.
+
+        That is so once every shard has received its slice, or if the gradient is late, skipped or unexpected.
+        """
         gradient = self._receiving.get(member)
         if gradient is None or (gradient.iteration, gradient.ticket) != (commit.iteration, commit.ticket):
             return True
         return bool(commit.skipped) or gradient.iteration < self._model.updates or self._has_arrived(gradient)
 
     def _term(self, part: Contribution) -> shard.MeanTerm:
-        """Describe an accepted gradient to the shards."""
+        """Return what the shards need to know to include an accepted gradient in the mean.
+
+        That is its serial number, its weight and scale, and the parameters for which it has no values.
+        """
         gradient = self.held(part.member, part.ticket)
         schema = self._layout.schema
         trainable = schema.trainable
@@ -319,17 +386,20 @@ class ShardedGradients(IncomingGradients):
         return shard.MeanTerm(gradient.serial, part.examples, part.scale, part.weight, absent, omitted)
 
     def release(self, member: MemberId, ticket: int) -> None:
-        """Free a committed gradient."""
+        """Free a worker's fully sent gradient for the mini-batch `ticket`, here and on the shards."""
         self._discard(self._held.pop((member, ticket), None))
 
     def abandon(self, member: MemberId, iteration: int, ticket: int) -> None:
-        """Discard what the worker has sent for this ticket."""
+        """Discard, also on the shards, the partial gradient of a mini-batch that the worker has given up."""
         gradient = self._receiving.get(member)
         if gradient is not None and (gradient.iteration, gradient.ticket) == (iteration, ticket):
             self._discard(self._receiving.pop(member))
 
     def leave(self, member: MemberId) -> None:
-        """End a worker's connection and discard its partial gradient; committed ones await their outcome."""
+        """End a worker's shard connection and discard its partial gradient; complete ones are kept.
+
+        A gradient that it still had to send again after a shard's failover is discarded too.
+        """
         self._discard(self._receiving.pop(member, None))
         self._newest_serials.pop(member, None)
         if (gradient := self._resending.pop(member, None)) is not None:
@@ -337,7 +407,10 @@ class ShardedGradients(IncomingGradients):
         self._workers.disconnect(member)
 
     def _collect(self, member: MemberId, gradient: IncomingGradient, _: SharedMemory | None, /) -> bool:
-        """A late gradient counts as complete: nobody waits for elements that will be dropped."""
+        """Return whether a gradient that the worker has finished sending has reached all its shards.
+
+        A late gradient counts as complete, because it will be dropped anyway.
+        """
         transfer = self._transfers[gradient.serial]
         transfer.layout = gradient.layout.schema
         gradient.finite = transfer.finite

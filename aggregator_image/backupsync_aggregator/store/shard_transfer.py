@@ -20,7 +20,7 @@ _IN_FLIGHT_BYTES: Final = 8 * shard.TRANSFER_BYTES
 
 
 class ByteRange(NamedTuple):
-    """Bytes of a tensor on a shard."""
+    """A range of bytes of the tensor `key`, on the shard that serves part `part` of the model."""
 
     part: int
     key: str
@@ -29,12 +29,16 @@ class ByteRange(NamedTuple):
 
 
 def whole(part: int, entry: TensorEntry) -> ByteRange:
-    """Return the range of a tensor that a shard has listed."""
+    """Return the byte range that covers all of the tensor `entry` on the shard that serves `part`."""
     return ByteRange(part, entry.name, 0, math.prod(entry.shape) * ITEM_BYTES[entry.dtype])
 
 
 def section_ranges(key: str, pieces: Iterable[Piece]) -> Iterator[ByteRange | bytes]:
-    """Yield the ranges of a section that every shard has under `key`, and its padding as zeros."""
+    """Yield, in order, the byte ranges on the shards that together make up a packed array of tensors.
+
+    Each shard stores its slices under `key`. The padding between tensors is on no shard, and is yielded as
+    zero bytes.
+    """
     for index, offset, size in pieces:
         yield bytes(size) if index is None else ByteRange(index, key, offset, size)
 
@@ -71,7 +75,10 @@ class Writer:
         self._unconfirmed: dict[int, int] = {}
 
     def write(self, part: int, key: str, tensor: torch.Tensor, dtype: torch.dtype | None = None) -> None:
-        """Send a tensor, converted to `dtype` piece by piece. Raises ShardLost."""
+        """Send a tensor, under the name `key`, to the shards that hold part `part` of the model.
+
+        It is converted to `dtype` piece by piece. Raises ShardLost.
+        """
         dtype = dtype or tensor.dtype
         flat = tensor.reshape(-1)
         entry = entry_of(key, dtype, tensor.shape)
@@ -79,7 +86,10 @@ class Writer:
         self.write_bytes(part, entry, (bytes_of(flat[at : at + size].to(dtype)) for at, size in ranges))
 
     def write_bytes(self, part: int, entry: TensorEntry, pieces: Iterable[Buffer], offset: int = 0) -> None:
-        """Send consecutive pieces of a tensor, of which the shard fills the rest with zeros."""
+        """Send consecutive bytes of the tensor `entry` to the shards that hold part `part` of the model.
+
+        The `pieces` start at byte `offset`. Bytes of the tensor that are never sent are zero.
+        """
         if not math.prod(entry.shape):
             self._parts.send(part, shard.Write(entry, 0))
         for piece in pieces:
@@ -96,6 +106,6 @@ class Writer:
 
 
 def require_success(replies: Sequence[shard.Reply]) -> None:
-    """Raise CheckpointError if a shard could not restore its state."""
+    """Raise CheckpointError if any of the shards' replies to a restore of their state reports an error."""
     if error := next((reply.error for reply in replies if reply.error), None):
         raise CheckpointError(error)

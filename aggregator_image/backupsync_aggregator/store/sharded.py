@@ -39,15 +39,21 @@ from backupsync_aggregator.tensors.training_spec_checks import refuse_infinite
 from backupsync_aggregator.tensors.update_plan import depends_on_norm, needs_norm, plan_update, record_noise
 
 _FEW_REPORTS: Final = 100
-"""Reports per iteration that cost the aggregator too little to be worth batching."""
+"""The number of gradient arrivals per iteration (gradients times shards) up to which shards report each one
+at once. So few reports cost the aggregator too little to be worth batching."""
 _DELAY_SHARE: Final = 0.02
-"""The part of an iteration by which batching may delay a report, and with it a worker's measured time."""
+"""The fraction of an iteration's duration for which a shard may delay reporting a gradient, in order to batch
+its reports. The delay also adds to that worker's measured step time."""
 _LONGEST_DELAY: Final = 0.1
 
 
 @dataclass(slots=True)
 class _NoiseProbe:
-    """A noise sample whose norm the shards report with their step, so that nobody waits for it."""
+    """A measurement of the gradient noise that still lacks the norm of the mean gradient.
+
+    The shards report their squared norms along with their optimizer step, so that the update need not wait
+    for them.
+    """
 
     iteration: int
     gradients: list[WeightedGradient]
@@ -55,7 +61,10 @@ class _NoiseProbe:
 
 
 class ShardedStore(OptimizerStore):
-    """A `ParameterStore` made of S shards. Its methods raise ShardLost once a part's last copy is gone."""
+    """A parameter store whose shards hold the parameters and run the optimizer.
+
+    Its methods raise ShardLost once the last copy of any part of the model is gone.
+    """
 
     parameters: ShardedModel
     gradients: ShardedGradients
@@ -63,7 +72,11 @@ class ShardedStore(OptimizerStore):
     def __init__(
         self, saved: SavedState, placement: ShardPlacement, saver: Saver, *, groups_tensors: bool
     ) -> None:
-        """Create a store that `fill` or `warm_start` must fill. Raises ManifestError."""
+        """Create a store for the model in `saved`, which `fill` or `warm_start` must then send to the shards.
+
+        With `groups_tensors` and many shards, similar tensors are spread over the shards together, which
+        saves messages. Raises ManifestError if the manifest does not fit the model.
+        """
         super().__init__(saver)
         self._saved: SavedState | None = saved
         self._parts = placement.parts
@@ -86,7 +99,11 @@ class ShardedStore(OptimizerStore):
         *,
         groups_tensors: bool,
     ) -> Self:
-        """Create a store for a worker's model. Raises ManifestError if the manifest does not fit it."""
+        """Create a new job's sharded parameter store from the initial model that a worker has sent.
+
+        With `groups_tensors` and many shards, similar tensors are spread over the shards together, which
+        saves messages. Raises ManifestError if the manifest does not fit the model.
+        """
         schema = state.schema
         tensors = _views(state.moving, schema.moving) | _views(state.frozen, schema.frozen)
         if spec.aggregation.steps > 1 or spec.aggregation.wire.compresses:
@@ -97,14 +114,21 @@ class ShardedStore(OptimizerStore):
         return cls(saved, placement, saver, groups_tensors=groups_tensors)
 
     def fill(self) -> None:
-        """Send the state to the connected shards, unless they have it. Raises CheckpointError."""
+        """Send the model's state to the shards and their mirrors, unless they have it.
+
+        Raises CheckpointError if the state comes from a checkpoint that cannot be loaded.
+        """
         if self._saved is not None:
             self._load(self._take_saved())
         with self._saver.busy():
             self._placement.fill_mirrors()
 
     def warm_start(self, source: WarmStartSource, at: float, *, loaded: bool) -> tuple[str, Noticed | None]:
-        """Fill the shards with another job's weights; return their digest and any warning."""
+        """Fill the shards with the weights that a new job starts from, and their optimizer state if it fits.
+
+        Returns the model's SHA-256 (hex), and a warning with the timestamp `at` if optimizer state was not
+        reused, or else None. `loaded` means that the first worker has already loaded these weights.
+        """
         warning = load_with_warm_start(source, self._take_saved(), self._load, at, loaded=loaded)
         return self.parameters.snapshot().digest("moving", "frozen"), warning
 
@@ -122,7 +146,11 @@ class ShardedStore(OptimizerStore):
         self._parts.on_report = self._on_report
 
     def prepare(self, update: Apply) -> Prepared:
-        """Make the shards average the gradients, and send each mean to the part's mirror."""
+        """Make the shards average the update's gradients, and send their means to any mirror shards.
+
+        The result normally says that the optimizer step can follow. If gradients have lost a part because a
+        mirror took over from a failed shard, it names their workers instead.
+        """
         mean_bytes = 4 * self.parameters.schema.gradient_elements // self._parts.count
         return self.gradients.prepare(update, lambda terms: self._parts.average(terms, mean_bytes))
 
@@ -166,9 +194,10 @@ class ShardedStore(OptimizerStore):
         return UpdateStats(plan.learning_rate, plan.scale, noise, bool(rescaled))
 
     def _report_delay(self, gradients: int) -> float:
-        """Return how long shards may collect gradients for one report, in a job with many reports.
+        """Return for how many seconds shards may delay reporting a gradient, to batch their reports.
 
-        In virtual time a few processes compute the gradients one after another, so none may wait.
+        That is 0 in a job with few reports. It is also 0 in simulated time, where a few processes compute the
+        gradients one after another.
         """
         previous = self._updated_at
         self._updated_at = time.monotonic()
@@ -177,7 +206,11 @@ class ShardedStore(OptimizerStore):
         return min(_DELAY_SHARE * (self._updated_at - previous), _LONGEST_DELAY)
 
     def _finish_probe(self) -> NoiseSample | None:
-        """Complete the previous update's noise sample. A shard reports a step before any later gradient."""
+        """Record and return the previous update's gradient noise sample, using the shards' norms.
+
+        These have normally arrived, because a shard reports its step before any later gradient. Returns None
+        if that update took no sample, or if a norm is missing.
+        """
         probe = self._probe
         self._probe = None
         if probe is None or len(probe.squares) < self._parts.count:
@@ -195,13 +228,20 @@ class ShardedStore(OptimizerStore):
         self.shards.renew_all()
 
     def begin_evaluation(self, iteration: int) -> memoryview:
-        """Return the buffers to evaluate, and keep the parameters in case they are the best model."""
+        """Return the bytes of the model's buffers for a worker to evaluate; the shards send it the rest.
+
+        With `checkpoint.best`, the shards also keep these parameters in case they are the best model.
+        """
         if self.spec.checkpoint.best is not None:
             self._saver.best.hold(self.parameters.snapshot(averaged=True).state_dict, iteration)
         return self.parameters.published()
 
     def repeat_evaluation(self, state_dict: NamedTensors) -> memoryview:
-        """Send the shards their slices of these earlier parameters, and return the buffers to evaluate."""
+        """Prepare to repeat an interrupted evaluation of the earlier model `state_dict`.
+
+        The shards get their slices of its parameters. Returns the bytes of its buffers, which the aggregator
+        sends to the worker itself.
+        """
         schema = self.parameters.schema
         writer = Writer(self._parts)
         with self._saver.busy():
@@ -213,6 +253,6 @@ class ShardedStore(OptimizerStore):
 
 
 def _views(section: Buffer, slots: tuple[Slot, ...]) -> dict[str, torch.Tensor]:
-    """Return the tensors of a writable section under their checkpoint keys, without copying them."""
+    """Return views of the tensors in the writable packed bytes `section`, by their checkpoint keys."""
     flat = torch.frombuffer(section, dtype=torch.uint8) if len(section) else torch.empty(0, dtype=torch.uint8)
     return {state_key(slot.entry): slot_view(flat, slot) for slot in slots}

@@ -41,7 +41,7 @@ _SNAPSHOTS = count()
 
 
 class Snapshot:
-    """Parameters that the shards keep unchanged for as long as this object lives."""
+    """A copy of the parameters that the parameter server's shards keep for as long as this object lives."""
 
     def __init__(self, parts: ShardParts, partition: Partition, buffers: Buffer, *, averaged: bool) -> None:
         self._parts = parts
@@ -65,7 +65,7 @@ class Snapshot:
         return {name: tensor for entry, tensor in tensors for name in (entry.name, *entry.aliases)}
 
     def digest(self, *sections: Section) -> str:
-        """Return the SHA-256 (hex) of the whole model's sections."""
+        """Return the SHA-256 (hex) of the snapshot's trainable tensors and buffers, frozen ones, or both."""
         digest = hashlib.sha256()
         for section in sections:
             for piece in self._read(section, self._partition.pieces(section)):
@@ -88,7 +88,12 @@ class ShardedModel:
     quantized = shared_memory = None
 
     def __init__(self, parts: ShardParts, saved: SavedState, *, groups_tensors: bool) -> None:
-        """Divide the model without sending anything. Raises ManifestError if the manifest does not fit."""
+        """Decide which shard holds which parameters of the model in `saved`, without sending any yet.
+
+        `parts` gives access to the shards. With `groups_tensors` and many shards, similar tensors are spread
+        over the shards together, which saves messages. Raises ManifestError if the manifest does not fit the
+        model.
+        """
         self.spec = saved.spec
         self.schema = saved.schema
         check_training(self.spec.training, self.schema, self.spec.aggregation.outer_optimizer)
@@ -104,40 +109,44 @@ class ShardedModel:
             groups_tensors=groups_tensors,
         )
         self.state = ShardCheckpoints(parts, self.partition)
-        """Reads and writes the tensors on the shards."""
+        """Moves tensors between the aggregator and the shards, and saves and loads the shards'
+        checkpoints."""
         self._set_buffers({})
 
     @property
     def averaged(self) -> bool:
-        """Whether an exponential moving average is kept."""
+        """Whether the job keeps an exponential moving average (EMA) of the parameters."""
         return self.spec.training.ema_decay is not None
 
     def knows(self, schema: Schema) -> bool:
-        """Whether `schema` is the job's current schema or an earlier one."""
+        """Whether the tensor layout `schema` is the current one, or one from before a freeze or unfreeze."""
         return schema.hash == self.schema.hash or schema.hash.hex() in self._earlier_schemas
 
     def published(self) -> memoryview:
-        """Return the aggregator's own part of the `moving` section: the buffers."""
+        """Return the bytes of the model's buffers, which the aggregator serves; shards serve the rest."""
         return self._published
 
     def publish_buffers(self) -> None:
-        """Make the current buffers the ones that workers receive."""
+        """Copy the model's buffers, such as BatchNorm statistics, as the version to send to workers."""
         self._published = memoryview(bytes(bytes_of(self.buffers.section)))
 
     def frozen_section(self) -> memoryview:
-        """Return the aggregator's own part of the `frozen` section, which is empty."""
+        """Return the frozen tensors' bytes that the aggregator itself sends to workers.
+
+        They are always empty, because the shards hold all frozen tensors.
+        """
         return memoryview(b"")
 
     def snapshot(self, *, averaged: bool = False) -> Snapshot:
-        """Keep the current parameters, or their moving average."""
+        """Make the shards keep the current parameters, or their EMA, while the returned object lives."""
         return Snapshot(self._parts, self.partition, self._published, averaged=averaged)
 
     def digest(self) -> str:
-        """Return the SHA-256 (hex) of the whole `moving` section."""
+        """Return the SHA-256 (hex) of the trainable parameters, read from the shards, and the buffers."""
         return self.snapshot().digest("moving")
 
     def state_dict(self, *, averaged: bool) -> Tensors:
-        """Return the model's `state_dict` in its own dtypes, from the EMA or the current parameters."""
+        """Return the model's `state_dict` in its own dtypes; with `averaged`, that of its moving average."""
         return self.snapshot(averaged=averaged).state_dict()
 
     def load(self, saved: SavedState) -> None:
@@ -193,7 +202,11 @@ class ShardedModel:
 def divide(
     spec: JobSpec, schema: Schema, shards: int, *, allow_empty: bool = False, groups_tensors: bool = True
 ) -> Partition:
-    """Divide the model. Unless `allow_empty`, raises ManifestError if a shard would get no parameter."""
+    """Decide which of the model's parameters, or slices of them, each parameter server shard holds.
+
+    With `groups_tensors` and many shards, similar tensors are spread over the shards together, which saves
+    messages. Unless `allow_empty`, raises ManifestError if a shard would get none.
+    """
     can_slice = partial(sliceable, spec.central_optimizer)
     assign = partial(assign_owners, schema, can_slice=can_slice, groups_tensors=groups_tensors)
 
@@ -217,7 +230,7 @@ def divide(
 
 
 def _frozen_digest(saved: SavedState) -> bytes:
-    """Return the SHA-256 of the `frozen` section, as a worker computes it."""
+    """Return the SHA-256 of the packed bytes of a checkpoint's frozen tensors, as a worker computes it."""
     digest = hashlib.sha256()
     for slot in saved.schema.frozen:
         digest.update(bytes_of(saved.tensors[state_key(slot.entry)].to(DTYPES[slot.entry.dtype])))

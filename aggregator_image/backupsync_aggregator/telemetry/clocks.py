@@ -14,11 +14,15 @@ from backupsync.wire.messages import Timing
 from backupsync_aggregator.round.events import MemberId
 
 _LOOK_BACK: Final = 128
-"""Updates remembered; the arrival times of older gradients are not corrected."""
+"""For how many recent updates the duration is remembered, in order to subtract it from the arrival times of
+the next iteration's gradients. The arrival times of older gradients are not corrected."""
 
 
 class Clock:
-    """A monotonic clock with a wall-clock origin, so that system time changes do not move deadlines."""
+    """The aggregator's clock, which counts seconds since the job's first start.
+
+    It is monotonic, so that changes of the system time do not move deadlines.
+    """
 
     def __init__(self, started: float | None = None) -> None:
         wall = time.time()
@@ -32,36 +36,44 @@ class Clock:
 
 
 class VirtualClock(Clock):
-    """The clock for trace timestamps in virtual time; timeouts still use the real clock."""
+    """The clock of a job whose workers' step times are simulated (virtual time).
+
+    It gives the trace's timestamps. Timeouts use the real clock.
+    """
 
     def __init__(self, read: Callable[[], float]) -> None:
         super().__init__()
         self._read = read
 
     def now(self) -> float:
-        """Return virtual seconds since the job's first start."""
+        """Return the simulated seconds since the job's first start."""
         return self._read()
 
 
 class BusyClock:
-    """Measures each worker's busy time at the socket, excluding the aggregator's own work.
+    """Measures each worker's step time, from sending it a mini-batch to the arrival of its gradient.
 
-    The time starts once the parameters are sent. The COMMIT arrived at some point since the socket was last
-    seen empty, and the worker's own timing picks the point within that span.
+    The aggregator's own work is excluded. The time starts once the parameters are sent. The gradient arrived
+    at some point since the socket was last seen empty, and the worker's own timing picks the point within
+    that span.
     """
 
     def __init__(self) -> None:
         self._sent: dict[MemberId, tuple[int, float]] = {}
-        """The current ticket, and when it was sent."""
+        """For each worker, the index of its current mini-batch, and when that was sent."""
         self._busy: dict[MemberId, tuple[int, float]] = {}
-        """The last answered ticket, and its busy seconds."""
+        """For each worker, the index of the last mini-batch that it finished or gave up, and the seconds that
+        this took."""
 
     def sent(self, member: MemberId, ticket: int, now: float) -> None:
-        """Record that a ticket and its parameters were sent."""
+        """Start timing a worker, which has just been sent the mini-batch `ticket` and its parameters."""
         self._sent[member] = (ticket, now)
 
     def answered(self, member: MemberId, ticket: int, timing: Timing, since: float, now: float) -> None:
-        """Record an answer that arrived between `since` and `now`."""
+        """Stop timing a worker's mini-batch `ticket`, whose result arrived between `since` and `now`.
+
+        `timing` has the durations that the worker has measured itself, which pick the time within that span.
+        """
         sent_ticket, sent_at = self._sent.get(member, (-1, 0.0))
         if sent_ticket != ticket:
             return
@@ -70,7 +82,10 @@ class BusyClock:
         self._busy[member] = (ticket, arrived_at - sent_at)
 
     def completed(self, line: Gradient) -> Gradient:
-        """Return the line with the measured busy time, if there is one."""
+        """Return a gradient's trace line with the worker's step time as this clock has measured it.
+
+        That time excludes the aggregator's own work. The line is unchanged if there is no such measurement.
+        """
         ticket, busy = self._busy.get(MemberId(line.rank, line.attempt), (-1, 0.0))
         if ticket != line.ticket or line.busy_seconds is None:
             return line
@@ -83,23 +98,25 @@ class BusyClock:
 
 
 class UpdateStats(NamedTuple):
-    """The statistics of one update."""
+    """The statistics of one optimizer step, such as its learning rate and gradient norm, for the trace."""
 
     learning_rate: float | None
     scale: float = 1.0
-    """The factor by which the mean gradient was clipped."""
+    """The factor by which clipping scaled the mean gradient; 1 if it was not clipped."""
     noise: NoiseSample | None = None
     normalized: bool = False
     gradient_norm: float | None = None
     logged: Sequence[tuple[dict[str, float], dict[str, float]]] = ()
-    """For each gradient, the metrics that the program logged with it and their weights."""
+    """For each gradient, the metrics that the program logged with it, and each metric's weight in the mean
+    over the gradients."""
 
 
 class UpdateClock:
     """Adds the duration and the results of recent updates to trace lines.
 
-    The round starts the next iteration at the N-th gradient, before the optimizer step. The step's time
-    belongs to the iteration that it ends, so it is subtracted from the next one and from its arrival times.
+    The training state machine starts the next iteration at the N-th gradient, before the optimizer step has
+    run. So the step's time is moved from that iteration to the one that it ends, and is subtracted from the
+    arrival times of the next gradients.
     """
 
     def __init__(self) -> None:
@@ -107,17 +124,23 @@ class UpdateClock:
         self._chief: dict[int, float] = {}
 
     def published(self, iteration: int, seconds: float) -> None:
-        """Record how long the workers waited for the chief's parameters of this iteration."""
+        """Record how long the workers waited for this iteration's parameters, for the trace.
+
+        The parameters come from the chief, the process that steps the script's own optimizer.
+        """
         self._chief[iteration] = seconds
         self._chief.pop(iteration - _LOOK_BACK, None)
 
     def applied(self, iteration: int, seconds: float, stats: UpdateStats, logged: dict[str, float]) -> None:
-        """Record an update, and the mean of the metrics that were `logged` with its gradients."""
+        """Remember the duration and the statistics of an iteration's optimizer step, for its trace line.
+
+        `logged` is the mean of the metrics that the program logged with its gradients.
+        """
         self._updates[iteration] = seconds, stats._replace(logged=()), logged
         self._updates.pop(iteration - _LOOK_BACK, None)
 
     def update(self, line: Iteration) -> Iteration:
-        """Return the line with the update's duration and results."""
+        """Return an iteration's trace line, with the duration and statistics of its optimizer step added."""
         update = self._updates.get(line.iteration)
         if update is None or line.apply_seconds:
             return line
@@ -137,7 +160,7 @@ class UpdateClock:
         )
 
     def gradient(self, line: Gradient) -> Gradient:
-        """Return the line with its arrival time measured from the end of the previous update."""
+        """Return a gradient's trace line, with its arrival timed from the previous optimizer step's end."""
         before = self._previous_update_seconds(line.iteration) + self._chief.get(line.iteration, 0.0)
         if not before or line.arrival_seconds is None:
             return line

@@ -24,7 +24,7 @@ _CPU_TIMES: Final = {
     "run_queue": "Total time that the aggregator's runnable threads have waited for a CPU.",
     "throttled": "Time for which the aggregator's container was throttled by its CPU limit (CFS quota).",
 }
-"""In the order of the fields of `CpuTimes`."""
+"""The help text of each CPU time's metric, in the order of the fields of `CpuTimes`."""
 _STALENESS_BUCKETS: Final = (0, 1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 64, 128)
 
 
@@ -96,7 +96,8 @@ class Metrics(CommonMetrics):
             ["name"],
         )
         self._named: dict[Gauge, set[str]] = {}
-        """The names for which each of these three gauges has a series."""
+        """The names of the program's metrics that each gauge with a `name` label currently exports, so that
+        the series of names that are gone can be removed."""
 
     def _add_optional_metrics(self) -> None:
         self.shards = OptionalMetrics(shard_families, 0, (), ShardTimings())
@@ -145,7 +146,7 @@ class Metrics(CommonMetrics):
         )
 
     def set_status(self, status: AggregatorStatus) -> None:
-        """Set the gauges that every job's status provides."""
+        """Set the Prometheus gauges that all kinds of job have, such as the iteration, from `status`."""
         self.iteration.set(status.iteration)
         self.required.set(status.required)
         self.backups.set(status.backups)
@@ -174,7 +175,10 @@ class Metrics(CommonMetrics):
             self._named[gauge] = set(values)
 
     def set_chief(self, status: AggregatorStatus) -> None:
-        """Set the chief's own metrics, and those that its script reports in place of the aggregator."""
+        """Set the Prometheus metrics of a job whose optimizer runs in a chief, a copy of the user's script.
+
+        These are the chief's state and timings, and the learning rate and last checkpoint that it reports.
+        """
         self.chief.publish(status.chief)
         self.learning_rate.set(math.nan if status.learning_rate is None else status.learning_rate)
         if status.checkpoint_iteration not in (None, self._chief_checkpoint):

@@ -34,7 +34,10 @@ _CHIEF_GAUGES: Final = {
 
 
 def shard_families(shards: int, statuses: Sequence[ShardStatus], timings: ShardTimings) -> Iterator[Metric]:
-    """Yield the metrics of a job that needs `shards` shards."""
+    """Yield the Prometheus metrics of each parameter server shard: its state, size, timing and traffic.
+
+    `shards` is the number that the job needs; one that is not in `statuses` is reported as Missing.
+    """
     yield _shard_states(shards, statuses)
     for name, text in _SHARD_GAUGES.items():
         gauge = GaugeMetricFamily(f"backupsync_shard_{name}", text, labels=("shard",))
@@ -66,7 +69,10 @@ def _shard_states(shards: int, statuses: Sequence[ShardStatus]) -> Metric:
 
 
 def mirror_families(parts: Sequence[PartStatus]) -> Iterator[Metric]:
-    """Yield the metrics of a job with mirrored shards."""
+    """Yield the Prometheus gauge that counts a sharded model's parts by how redundant their copies are.
+
+    A part has a single copy, two copies on one node, or two on different nodes.
+    """
     family = GaugeMetricFamily(
         "backupsync_shard_parts",
         "Number of the model's parts in each state (Redundant, SingleCopy or CopiesOnOneNode), in a job "
@@ -86,7 +92,10 @@ def _part_state(part: PartStatus) -> str:
 
 
 def chief_families(chief: ChiefStatus | None) -> Iterator[Metric]:
-    """Yield the metrics of a job with a chief; `chief` is None until it has connected."""
+    """Yield the Prometheus metrics of the chief, the copy of the user's script that runs its optimizer.
+
+    `chief` is None until that process has connected.
+    """
     states = GaugeMetricFamily(
         "backupsync_chief_state",
         "1 for the chief's current state, 0 for the others. It is Missing until its first training step.",

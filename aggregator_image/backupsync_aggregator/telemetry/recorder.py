@@ -27,19 +27,25 @@ from backupsync_aggregator.telemetry.slowdown_monitor import SlowdownMonitor
 from backupsync_aggregator.telemetry.trace_file import TraceFile
 
 _RECENT_SAMPLES = 64
-"""The number of samples for the status's rate and medians."""
+"""How many recent iterations are kept for the status's training rate, and how many recent step times for each
+worker's median."""
 _MIN_PAUSE_SECONDS = 3.0
 _PAUSE_ITERATIONS = 10
 _PAUSE_STEPS = 2
-"""A gap between updates is a pause, which the rate leaves out, if it is longer than all three of these. The
-worker's step counts because in mode Async, updates may come in bursts that are a whole step apart."""
+"""A gap between updates counts as a pause, which the training rate leaves out, only if it is longer than this
+many worker steps. It must also exceed `_MIN_PAUSE_SECONDS` and `_PAUSE_ITERATIONS` iterations. Worker steps
+matter because in mode Async, updates may come in bursts that are a whole step apart."""
 _FLUSH_SECONDS = 1.0
 _MAX_LOGGED = 64
 _Values = dict[str, float]
 
 
 class Recorder:
-    """Writes the trace, if there is one, and keeps the statistics for the status and the metrics."""
+    """Writes the trace, if there is one, and derives the status values and the metrics from its lines.
+
+    The service creates it, and only the event loop calls it. Every trace line must go through `write`, so
+    that the status, the metrics and a later report agree. Lines that come before `open` are buffered.
+    """
 
     def __init__(
         self,
@@ -53,7 +59,13 @@ class Recorder:
         waits: GradientWaits | None = None,
         slowdown: SlowdownMonitor | None = None,
     ) -> None:
-        """`reader` is called with every line, and whether that line closes a window."""
+        """Set up the recorder of a job's trace, status values and Prometheus `metrics`.
+
+        `windows` groups iterations into periods over which step times are compared. `reader` is called with
+        every trace line, and whether it ends such a period. `counters` has the job's totals so far, and
+        `data_length` returns the mini-batches per epoch, or None if unknown. `waits` finds out which workers
+        the job waits for, and `slowdown` whether the aggregator itself is slow.
+        """
         self._reader = reader
         self._data_length = data_length
         self._waits = waits
@@ -67,11 +79,12 @@ class Recorder:
         """The latest evaluation's metrics; empty if it had no result."""
         self.evaluation_iteration: int | None = None
         self.evaluation_problem = ""
-        """Why the latest evaluation has no result, or ""."""
+        """The error with which the latest evaluation failed; "" if it succeeded, or none has run."""
         self.counters = counters or RunCounters()
-        """The job's totals, including those of earlier aggregators."""
+        """The job's running totals, such as gradient outcomes and warnings, including those of earlier
+        aggregators."""
         self.busy: dict[MemberId, deque[float]] = {}
-        """Each worker's recent busy times, from mini-batches that ran to the end."""
+        """Each worker's recent step times in seconds, from the mini-batches that it computed to the end."""
         self._metrics = metrics
         self._windows = windows
         self._trace = trace
@@ -85,7 +98,10 @@ class Recorder:
         self._publish_waiting()
 
     def open(self, header: Header | None, *first: Line) -> None:
-        """Start a new trace with `header`, or append to an existing one, beginning with `first`."""
+        """Start a new trace with `header`, or append to the existing one if that is None.
+
+        The lines `first` are written next, and then those that were buffered until now.
+        """
         self.opened = True
         if self._trace is not None and not self._trace.opened:
             self._trace.open(truncate=header is not None)
@@ -102,32 +118,32 @@ class Recorder:
 
     @batches_per_epoch.setter
     def batches_per_epoch(self, length: int | None) -> None:
-        """Override the length; kept for backward compatibility."""
+        """Set the mini-batches per epoch to a constant; this setter is kept for backward compatibility."""
         self._data_length = lambda: length
 
     @property
     def trace(self) -> TraceFile | None:
-        """The trace file, if the job has one."""
+        """The writer of the job's trace file; None if tracing is off."""
         return self._trace
 
     @property
     def problem(self) -> str:
-        """Why the trace ended early, or ""."""
+        """Why writing the trace has failed, such as a full disk, so that it ends early; "" if it has not."""
         return self._trace.problem if self._trace is not None else ""
 
     @property
     def warnings(self) -> tuple[Remark, ...]:
-        """The warning that the trace ended early, if it did."""
+        """A warning that the trace is incomplete, if writing it has failed; otherwise empty."""
         remedy = "the rest of the run will be missing from reports, plots and replays; free some disk space"
         return (Remark(reasons.TRACE_INCOMPLETE, self.problem, remedy),) if self.problem else ()
 
     @property
     def exists(self) -> bool:
-        """Whether an earlier aggregator left a trace to append to."""
+        """Whether an earlier aggregator of the job has left a trace file, to which this one can append."""
         return self._trace is not None and self._trace.exists
 
     def write(self, line: Line) -> None:
-        """Record one line; lines are buffered until the trace is opened."""
+        """Write a line to the trace, or buffer it until that is open; update the status and metrics."""
         self.slowdown.take(line)
         if self._waits is not None:
             self._waits.aggregator_is_slow = self.slowdown.seems_slow
@@ -157,7 +173,7 @@ class Recorder:
             self._held.append(line)
 
     def warn_once(self, warning: Remark, iteration: int, now: float) -> None:
-        """Record a warning, unless the job already has one with this reason."""
+        """Write a warning for the user to the trace, unless the job already has one with the same reason."""
         if warning.reason not in self.counters.noticed:
             self.write(
                 Noticed(
@@ -170,7 +186,10 @@ class Recorder:
             )
 
     def finite_metrics(self, metrics: _Values, iteration: int, source: str, now: float) -> _Values:
-        """Return the finite metrics, and warn once if any was not finite."""
+        """Return the program's `metrics` without NaN and infinity, and warn once per job if any is dropped.
+
+        `source` says in the warning where the metrics came from.
+        """
         kept = finite_only(metrics)
         if len(kept) < len(metrics):
             names = ", ".join(name for name in metrics if name not in kept)
@@ -183,7 +202,11 @@ class Recorder:
         return kept
 
     def record_update(self, stats: UpdateStats, iteration: int, now: float) -> _Values:
-        """Keep an update's statistics for the status; return the weighted mean of its logged metrics."""
+        """Keep an optimizer step's statistics for the status, and return the program's logged metrics.
+
+        Each is averaged over the step's gradients with the weights in `stats.logged`, without NaN and
+        infinity.
+        """
         self.learning_rate = stats.learning_rate
         self.gradient_norm = stats.gradient_norm
         values = [
@@ -199,13 +222,14 @@ class Recorder:
         return mean
 
     def show_logged(self, metrics: _Values) -> None:
-        """Show values in the status at once, without waiting for an update."""
+        """Put the script's logged metrics into the job's status now, not at the next optimizer step."""
         self.logged = dict([*(self.logged | metrics).items()][-_MAX_LOGGED:])
 
     def rate(self, now: float) -> float:
-        """Return the recent iterations per second since the last pause; 0 if unknown, and during a pause.
+        """Return the recent iterations per second, or 0 if that is unknown or training has paused.
 
-        The rate is frozen when the job ends.
+        A pause is a gap between iterations that is far longer than usual; only the iterations since the last
+        one count. The rate is frozen when the job ends.
         """
         iterations = 0
         seconds = 0.0
@@ -227,29 +251,32 @@ class Recorder:
         return iterations / max(seconds + overdue, 1e-9)
 
     def pause_seconds(self, now: float) -> float:
-        """Return the time since the last iteration if that is far longer than usual, and otherwise 0."""
+        """Return the seconds since the last iteration if that is far longer than usual, and otherwise 0."""
         if len(self._times) < 2 or self.rate(now):
             return 0.0
         last_at, _ = self._times[-1]
         return now - last_at
 
     def busy_p50(self, member: MemberId) -> float | None:
-        """Return the median busy time of a worker's mini-batches that ran to the end."""
+        """Return a worker's median recent step time in seconds, or None if it has completed no step."""
         busy = self.busy.get(member)
         return median(busy) if busy else None
 
     def resize_windows(self, iterations: int, seconds: float) -> None:
-        """Change the minimum length of the metrics windows."""
+        """Change the minimum length of the periods over which workers' step times are compared.
+
+        A period ends once it has lasted both `iterations` iterations and `seconds` seconds.
+        """
         self._windows.resize(iterations, seconds)
 
     def evaluates(self, member: MemberId) -> None:
-        """Exclude a worker from the straggler statistics while it evaluates."""
+        """Exclude a worker that starts to evaluate from the straggler statistics until it is done."""
         self._windows.evaluates(member)
         if self._waits is not None:
             self._waits.evaluates(member.rank)
 
     def keep_only(self, members: Collection[MemberId]) -> None:
-        """Drop the statistics and the series of all other workers."""
+        """Drop the step time statistics and the Prometheus series of all workers not in `members`."""
         for member in self._windows.members - set(members):
             self._windows.forget(member)
         for member in self.busy.keys() - members:
@@ -257,12 +284,15 @@ class Recorder:
         self._metrics.windows.keep_only(members)
 
     def wrote_checkpoint(self, seconds: float) -> None:
-        """Note how long a checkpoint has kept the aggregator from its workers."""
+        """Note how long a checkpoint blocked the aggregator, so that the delay is attributed to it."""
         if self._waits is not None:
             self._waits.wrote_checkpoint(seconds)
 
     def flush(self, now: float | None = None) -> None:
-        """Flush the trace; if `now` is given, at most once a second, and also compact it."""
+        """Flush the trace file; if `now` is given, at most once a second.
+
+        With `now`, a summary also replaces the oldest lines of a trace that nears its size limit.
+        """
         if self._trace is None:
             return
         if now is None:
@@ -280,7 +310,7 @@ class Recorder:
             self._trace.close()
 
     def _warn_summarized(self, trace: TraceFile, now: float) -> None:
-        """Warn once that old gradient lines are being summarized."""
+        """Warn once that the trace has neared its size limit, so a summary replaces its oldest lines."""
         capacity = f"{trace.allowed / (1 << 20):.3g} MiB"
         fact = (
             f"the job's trace file is limited to {capacity}, so its oldest records are replaced by a summary"
@@ -321,7 +351,10 @@ def finite_only(metrics: dict[str, float]) -> dict[str, float]:
 
 
 def _json_safe(line: Line) -> Line:
-    """Replace a refused gradient's non-finite scale, which JSON cannot represent."""
+    """Return a trace line that JSON can represent: a NaN or infinite gradient clipping factor becomes 0.
+
+    Only a gradient that was refused as invalid has such a factor (`Gradient.scale`).
+    """
     if isinstance(line, Gradient) and not math.isfinite(line.scale):
         return msgspec.structs.replace(line, scale=0.0)
     return line

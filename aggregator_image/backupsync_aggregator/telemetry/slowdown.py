@@ -14,41 +14,53 @@ from backupsync.control_api import AggregatorTiming, SlowdownCause
 from backupsync.runtime.cpu_usage import CpuTimes
 
 MIN_DELAY_SECONDS: Final = 0.02
-"""Shorter delays per iteration also occur among healthy processes that share a CPU."""
+"""The least added delay per iteration at which the aggregator can count as slow. Shorter delays also occur
+among healthy processes that share a CPU."""
 MIN_DELAY_SHARE: Final = 0.1
-"""The share of an iteration from which a delay matters."""
+"""The fraction of an iteration's time that an added delay must reach before the aggregator can count as
+slow."""
 MIN_SLOWDOWN: Final = 1.5
-"""How many times as long the aggregator must take for its work. A shared CPU varies by less."""
+"""The factor by which the aggregator's CPU time per iteration (running, waiting for a CPU or throttled) must
+exceed its usual value for it to count as slow. A shared CPU varies by less."""
 MIN_EXPLAINED: Final = 0.5
-"""The share of the delay that the aggregator's own CPU times must explain."""
+"""The fraction of an iteration's added delay that the growth of the aggregator's own CPU times must explain,
+for the aggregator to be blamed for it."""
 MIN_THROTTLED: Final = 0.25
-"""The share of the delay from which throttling is the cause. A move would leave that much of it."""
+"""The fraction of an iteration's added delay that added CPU throttling must reach to be named as the cause of
+a slow aggregator. Moving it to another node would leave that much of the delay."""
 AT_LIMIT: Final = 0.8
-"""An aggregator that waits for a CPU is throttled if it uses this share of its limit during the exchange. The
-kernel may count the throttling only in the pod's cgroup, which the container cannot read."""
+"""The fraction of its CPU limit at which an aggregator that mostly waits for a CPU is taken to be throttled.
+Its usage is measured over the time in which no worker computes. The kernel may count the throttling only in
+the pod's cgroup, which the container cannot read."""
 HOST_EXPONENT: Final = 2
-"""If the workers have become k times slower too, the aggregator must be k to this power times slower. A
-loaded machine does not slow all of its processes alike."""
+"""The exponent by which a slowdown of the workers raises the threshold for a slow aggregator. If the workers
+have become k times slower too, `MIN_SLOWDOWN` is multiplied by k to this power. A loaded machine does not
+slow all of its processes alike."""
 STAYS_SLOW: Final = 0.5
-"""A slow aggregator stays slow above this fraction of the thresholds, so that it does not flap."""
+"""An aggregator that is marked as slow stays so until its delay falls below this fraction of the thresholds
+for becoming slow. This keeps the mark from flapping."""
 CONFIRMING_WINDOWS: Final = 3
-"""The windows in a row that show the usual times, a slowdown, or its end."""
+"""How many measurement windows in a row, of a few seconds each, are needed to learn the aggregator's usual
+times, to confirm that it has become slow, or to confirm that it has recovered."""
 CONFIRMING_SECONDS: Final = 30.0
-"""How long a slowdown must last to be reported."""
+"""The least time for which the aggregator must stay slower than usual before it is reported as slow."""
 REMEMBERED_WINDOWS: Final = 720
-"""The healthy windows that give the usual times: an hour or more, so that a gradual slowdown shows too."""
+"""How many past measurement windows without a slowdown the aggregator's usual times are taken from. They
+cover an hour or more, so that a gradual slowdown shows too."""
 
 
 class Window(NamedTuple):
-    """The mean iteration of a few seconds of training."""
+    """The average timings of an iteration over a few seconds, from which the aggregator's speed is judged."""
 
     seconds: float
-    """The duration of the whole window."""
+    """The total duration of the iterations that were averaged."""
     iteration_seconds: float
     exchange_seconds: float
-    """The part of an iteration in which neither the slowest accepted worker nor the chief was working."""
+    """The mean seconds per iteration in which neither the slowest accepted worker nor the process that runs
+    the script's own optimizer (the chief) was working. That time goes to transfers and to the aggregator's
+    update."""
     cpu: CpuTimes
-    """The aggregator's times per iteration."""
+    """The seconds per iteration for which the aggregator ran, waited for a CPU, and was throttled."""
     worker_seconds: float
     """How long a typical worker ran or waited for a CPU per example; 0 if unknown."""
     live: int
@@ -58,7 +70,7 @@ class Window(NamedTuple):
 
 
 class Usual(NamedTuple):
-    """What the aggregator's past predicts for a window."""
+    """The timings per iteration that are normal for this aggregator, judging by its own past."""
 
     exchange_seconds: float
     cpu: CpuTimes
@@ -66,23 +78,25 @@ class Usual(NamedTuple):
 
 
 class History(NamedTuple):
-    """What the windows so far have shown."""
+    """The state of the detector that decides from successive measurements whether the aggregator is slow."""
 
     healthy: tuple[Window, ...] = ()
     cause: SlowdownCause | None = None
-    """Set while the aggregator is slow."""
+    """Why the aggregator is slow (throttling, contention or compute). None unless a slowdown is confirmed."""
     slow_windows: int = 0
     slow_seconds: float = 0.0
     lost_seconds: float = 0.0
-    """These three describe the current slowdown, even if it is not confirmed yet."""
+    """The training time that the aggregator's current slowdown has cost, even if it is not confirmed yet."""
     calm_windows: int = 0
-    """The latest windows in a row in which a slow aggregator was not slow."""
+    """For an aggregator that is marked as slow, the number of latest measurement windows in a row that showed
+    no slowdown. Enough of them remove the mark."""
     timing: AggregatorTiming | None = None
-    """What to report; None until the usual times are known."""
+    """The aggregator's latest and usual timings and any slowdown, for the job's status. None until its usual
+    times are known."""
 
 
 def advance(history: History, window: Window) -> History:
-    """Return the history after one more window."""
+    """Add a new measurement window to `history`, and return it with the verdict on the aggregator's speed."""
     if len(history.healthy) < CONFIRMING_WINDOWS:
         return History(healthy=(*history.healthy, window))
     usual = usual_for(window, history.healthy)
@@ -105,7 +119,10 @@ def advance(history: History, window: Window) -> History:
 
 
 def usual_for(window: Window, healthy: Sequence[Window]) -> Usual:
-    """Return the medians of the healthy windows. The aggregator's work grows with the number of workers."""
+    """Return the timings to expect in `window`: the medians of the past windows without a slowdown.
+
+    The aggregator's times are scaled up if the job has more workers now, because its work grows with them.
+    """
     growth = [max(1.0, window.live / past.live, window.required / past.required) for past in healthy]
     scaled = list(zip(healthy, growth, strict=True))
     cpu_times = (past.cpu.scaled(factor) for past, factor in scaled)
@@ -117,12 +134,15 @@ def usual_for(window: Window, healthy: Sequence[Window]) -> Usual:
 
 
 def delay_matters(delay_seconds: float, iteration_seconds: float) -> bool:
-    """Whether a delay in each iteration is long enough to look for its cause."""
+    """Whether a delay added to each iteration is long enough to check if the aggregator is to blame."""
     return delay_seconds >= max(MIN_DELAY_SECONDS, MIN_DELAY_SHARE * iteration_seconds)
 
 
 def find_cause(window: Window, usual: Usual, *, is_slow: bool = False) -> SlowdownCause | None:
-    """Return why the aggregator has delayed the iterations of a window; None if it has not."""
+    """Return why the aggregator was slower in `window` than `usual`; None if it was not to blame.
+
+    With `is_slow`, it is already marked as slow, and lower thresholds apply.
+    """
     strictness = STAYS_SLOW if is_slow else 1.0
     delay = window.exchange_seconds - usual.exchange_seconds
     if not delay_matters(delay / strictness, window.iteration_seconds):

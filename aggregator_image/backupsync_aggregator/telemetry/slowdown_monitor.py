@@ -15,20 +15,26 @@ from backupsync.trace import Evaluation, Gradient, Iteration, Line, Membership, 
 from backupsync_aggregator.telemetry.slowdown import History, Window, advance, delay_matters
 
 WINDOW_SECONDS: Final = 5.0
-"""A window spans many periods of a CPU limit, which are 0.1 s long."""
+"""The least duration of a window over which the aggregator's speed is measured. It spans many periods of a
+CPU limit, which are 0.1 s long."""
 WINDOW_ITERATIONS: Final = 4
-"""A window also has this many iterations. It is small, because a slow aggregator completes few."""
+"""The fewest iterations in a window over which the aggregator's speed is measured. The number is small,
+because a slow aggregator completes few."""
 
 
 @dataclass
 class _Sums:
-    """The sums of the open window. In mode Async, an iteration is one update for each live worker."""
+    """The running totals of the current window over which the aggregator's speed is measured.
+
+    In mode Async, one update for each live worker counts as one iteration.
+    """
 
     cpu_before: CpuTimes
     live: int
     required: int
     all_iterations: float = 0.0
-    """This alone includes the iterations with a pause."""
+    """The number of iterations in the current measurement of the aggregator's speed. Unlike `iterations`, it
+    includes those with a pause, such as for a checkpoint."""
     iterations: float = 0.0
     seconds: float = 0.0
     working_seconds: float = 0.0
@@ -58,9 +64,10 @@ class _Sums:
 
 
 class SlowdownMonitor:
-    """Follows the trace of a job that runs on several machines.
+    """Detects whether the aggregator is slower than usual, from its CPU times and its log of iterations.
 
-    On one machine, the aggregator shares its CPUs and its cgroup with the workers, and is not judged.
+    It does so only in a job on several machines. On one machine, the aggregator shares its CPUs and its
+    cgroup with the workers.
     """
 
     def __init__(
@@ -85,24 +92,30 @@ class SlowdownMonitor:
 
     @property
     def timing(self) -> AggregatorTiming | None:
-        """The result of the latest window; None until the usual times are known."""
+        """The aggregator's latest and usual times per iteration, and any slowdown.
+
+        It is None until the usual times are known.
+        """
         return self._history.timing
 
     @property
     def seems_slow(self) -> bool:
-        """Whether the aggregator is slow, or was in the latest window."""
+        """Whether the aggregator is slow, or the latest measurement suggests so without confirming it."""
         return self._history.slow_windows > 0
 
     @property
     def has_new_delay(self) -> bool:
-        """Whether the exchange has become longer since the latest window, for a cause not yet known."""
+        """Whether iterations have just become slower for a reason other than the workers' computing.
+
+        It compares the unfinished measurement window with the last one, so the cause is not known yet.
+        """
         sums = self._sums
         if sums is None or not sums.iterations or self.timing is None:
             return False
         return delay_matters(sums.exchange_seconds - self.timing.exchange_seconds, sums.iteration_seconds)
 
     def forget(self) -> None:
-        """Start again, because the aggregator's work has changed."""
+        """Discard the aggregator's usual timings and all measurements, because its work has changed."""
         self._history = History()
         self._sums = None
         self._is_warm = False

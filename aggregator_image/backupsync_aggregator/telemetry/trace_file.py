@@ -26,38 +26,50 @@ from backupsync.trace.files import MIN_TRACE_BYTES, decode, encode, resumed_in
 _PRESERVED: Final = "whole-"
 """Prefix for the preserved copy of a trace that was started by a version without a size limit."""
 Work = Generator[bool, None, None]
-"""A computation in small steps; each yields whether it is only waiting."""
+"""A generator that does a long computation in small steps. Each step yields True if it is only waiting, such
+as for the disk."""
 _SPACE_DIVISOR: Final = 4
-"""The trace may use 1/_SPACE_DIVISOR of the available space; the rest is for checkpoints."""
+"""The trace may use 1/_SPACE_DIVISOR of the disk space that is available to it, but at least
+`MIN_TRACE_BYTES`. The rest is for checkpoints."""
 _TRIGGER_PERCENT: Final = 60
-"""Compaction starts at this part of the limit and keeps half, because both files exist for a while."""
+"""The percentage of its size limit at which the trace is compacted. Compaction keeps half of that size, so
+that the old and the new file, which both exist for a while, stay within the limit."""
 _MIN_GROWTH_PERCENT: Final = 25
-"""The growth before the next compaction. With many workers, the summary alone can exceed the trigger."""
+"""The percentage by which a compacted trace must grow before it is compacted again. With many workers, the
+summary of the old lines alone can exceed the size that triggers compaction."""
 _CHECK_SECONDS: Final = 1.0
 _RETRY_SECONDS: Final = 60.0
-"""Delay before a failed compaction is retried."""
+"""How long to wait before trying again to compact (shrink) the trace file after that has failed."""
 _STEP_SECONDS: Final = 0.002
-"""Duration of one compaction step, between two worker messages."""
+"""How long the event loop works on compacting the trace at a time, before it handles workers' messages
+again."""
 _URGENT_STEP_SECONDS: Final = 0.01
-"""The same while the trace exceeds its limit, as one from an older version may."""
+"""How long the event loop works on compacting the trace at a time while the file exceeds its size limit, as
+one from an older version may."""
 _EPOCH: Final = re.compile(r"(.+-epoch-)(\d+)\.jsonl")
 
 _log = logging.getLogger(__name__)
 
 
 class Compaction:
-    """Compacts the trace in `files`, of which the last is still growing, to about `keep` bytes."""
+    """Shrinks a trace to about `keep` bytes in small steps, by replacing its oldest lines with a summary.
+
+    `files` are the trace's files in order, of which the last is still being written.
+    """
 
     def __init__(self, files: Sequence[Path], keep: int) -> None:
         self.temporary = files[-1].with_name(f".{files[-1].name}.shorter")
         self.iteration = 0
-        """The first iteration whose lines are kept."""
+        """The first iteration whose trace lines are kept in full; earlier ones are summarized."""
         self._files = files
         self._keep = keep
         self._work = self._compact()
 
     def step(self, seconds: float) -> bool:
-        """Work for about `seconds`; return whether the compaction is done. Raises OSError, TraceError."""
+        """Go on shrinking the trace file for about `seconds`, and return whether that is done.
+
+        Raises OSError or TraceError.
+        """
         until = time.perf_counter() + seconds
         try:
             return all(not waits and time.perf_counter() < until for waits in self._work)
@@ -103,7 +115,10 @@ class Compaction:
             yield from _to_disk(new)
 
     def _summarize(self, files: Sequence[IO[bytes]], resumed: list[int], new: IO[bytes]) -> Work:
-        """Write the header and the summary of the lines before the part that is kept."""
+        """Write to `new` the trace's header, and one summary line that replaces its oldest lines.
+
+        `files` are left at the first line to keep. `resumed` holds the iterations at which the job resumed.
+        """
         bytes_left = sum(os.fstat(file.fileno()).st_size for file in files) - self._keep
         lines = _lines(files)
         header = decode(next(lines, b""))
@@ -128,7 +143,10 @@ class Compaction:
 
 
 def _had_no_limit(trace: Path) -> bool:
-    """Whether the trace was started by a version without a size limit, whose manifest has no `trace`."""
+    """Whether the trace was started by a version of BackupSync that did not limit its size.
+
+    That shows in its header: the format is older, and the recorded manifest has no `spec.trace`.
+    """
     with trace.open("rb") as file:
         header = decode(file.readline())
     if not isinstance(header, Header) or header.trace_version >= SUMMED_VERSION:
@@ -137,7 +155,7 @@ def _had_no_limit(trace: Path) -> bool:
 
 
 def _lines(files: Sequence[IO[bytes]]) -> Iterator[bytes]:
-    """Yield the complete lines from the files' current positions, and stop right after the last."""
+    """Yield the complete lines of `files` from their current positions; an unfinished one stays unread."""
     for file in files:
         while (raw := file.readline()).endswith(b"\n"):
             yield raw
@@ -154,26 +172,30 @@ def _to_disk(file: IO[bytes]) -> Work:
 
 
 class TraceFile:
-    """Appends lines to the trace, and compacts it before it exceeds `limit` bytes.
+    """Appends lines to the trace, the job's log of gradients and updates, and keeps it within `limit` bytes.
 
-    `capacity` is the pod's ephemeral storage limit, if it has one.
+    Near the limit, `compact` replaces the oldest lines with a summary. `capacity` is the pod's ephemeral
+    storage limit in bytes, if it has one; the trace takes only a share of it.
     """
 
     def __init__(self, path: Path, limit: int, capacity: int | None = None) -> None:
         self.path = path
         self.problem = ""
-        """Why the trace ended early, or ""."""
+        """Why writing the trace has failed, such as a full disk, so that it ends early; "" if it has not."""
         self.asked = limit
-        """The size limit from the manifest, in bytes."""
+        """The limit on the trace's size that the manifest sets, in bytes."""
         self.allowed = limit if capacity is None else min(limit, _share_of(capacity))
-        """The effective size limit, given the free space."""
+        """The bytes that the trace may take: the manifest's limit, or less if disk space is short."""
         self.reserved = 0
-        """The free bytes that checkpoints and models are going to take."""
+        """The free bytes on the trace's volume that future checkpoints and models will need, and that the
+        trace must therefore not use."""
         self._limit = self.allowed
         self._min_size = 0
-        """The minimum size at which another compaction is worthwhile."""
+        """The bytes that the trace must exceed before it is compacted again, so that it has grown enough
+        since the last time; 0 before the first compaction."""
         self._trigger_size = 0.0
-        """The size of this aggregator's file that triggers compaction, as of the last check."""
+        """The bytes in this aggregator's own trace file above which compaction starts, as of the last check.
+        The files of earlier aggregators are already subtracted."""
         self._earlier: list[Path] = []
         self._writer: TraceWriter | None = None
         self._compaction: Compaction | None = None
@@ -217,7 +239,11 @@ class TraceFile:
                 self._fail(error)
 
     def compact(self, now: float) -> int | None:
-        """Run one compaction step if needed; when a compaction completes, return its first kept iteration."""
+        """Do a short step of shrinking the trace if it is near its size limit.
+
+        When a compaction completes, return the first iteration whose lines are kept in full, and otherwise
+        None. `now` is the time in seconds, which limits how often the free space is checked.
+        """
         writer = self._writer
         if writer is None:
             return None
@@ -253,7 +279,7 @@ class TraceFile:
                 self._report_incomplete(error)
 
     def _start_if_due(self, writer: TraceWriter) -> Compaction | None:
-        """Update the limit from the free space, and start a compaction if the trace is near it."""
+        """Update the trace's size limit from the free space; return a new compaction if near it, or None."""
         earlier_size = _size(self._earlier)
         size = writer.tell() + earlier_size
         self.allowed = min(self._limit, _share_of(_free(self.path) + size - self.reserved))

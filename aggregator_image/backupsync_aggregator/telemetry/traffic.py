@@ -12,7 +12,11 @@ _ONE_HOST: Final = ("ipc://", "tcp://127.", "tcp://localhost:", "tcp://[::1]:")
 def traffic_of(
     schema: Schema, aggregation: AggregationSpec, endpoint: str, iteration: int, at: float
 ) -> Traffic:
-    """Return the trace line of an aggregator that listens on `endpoint`. Headers are not counted."""
+    """Return the trace line that records how many bytes one gradient and one parameter update take.
+
+    Message headers are not counted. The aggregator's `endpoint` shows whether the job runs on one host.
+    `iteration` and `at` are the line's iteration and timestamp.
+    """
     wire = aggregation.wire
     gradient = schema.gradient_elements * (1 if wire.packs else ITEM_BYTES[wire.gradient_dtype])
     trainable = gradient if wire.compresses else schema.section_bytes(schema.moving[: len(schema.trainable)])

@@ -17,50 +17,64 @@ from backupsync_aggregator.tensors.flat_storage import DTYPES, Span, copy_in, sl
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 
 _STATISTICS: Final = ("running_mean", "running_var")
-"""Buffers of normalization layers. A model can have hundreds, and none is a unit vector."""
+"""The name suffixes of normalization layers' buffers, which the search for unit-length buffers skips. A model
+can have hundreds, and none is a unit vector."""
 _SUFFIXES: Final = ((".0._u", ".0._v", ".original"), ("_u", "_v", "_orig"))
 """Suffixes of u, v and the weight in `parametrizations.spectral_norm` and `nn.utils.spectral_norm`."""
 _POWER_ITERATIONS: Final = 3
 
 
 class BufferState:
-    """A job's buffers, such as BatchNorm statistics, and the parameters that only the program writes."""
+    """Holds and averages a model's buffers, such as BatchNorm statistics.
+
+    It also holds the parameters that no optimizer trains, but that the user's program writes directly.
+    """
 
     def __init__(self, schema: Schema, initial: Tensor, *, local_steps: bool) -> None:
-        """`initial` is the part of a `moving` section (1-D bytes) that follows the trainable tensors."""
+        """Start from `initial`, the packed bytes of the model's buffers as a worker sends them.
+
+        `local_steps` says that workers take several optimizer steps per iteration. Integer buffers then come
+        from the worker with the most examples, instead of the first to be listed.
+        """
         self._schema = schema
         self._mean = BufferMean(schema, local_steps=local_steps)
         self._unit_vectors = UnitVectors(schema)
         self.section = torch.zeros(schema.section_bytes(schema.buffer_slots), dtype=torch.uint8)
-        """The buffers, laid out as `Schema.buffer_slots`."""
+        """The bytes of all buffers in one tensor, at the offsets that `Schema.buffer_slots` gives."""
         for slot in schema.buffer_slots:
             slot_view(self.section, slot).copy_(slot_view(initial, slot))
 
     def tensors(self) -> list[Tensor]:
-        """Return the buffers, by position, as views into `section`."""
+        """Return the model's buffers in the schema's order, as views into their packed bytes."""
         return [slot_view(self.section, slot) for slot in self._schema.buffer_slots]
 
     def average(
         self, gradients: Sequence[WeightedGradient], *, normalize: bool
     ) -> tuple[dict[int, Tensor], set[str]]:
-        """Replace the buffers by their mean over `gradients`.
+        """Replace the model's buffers by the mean of those that workers sent with `gradients`.
 
-        Returns the values written to trainable tensors (see `BufferMean.take`), and the names of the unit
-        vectors that were renormalized.
+        Returns the values that the program wrote directly into trainable tensors, by tensor index, and the
+        names of the unit-length buffers that were rescaled after averaging, which happens only with
+        `normalize`.
         """
         written = self._mean.take(gradients, self.section)
         sent = [gradient.buffers for gradient in gradients] if normalize else []
         return written, self._unit_vectors.rescale(sent, self.section)
 
     def fit(self, rescaled: Collection[str], weight_at: Callable[[int], Tensor]) -> None:
-        """Fit renormalized spectral norm vectors to their updated weights, which are given by position."""
+        """After an optimizer step, fit the buffers u and v of `spectral_norm` layers to their new weights.
+
+        `rescaled` names the buffers that `average` has scaled back to length 1 after averaging them over the
+        workers. Only layers with such a buffer are fitted. `weight_at` returns a trainable tensor by its
+        index.
+        """
         self._unit_vectors.fit(rescaled, weight_at, self.section)
 
     def are_valid(self, data: Buffer) -> bool:
-        """Whether the floating-point buffers (bytes of `Schema.buffer_section`) may be averaged.
+        """Whether the packed buffers that a worker has sent with its gradient may be averaged.
 
-        Each element must be finite or equal to the job's current value, as in a constant -inf mask. In
-        parameters, NaN marks an unwritten element.
+        Each floating-point element must be finite or equal to the job's current value, as in a constant -inf
+        mask. In a parameter that the program writes directly, NaN is allowed, and marks an unwritten element.
         """
         sent = copy_in(data)
         return all(
@@ -77,10 +91,11 @@ def _is_valid(new: Tensor, old: Tensor) -> bool:
 
 
 class BufferMean:
-    """Averages floating-point buffers over the accepted gradients, and takes the others from the first.
+    """Averages the floating-point model buffers that workers send, and copies integer ones from one worker.
 
-    A parameter that the program writes is averaged per element over the workers that wrote it. With
-    `local_steps` a short ticket has counted fewer steps, so integers come from the first of the longest.
+    That is the worker of the first gradient. With `local_steps` (several optimizer steps per iteration), a
+    worker with fewer examples has counted fewer steps, so it is the first with the most examples. A parameter
+    that the user's program writes directly is averaged per element over the workers that wrote it.
     """
 
     def __init__(self, schema: Schema, *, local_steps: bool = False) -> None:
@@ -95,9 +110,10 @@ class BufferMean:
         }
 
     def take(self, gradients: Sequence[WeightedGradient], section: torch.Tensor) -> dict[int, torch.Tensor]:
-        """Write the result into `section` (1-D bytes); a gradient without buffers counts as unchanged.
+        """Write the mean of the model buffers that workers sent with `gradients` into the bytes `section`.
 
-        Returns the values written to trainable tensors, by position, with NaN for unwritten elements. Raises
+        A worker that sent none counts with the current values. Returns the values that the user's program
+        wrote directly into trainable tensors, by tensor index, with NaN for unwritten elements. Raises
         ValueError for buffers of a different model.
         """
         for gradient in gradients:
@@ -119,7 +135,7 @@ class BufferMean:
 
     @staticmethod
     def _average(span: Span, gradients: Sequence[WeightedGradient], section: torch.Tensor) -> None:
-        """Write the mean of one span, one gradient at a time."""
+        """Average one run of adjacent buffers of the same dtype over `gradients`, into `section`."""
         some_keep = any(gradient.buffers is None for gradient in gradients)
         current = section[span.start : span.stop].clone() if some_keep else section
 
@@ -143,7 +159,10 @@ class BufferMean:
 
 
 def _written(slot: Slot, gradients: Sequence[WeightedGradient]) -> torch.Tensor:
-    """Return each element's mean over the workers that wrote it, or NaN if none did."""
+    """Return the mean of a parameter that the user's program writes directly on the workers.
+
+    Each element is averaged over the workers that wrote it, and is NaN if none did.
+    """
     writers = [
         (gradient.buffers, float(gradient.examples)) for gradient in gradients if gradient.buffers is not None
     ]
@@ -157,7 +176,7 @@ def _bytes(data: Buffer, begin: int, end: int) -> torch.Tensor:
 
 
 def _towards(mean: torch.Tensor, value: torch.Tensor, first: torch.Tensor, weight: float) -> None:
-    """Add weight × (value - first), and exactly zero where both are equal.
+    """Add weight × (value - first) to `mean` in place, and exactly zero where `value` equals `first`.
 
     This keeps a constant buffer, such as a -inf mask or a position table, bit-identical.
     """
@@ -167,9 +186,10 @@ def _towards(mean: torch.Tensor, value: torch.Tensor, first: torch.Tensor, weigh
 
 
 def _mean_of_finite(values: Sequence[torch.Tensor], weights: Sequence[float]) -> torch.Tensor:
-    """Return the mean of each element's finite values, exactly if they are all equal.
+    """Return the element-wise weighted mean of `values`, leaving out NaN and infinity.
 
-    An element without finite values keeps the first: a running extreme is infinite until it is first updated.
+    Equal values give exactly that value. An element that is nowhere finite keeps that of `values[0]`, since a
+    running minimum or maximum is infinite until it is first updated.
     """
     base = values[0].clone()
     has_finite = values[0].isfinite()
@@ -193,11 +213,11 @@ class _SpectralNorm(NamedTuple):
     u: Slot
     v: Slot
     weight: int
-    """Position among the trainable tensors."""
+    """The index, among the trainable tensors, of the weight that this spectral norm normalizes."""
 
 
 class UnitVectors:
-    """Corrects the averaged buffers of one model."""
+    """Restores the length of unit-vector buffers, as in `spectral_norm`, which averaging shortens."""
 
     def __init__(self, schema: Schema) -> None:
         floating = [slot for slot in schema.buffer_slots if slot.entry.dtype in FLOATING]
@@ -209,14 +229,22 @@ class UnitVectors:
         self._spectral = list(_spectral_norms(schema, {slot.entry.name: slot for slot in floating}))
 
     def rescale(self, sent: Sequence[Buffer | None], section: Tensor) -> set[str]:
-        """Rescale the means in `section` of the buffers that workers have `sent`; return their names."""
+        """Scale each averaged model buffer back to length 1 if it had that length on every worker.
+
+        `section` holds the bytes of the averaged buffers, and `sent` those of each worker's, or None if they
+        were unchanged. Returns the names of the buffers that were scaled.
+        """
         sections = [data for data in sent if data is not None]
         if len(sent) < 2 or not sections:
             return set()
         return {slot.entry.name for slot in self._candidates if _rescale(slot, sections, section)}
 
     def fit(self, names: Collection[str], weight_at: Callable[[int], Tensor], section: Tensor) -> None:
-        """Run power iterations for the spectral norms that own one of the buffers in `names`."""
+        """Fit the vectors u and v of `spectral_norm` layers to their updated weights, by power iteration.
+
+        The vectors are changed in `section`, the bytes of the model's buffers. Only layers with a vector in
+        `names` are fitted. `weight_at` returns a trainable tensor by its index.
+        """
         for u, v, position in self._spectral:
             if u.entry.name in names or v.entry.name in names:
                 _power_iterations(weight_at(position).detach(), slot_view(section, u), slot_view(section, v))

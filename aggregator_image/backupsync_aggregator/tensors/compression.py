@@ -16,22 +16,25 @@ from backupsync.wire.schema import Schema, chunks
 
 _FLOAT32_BYTES: Final = 4
 _KEPT: Final = 3
-"""Deltas kept for workers that are behind; four would be as large as the parameters."""
+"""How many past compressed parameter updates are kept for workers that are behind. Four 8-bit ones would be
+as large as the full parameters, which a worker that is further behind gets instead."""
 
 
 class SentChunk(NamedTuple):
-    """A chunk of the `moving` section, or of its delta."""
+    """A chunk of the parameters as it is sent to a worker: either exact bytes, or a compressed delta."""
 
     offset: int
     data: Buffer
     form: DeltaForm | UnsetType = UNSET
-    """The value of `Parameters.form`: unset unless `data` is a delta."""
+    """How the delta in `data` is encoded; UNSET if `data` holds the exact bytes instead of a delta."""
 
 
 class QuantizedParameters:
-    """The workers' copy of the `moving` section: leading float32 parameters are quantized, the rest is exact.
+    """Encodes each update as a compressed delta, and tracks the rounded parameters that workers then have.
 
-    A chunk ends where a block would span two tensors. Workers of every version accept any chunk boundaries.
+    Trainable tensors are quantized up to the first that is not float32, and the rest is sent exactly. The
+    bytes are sent in chunks, which are cut so that no quantization block spans two tensors. Workers of every
+    version accept any chunk boundaries.
     """
 
     def __init__(self, schema: Schema, chunk_bytes: int, moving: Buffer, form: DeltaForm = "change") -> None:
@@ -57,9 +60,10 @@ class QuantizedParameters:
         self._whole = [SentChunk(at, bytes(moving[at:end])) for at, end in pairwise([*cuts, len(moving)])]
 
     def follow(self, moving: Buffer, *, shared_blocks: bool = False) -> None:
-        """Create the next version, as close to `moving` as one delta allows.
+        """After an update, encode the compressed delta that workers add to their copy of the parameters.
 
-        `shared_blocks` lets blocks span tensors, to replay a trace from before wire version 5.
+        It brings that copy as close as possible to the new exact values, `moving`. `shared_blocks` lets
+        quantization blocks span tensors, to replay a run from before version 5 of the wire protocol.
         """
         cuts = self._even_cuts if shared_blocks else self._tensor_cuts
         recut = cuts != self._cuts
@@ -82,11 +86,15 @@ class QuantizedParameters:
             self._changes.clear()
 
     def versions(self, behind: int | None) -> list[list[SentChunk]]:
-        """Return the versions to send to a worker that is `behind` (None: has no copy), oldest first."""
+        """Return what to send a worker whose parameters are `behind` updates old: deltas, oldest first.
+
+        Each delta is a list of chunks. If the worker has no parameters (None), is not behind, or is too far
+        behind, the result is one full copy.
+        """
         if behind is None or not 0 < behind <= len(self._changes):
             return [self._whole]
         return list(self._changes)[-behind:]
 
     def section(self) -> bytes:
-        """Return the newest version in one piece."""
+        """Return the bytes of the latest parameters as the workers have them, with their rounding errors."""
         return b"".join(chunk.data for chunk in self._whole)

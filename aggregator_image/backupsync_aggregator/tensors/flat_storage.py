@@ -21,22 +21,25 @@ from backupsync.wire.shared_memory import SharedMemory
 
 DTYPES: Final = {name: getattr(torch, name) for name in ITEM_BYTES}  # the wire uses torch's own dtype names
 PIECE_ELEMENTS: Final = 512 * 1024
-"""Approximate elements per piece: two megabytes of each array involved.
+"""The approximate number of parameters that are averaged and stepped together as one piece, so that they stay
+in the CPU cache. That is two megabytes of each array involved.
 
 Smaller pieces fit into a core's own cache, but lose more to Python overhead than they gain. Larger ones need
 more of the shared cache, which a virtual machine also shares with other guests.
 """
 _VECTOR: Final = 16
-"""Maximum SIMD width. Arrays are cut at multiples of it, so that results stay bit-identical."""
+"""The widest SIMD vector, in elements. Arrays are cut into pieces only at multiples of it, so that results
+are bit-identical to those without cuts."""
 LARGEST_CUT: Final = PIECE_ELEMENTS * 3 // 2 + _VECTOR
-"""Upper bound on the size of the parts from `even_cuts`."""
+"""The most elements in any of the pieces into which `even_cuts` divides an array. Scratch buffers have this
+size."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Bytes [start, stop) of a section, padding included, all of one dtype."""
+    """A run of adjacent tensors of one dtype in a packed byte array: bytes [start, stop), with padding."""
 
     dtype: str
     start: int
@@ -45,7 +48,7 @@ class Span:
 
     @property
     def elements(self) -> int:
-        """Elements of the dtype, padding included."""
+        """The span's length in elements of its dtype, including padding."""
         return (self.stop - self.start) // ITEM_BYTES[self.dtype]
 
 
@@ -58,16 +61,17 @@ class Part(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """Adjacent values that are averaged, stepped and published together while they are in the cache."""
+    """A cache-sized range of adjacent parameters, which the aggregator averages and updates in one go."""
 
     span: int
     elements: slice
-    """Within the span, padding included."""
+    """The range of the piece's elements, including padding, in the flat array that holds its run of
+    same-dtype tensors."""
     parts: tuple[Part, ...]
 
 
 def spans(slots: Sequence[Slot], total: int) -> tuple[Span, ...]:
-    """Cut `slots`, which fill a section up to `total` bytes, into spans."""
+    """Group the tensors of a packed byte array of `total` bytes into runs of adjacent ones of one dtype."""
     runs: list[list[Slot]] = []
     for slot in slots:
         if runs and runs[-1][-1].entry.dtype == slot.entry.dtype:
@@ -89,18 +93,21 @@ def copy_in(data: Buffer) -> torch.Tensor:
 
 
 def span_view(section: torch.Tensor, span: Span) -> torch.Tensor:
-    """Return the span of a section (1-D bytes) as a 1-D tensor of its dtype."""
+    """Return a run of same-dtype tensors in the byte tensor `section` as one flat view of that dtype."""
     return section[span.start : span.stop].view(DTYPES[span.dtype])
 
 
 def slot_view(section: torch.Tensor, slot: Slot) -> torch.Tensor:
-    """Return one tensor of a section (1-D bytes)."""
+    """Return a view, in its own dtype and shape, of the tensor that `slot` locates in `section`."""
     flat = section[slot.offset : slot.offset + slot.size].view(DTYPES[slot.entry.dtype])
     return flat.view(slot.entry.shape)
 
 
 def section_of(schema: Schema, slots: tuple[Slot, ...], tensors: Mapping[str, torch.Tensor]) -> memoryview:
-    """Return a new section in which each slot has the value of the tensor with its name."""
+    """Pack the named `tensors` into new read-only bytes, at the offsets and in the dtypes of `slots`.
+
+    `schema`, the description of the model's tensors, gives the total size with padding.
+    """
     section = torch.zeros(schema.section_bytes(slots), dtype=torch.uint8)
     for slot in slots:
         slot_view(section, slot).copy_(tensors[slot.entry.name].reshape(slot.entry.shape))
@@ -108,37 +115,41 @@ def section_of(schema: Schema, slots: tuple[Slot, ...], tensors: Mapping[str, to
 
 
 def read_only(section: torch.Tensor) -> memoryview:
-    """Return a read-only view of `section` that keeps it alive, even if only a socket holds the view."""
+    """Return a read-only view of the byte tensor `section`, which keeps it alive while it is being sent."""
     array = section.numpy().view()
     array.flags.writeable = False
     return array.data
 
 
 class MasterWeights:
-    """Master weights: the trainable tensors in float32 (or float64), as views into a few arrays.
+    """The trainable tensors in float32 (or float64) that the optimizer steps, as views of flat arrays.
 
-    `views[position]` is the trainable tensor at that position. Each span keeps its element offsets from the
-    `moving` section, so adjacent tensors are cast and copied together.
+    `views[i]` is the i-th trainable tensor. Adjacent tensors of one dtype share an array, with the same
+    element offsets as in the bytes sent to workers, so they are cast and copied together.
     """
 
     def __init__(self, slots: Sequence[Slot], total: int) -> None:
         self._spans = spans(slots, total)
         self._arrays = [torch.zeros(span.elements, dtype=_master(span)) for span in self._spans]
-        """The values, one array per span."""
+        """The master weights, in one flat array for each run of adjacent tensors of the same dtype."""
         self._previous = self._arrays
-        """The arrays before the last `move_into`."""
+        """The arrays that held the master weights before `move_into` last gave them new memory. `carry_over`
+        copies the values from there."""
         self.views = [torch.empty(0, dtype=array.dtype) for array, _, _ in self._places()]
         self._parts: list[tuple[Part, torch.Tensor]] = []
         self._rebind_views()
 
     def _places(self) -> Iterator[tuple[torch.Tensor, Slot, int]]:
-        """Yield each tensor's array, slot, and first element in the array."""
+        """Yield for each trainable tensor its flat array, its packed location, and its start in the array."""
         for span, array in zip(self._spans, self._arrays, strict=True):
             for slot in span.slots:
                 yield array, slot, (slot.offset - span.start) // ITEM_BYTES[span.dtype]
 
     def _rebind_views(self) -> None:
-        """Point the views at the current arrays, in place because the optimizer tracks them by identity."""
+        """Point the per-tensor views of the master weights at the flat arrays' current memory.
+
+        The view objects themselves are kept, because the optimizer tracks them by identity.
+        """
         for view, (array, slot, first) in zip(self.views, self._places(), strict=True):
             view.data = array[first : first + elements(slot.entry)].view(slot.entry.shape)
         for part, view in self._parts:
@@ -148,7 +159,10 @@ class MasterWeights:
         view.data = self.views[part.position].view(-1)[part.start : part.stop]
 
     def pieces(self, *, cut: bool) -> Iterator[Piece]:
-        """Yield all values in cache-sized pieces. Large tensors are split only if `cut` is set."""
+        """Divide the weights into cache-sized pieces, which the optimizer updates separately.
+
+        A large tensor is split over several pieces only with `cut`.
+        """
         position = 0
         for number, span in enumerate(self._spans):
             parts = list[Part]()
@@ -167,12 +181,15 @@ class MasterWeights:
             position += len(span.slots)
 
     def offset_of(self, piece: Piece) -> int:
-        """Return a piece's first byte in the `moving` section."""
+        """Return the byte offset of a piece in the packed parameters that are sent to workers."""
         span = self._spans[piece.span]
         return span.start + int(piece.elements.start) * ITEM_BYTES[span.dtype]
 
     def tensors(self, piece: Piece) -> list[torch.Tensor]:
-        """Return a piece's tensors, flat if they are partial. They stay valid after `move_into`."""
+        """Return views of the master weights in `piece`; a partly included tensor is a flat slice.
+
+        The views stay valid when `move_into` gives the weights new memory.
+        """
         tensors = []
         for part in piece.parts:
             tensor = self.views[part.position]
@@ -184,20 +201,20 @@ class MasterWeights:
         return tensors
 
     def load(self, section: torch.Tensor) -> None:
-        """Copy the values from a `moving` section (1-D bytes)."""
+        """Copy the master weights from `section`, the packed bytes of the model's parameters."""
         for slot, view in zip(self._slots(), self.views, strict=True):
             view.copy_(slot_view(section, slot))
 
     def store(self, section: torch.Tensor) -> None:
-        """Write the values, rounded to the model's dtypes and zero-padded, into a `moving` section."""
+        """Write the master weights into the packed bytes `section`, rounded to the model's dtypes."""
         for span, array in zip(self._spans, self._arrays, strict=True):
             span_view(section, span).copy_(array)
 
     def move_into(self, section: torch.Tensor) -> None:
-        """Store the values directly in a `moving` section from now on, wherever its dtype matches.
+        """Keep the master weights directly in `section`, the bytes for workers, wherever the dtypes match.
 
-        `carry_over` then copies each piece, unless the memory is the same, and leaves the old memory
-        unchanged. So an update needs no second copy of the parameters.
+        No values are copied yet: `carry_over` does that for each piece, unless the memory is the same, and
+        leaves the old memory unchanged. So an update needs no second copy of the parameters.
         """
         self._previous = self._arrays
         self._arrays = [
@@ -208,26 +225,33 @@ class MasterWeights:
             self._rebind_views()
 
     def carry_over(self, piece: Piece) -> None:
-        """Copy a piece to its new memory after `move_into`."""
+        """Copy one piece of the master weights into the new memory that `move_into` has given them."""
         current = self._arrays[piece.span]
         previous = self._previous[piece.span]
         if _different_memory(current, previous):
             current[piece.elements].copy_(previous[piece.elements])
 
     def round_into(self, section: torch.Tensor, piece: Piece) -> None:
-        """Write one piece like `store`, unless its values already live in `section`."""
+        """Round a piece of the master weights to the model's dtype, into the bytes for workers (`section`).
+
+        Nothing is copied if the dtypes are the same, because the master weights then already live in
+        `section`.
+        """
         span = self._spans[piece.span]
         array = self._arrays[piece.span]
         if DTYPES[span.dtype] is not array.dtype:
             span_view(section, span)[piece.elements].copy_(array[piece.elements])
 
     def copy_from(self, other: "MasterWeights") -> None:
-        """Copy the values of another store with the same layout."""
+        """Overwrite these weights with the values of `other`, which must have the same layout."""
         for target, source in zip(self._arrays, other._arrays, strict=True):
             target.copy_(source)
 
     def lerp_piece(self, other: "MasterWeights", weight: float, piece: Piece, *, masks: bool = False) -> None:
-        """Move one piece towards `other` by `weight`. With `masks`, copy its infinities."""
+        """Move one piece of these weights towards `other` by the fraction `weight`, as for an EMA.
+
+        With `masks`, infinite values of `other` are copied, because interpolating them would give NaN.
+        """
         values = self._arrays[piece.span][piece.elements]
         target = other._arrays[piece.span][piece.elements]
         values.lerp_(target, weight)
@@ -235,7 +259,7 @@ class MasterWeights:
             torch.where(target.isinf(), target, values, out=values)
 
     def infinite(self) -> list[str]:
-        """Return the names of tensors that hold an infinity, as masked logits do."""
+        """Return the names of the trainable tensors that contain an infinity, such as a mask of -inf."""
         pairs = zip(self._slots(), self.views, strict=True)
         return [slot.entry.name for slot, view in pairs if not view.sum().isfinite() and view.isinf().any()]
 
@@ -259,18 +283,18 @@ def _master(span: Span) -> torch.dtype:
 
 
 class Page(NamedTuple):
-    """Memory for one published section."""
+    """A block of reusable memory that holds one version of the parameters, or a mean gradient."""
 
     section: torch.Tensor
-    """1-D bytes."""
+    """The page's memory, as a 1-D tensor of bytes."""
     shared: SharedMemory | None
-    """The same memory, if other processes can map it."""
+    """The shared memory object behind `section`, or None if other processes cannot map the page."""
 
 
 class PagePool:
-    """Reuses the memory of published sections once nothing references them.
+    """A pool of equally sized memory blocks for outgoing parameters, reused once nothing references them.
 
-    For a large section, the page faults of new memory cost more than the copy.
+    For a large model, the page faults of new memory cost more than the copy.
     """
 
     def __init__(self, size: int, spare: int = 2, *, shared: bool = False) -> None:
@@ -279,16 +303,16 @@ class PagePool:
         self._spare: deque[Page] = deque(maxlen=spare)
 
     def take(self) -> Page:
-        """Return the most recently released page, or a new one. Its content is undefined."""
+        """Return a memory block: the most recently released one, or a new one. Its content is undefined."""
         try:
             return self._spare.pop()
         except IndexError:
             return self._new()
 
     def publish(self, page: Page) -> memoryview:
-        """Return a read-only view of `page`, which returns to the pool when the last reference is gone.
+        """Return a read-only view of the memory block `page`, which is reused once no reference is left.
 
-        A zero-copy socket send holds the memoryview, and through it the array below.
+        A socket that is still sending the view without a copy counts as a reference.
         """
         array = page.section.numpy().view()
         array.flags.writeable = False

@@ -22,37 +22,42 @@ from backupsync_aggregator.tensors.parallel import run_in_order
 
 @dataclass(frozen=True, slots=True)
 class WeightedGradient:
-    """One accepted gradient."""
+    """A worker's gradient that arrived in time for an update, with its weight in that update's mean."""
 
     flat: ChunkedArray[torch.Tensor]
-    """1-D, in the wire dtype, laid out as `Schema.gradient`."""
+    """The gradient as a 1-D tensor in the wire dtype, laid out as `Schema.gradient`."""
     examples: int
-    """Batch size, at least 1."""
+    """The number of examples that the gradient was computed on; at least 1."""
     scale: float
-    """Clipping factor, at most 1."""
+    """The factor by which this gradient is multiplied to clip it; 1 if it is not clipped."""
     absent: tuple[int, ...] = ()
-    """Positions among the trainable tensors whose gradient is None; their elements count as zero."""
+    """The indexes of the trainable tensors for which the worker's `.grad` was None. Their elements count as
+    zero."""
     buffers: Buffer | None = None
-    """Bytes laid out as `Schema.buffer_section`; None if the model has no buffers."""
+    """The packed bytes of the model's buffers that the worker sent with the gradient. None if the model has
+    none, or they are unchanged."""
     weight: float | None = None
-    """Weight in the mean, at least 0; None means `examples`."""
+    """The gradient's weight in the mean of an update, at least 0. If None, its number of examples is the
+    weight."""
     norm: float | None = None
-    """2-norm before clipping, if gradient noise is measured."""
+    """The gradient's 2-norm before clipping, as its worker reported it; None if unknown."""
 
     @property
     def share(self) -> float:
-        """The weight in the mean, before normalization."""
+        """The gradient's weight in the mean before normalization: `weight` if set, or else `examples`."""
         return self.examples if self.weight is None else self.weight
 
 
 @dataclass(frozen=True, slots=True)
 class _MeanPlace:
-    """The location of some tensors' mean in a scratch buffer."""
+    """Where in a thread's scratch buffer the mean gradient of some tensors is written."""
 
     blocks: list[tuple[int, int, torch.Tensor]]
-    """Elements [begin, end) of the gradient, and where their mean goes."""
+    """The blocks in which the mean is computed. Each is the range [begin, end) of elements in the flat
+    gradient, and the view of the scratch buffer that receives their mean."""
     tensors: list[tuple[int, torch.Tensor]]
-    """The same memory by tensor: position and view, which is flat for part of a tensor."""
+    """For each tensor, its index among the trainable ones, and the view of the scratch buffer that holds its
+    mean gradient. The view is flat if it covers only part of the tensor."""
 
 
 class ScratchBuffer:
@@ -65,17 +70,20 @@ class ScratchBuffer:
         self._slots = schema.gradient[::-1]
         self._mean = torch.empty(elements, dtype=dtype)
         self.casts = torch.empty(min(elements, LARGEST_CUT), dtype=dtype)
-        """Holds one block of a gradient that needs a dtype conversion."""
+        """Temporary memory in which one block of a 16-bit gradient is converted to the dtype of the mean."""
         self._places: dict[tuple[Part, ...], _MeanPlace] = {}
 
     def place(self, parts: tuple[Part, ...]) -> _MeanPlace:
-        """Return the location for the mean of these tensor parts."""
+        """Return where in this buffer the mean gradient of these tensor slices is to be written."""
         if (place := self._places.get(parts)) is None:
             place = self._places[parts] = self._lay_out(parts)
         return place
 
     def _lay_out(self, parts: tuple[Part, ...]) -> _MeanPlace:
-        """Keep parts adjacent that are adjacent in the gradient, which stores tensors in reverse order."""
+        """Assign each tensor slice in `parts` its place in this buffer.
+
+        Slices that are adjacent in the flat gradient, which stores tensors in reverse order, stay adjacent.
+        """
         tensors: dict[Part, torch.Tensor] = {}
         runs: list[tuple[int, int, int]] = []  # (begin, end) in the gradient, and the offset in the buffer
         used = 0
@@ -98,7 +106,7 @@ class ScratchBuffer:
         return _MeanPlace(blocks, [(part.position, tensors[part]) for part in parts])
 
     def _begin(self, part: Part) -> int:
-        """Return the first element of a part in the gradient."""
+        """Return the offset in the flat gradient at which a tensor's slice `part` begins."""
         return self._slots[part.position].offset + part.start
 
 
@@ -106,7 +114,10 @@ class GradientMean:
     """Weighted mean of clipped gradients, in float32, or in float64 for float64 gradients."""
 
     def __init__(self, schema: Schema, gradients: Sequence[WeightedGradient]) -> None:
-        """Validate the gradients without computing anything. Raises ValueError for a different model."""
+        """Set up the mean of `gradients`, which is computed only when it is read.
+
+        Raises ValueError if there are none, or if one has no examples or does not match `schema`.
+        """
         if not gradients or any(gradient.examples < 1 for gradient in gradients):
             raise ValueError("an update needs at least one gradient, and each must cover at least 1 example")
         for gradient in gradients:
@@ -116,7 +127,8 @@ class GradientMean:
                 )
         self._schema = schema
         self._slots = schema.gradient[::-1]
-        """Indexed by position; the gradient stores them in reverse."""
+        """The location of each trainable tensor in the flat gradient, by tensor index. The gradient itself
+        stores the tensors in reverse order."""
         self._gradients = gradients
         weights = [gradient.share for gradient in gradients]
         total = sum(weights) or 1  # if all weights are 0, the mean is 0
@@ -129,21 +141,23 @@ class GradientMean:
         whole = all(gradient.scale == 1 and not gradient.absent for gradient in gradients)
         self._is_pair = whole and len(gradients) == 2 and any(self._weights)
         self.scale = 1.0
-        """Factor by which the mean is clipped."""
+        """The factor by which the mean gradient is multiplied to clip its norm; 1 if it is not clipped."""
         self.largest: float | None = None
-        """Clips the absolute value of each element of the mean."""
+        """The limit on the absolute value of each element of the mean gradient, or None for no clipping by
+        value."""
 
     def square(self, parts: tuple[Part, ...], scratch: ScratchBuffer) -> float:
-        """Return the squared 2-norm of the mean of some trainable tensors, or parts of them."""
+        """Return the squared 2-norm of the mean gradient of the tensor slices `parts`, using `scratch`."""
         flat = (mean.view(-1).numpy() for mean in self.take(parts, scratch) if mean is not None)
         return math.fsum(float(np.vdot(values, values)) for values in flat)
 
     def take(
         self, parts: tuple[Part, ...] | None = None, scratch: ScratchBuffer | None = None
     ) -> list[torch.Tensor | None]:
-        """Return the mean of some tensor parts (default: all), written into `scratch` if given.
+        """Compute the mean gradient of each tensor slice in `parts`, by default of every trainable tensor.
 
-        A tensor's mean is None only if every gradient lacks it; otherwise absent ones count as zero.
+        The results are views of `scratch`, if given. One is None if every worker's `.grad` for that tensor
+        was None; otherwise a missing one counts as zero.
         """
         if parts is None:
             parts = tuple(Part(position, 0, slot.size) for position, slot in enumerate(self._slots))
@@ -167,9 +181,10 @@ class GradientMean:
         threads: int,
         on_progress: Callable[[int], None] = lambda _: None,
     ) -> None:
-        """Write the whole mean into `flat`, laid out as `Schema.gradient`.
+        """Write the whole mean gradient into `flat`, with up to `threads` threads of `pool`.
 
-        `on_progress` is called repeatedly with the number of leading elements that are written.
+        `flat` is laid out as `Schema.gradient`. `on_progress` is called repeatedly with the number of leading
+        elements that are written. The mean's own clipping (`scale` and `largest`) is not applied.
         """
         cuts = even_cuts(len(flat))
         blocks = list(pairwise(cuts))
@@ -184,7 +199,11 @@ class GradientMean:
         run_in_order(write_block, blocks, pool, scratch, lambda done: on_progress(cuts[done]))
 
     def _lerp_pair(self, mean: torch.Tensor, casts: torch.Tensor, start: int, stop: int) -> None:
-        """Write the mean of two complete, unclipped gradients with a single `lerp`."""
+        """Write the weighted mean of two flat gradients' elements [start, stop) into `mean`, with `lerp`.
+
+        Both must be unclipped and have every tensor's `.grad`. `casts` is temporary memory for converting
+        16-bit elements.
+        """
         first_gradient, second_gradient = self._gradients
         for begin, end, first in first_gradient.flat.between(start, stop):
             for at, to, second in second_gradient.flat.between(begin, end):
@@ -195,7 +214,10 @@ class GradientMean:
                 torch.lerp(*pair, self._weights[1], out=place)
 
     def _weighted_sum(self, total: torch.Tensor, casts: torch.Tensor, start: int, stop: int) -> None:
-        """Write the weighted sum of all gradients."""
+        """Write the weighted mean of the flat gradients' elements [start, stop) into `total`.
+
+        `casts` is temporary memory for converting 16-bit elements to the dtype of `total`.
+        """
         written = bool(self._gradients[0].absent)
         if written:
             total.zero_()
@@ -213,7 +235,7 @@ class GradientMean:
             written = True
 
     def _present(self, gradient: WeightedGradient, start: int, stop: int) -> Iterator[tuple[int, int]]:
-        """Yield the ranges of elements between the absent tensors, from `start` to `stop`."""
+        """Yield the ranges of a flat gradient within [start, stop) whose tensor's `.grad` was not None."""
         for slot in sorted(
             (self._slots[position] for position in gradient.absent), key=lambda slot: slot.offset
         ):
@@ -225,7 +247,7 @@ class GradientMean:
 
 
 def absent_in_all(gradients: Sequence[WeightedGradient]) -> set[int]:
-    """Return the positions of the trainable tensors whose mean is None."""
+    """Return the indexes of the trainable tensors for which every worker's `.grad` was None."""
     return set.intersection(*(set(gradient.absent) for gradient in gradients))
 
 
@@ -240,14 +262,17 @@ def _cut(flat: torch.Tensor, begin: int, end: int) -> torch.Tensor:
 
 
 class LayoutConverter:
-    """Converts from the layout of one schema to another schema of the same model."""
+    """Converts gradients and buffers between two schemas of a model that differ in which tensors train."""
 
     def __init__(self, source: Schema, target: Schema) -> None:
         self._source = source
         self._target = target
 
     def gradient(self, flat: ChunkedArray[torch.Tensor]) -> ChunkedArray[torch.Tensor]:
-        """Return the flat gradient in the target layout; missing tensors are `absent` and use no memory."""
+        """Return a worker's flat gradient, rearranged for a schema in which other tensors are trainable.
+
+        Tensors that are trainable only in that target schema are filled with zeros that use no memory.
+        """
         slots = {slot.entry.name: slot for slot in self._source.gradient}
         nothing = torch.zeros(1, dtype=next(iter(flat)).dtype)
 
@@ -263,7 +288,11 @@ class LayoutConverter:
         return ChunkedArray(list(parts()))
 
     def absent(self, positions: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the target's trainable tensors without a gradient, given their `positions` in the source."""
+        """Renumber the tensors whose `.grad` was None on a worker, for a schema with other trainable tensors.
+
+        `positions` and the result are indexes among the trainable tensors. Those that are trainable only in
+        the target schema are added, since they have no gradient either.
+        """
         without = set(positions)
         given = {
             entry.name for position, entry in enumerate(self._source.trainable) if position not in without
@@ -273,7 +302,12 @@ class LayoutConverter:
         )
 
     def buffers(self, data: Buffer | None, current: torch.Tensor) -> Buffer | None:
-        """Return the buffers in the target layout; missing ones come from `current`, or are unwritten."""
+        """Return the bytes of a worker's model buffers, rearranged for a schema with other trainable tensors.
+
+        Returns None if that schema has no buffers. A buffer that the worker did not send is taken from
+        `current`. A parameter that the schema stores with the buffers, but that the worker did not send, is
+        filled with NaN, which marks it as not written by the program.
+        """
         if not self._target.buffer_section:
             return None
         sent = None if data is None else copy_in(data)
@@ -290,5 +324,5 @@ class LayoutConverter:
 
 
 def _kind(entry: TensorEntry) -> tuple[object, ...]:
-    """Return a key that is equal for tensors with the same name, shape and meaning in a COMMIT."""
+    """Return a key to match a tensor across schemas: name, dtype, shape, and whether it is a buffer."""
     return entry.name, entry.dtype, entry.shape, entry.role == "buffer"

@@ -34,7 +34,8 @@ from backupsync_aggregator.tensors.lr_schedulers import (
 )
 
 Paces = list[tuple[int, Pace | None]]
-"""Pairs of first update and pace; the pace is None in traces of version 1."""
+"""How fast the learning-rate schedule advances over the course of a job: pairs of an update number, and the
+pace that applies from that update on. The pace is None in traces of version 1."""
 
 _log = logging.getLogger(__name__)
 
@@ -42,7 +43,11 @@ _log = logging.getLogger(__name__)
 def pace_of(
     spec: JobSpec, workers: int, batches_per_epoch: int | None, batch_size: int | None = None
 ) -> Pace:
-    """Return the pace of a job that started with `workers`, and with `batch_size` if that has changed."""
+    """Return the length of a job's learning-rate schedule, and how far each update advances it.
+
+    `workers` is the number with which the job started, without backup workers, and `batch_size` its original
+    batch size if that has changed.
+    """
     training = spec.training.model_copy(update={"batch_size": batch_size}) if batch_size else spec.training
     tickets_per_update = 1 if spec.aggregation.mode is Mode.ASYNC else workers
     steps = spec.aggregation.steps  # mini-batches per ticket
@@ -60,7 +65,11 @@ def pace_by(
     gradients_per_update: int,
     batches_per_epoch: int | None = None,
 ) -> Pace:
-    """Return the pace if an update averages this many gradients."""
+    """Return the length of a learning-rate schedule, and how far each update advances it.
+
+    One scheduler step stands for `reference_workers` gradients, the number per update that the learning rate
+    was tuned for. A job that ends by epochs has an unknown length without `batches_per_epoch`.
+    """
     if training.iterations is not None:
         return Pace(
             steps=math.ceil(training.iterations * gradients_per_update / reference_workers),
@@ -76,7 +85,11 @@ def pace_by(
 
 
 def paces_of(lines: Iterable[Line]) -> Paces:
-    """Return the paces of a traced run. Iterations repeated after a restart use the later pace."""
+    """Return from a trace how fast the learning-rate schedule advanced, as (first update, pace) pairs.
+
+    A pace gives the schedule's length and its advance per update. Iterations that were repeated after a
+    restart get the pace of the repetition.
+    """
     paces: Paces = []
     for line in lines:
         if isinstance(line, Header):
@@ -89,53 +102,74 @@ def paces_of(lines: Iterable[Line]) -> Paces:
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """The hyperparameters of each parameter group for one update, base group first."""
+    """The learning rate, and any scheduled momentum, of each parameter group for one update.
+
+    The first group has the parameters that match none of the manifest's groups.
+    """
 
     groups: tuple[dict[str, Any], ...]
 
     @property
     def base(self) -> float:
-        """Learning rate of the parameters that belong to no group."""
+        """The learning rate of the parameters that match none of the manifest's parameter groups."""
         return float(self.groups[0]["lr"])
 
 
 class LearningRate:
-    """The learning rates of successive updates; by default for a job with `reference_workers` workers."""
+    """Computes the learning rates of a job's updates from its schedule, warmup and scaling rule.
+
+    It also tracks the job's progress. `reference_workers` is the number of workers that the learning rate was
+    tuned for. It assumes a job with that many until `follow` sets the schedule's real length and speed.
+    """
 
     def __init__(self, training: TrainingSpec, reference_workers: int, local_steps: int = 1) -> None:
         self._local_steps = local_steps
         self._local: tuple[Keywords, ...] = ()
         self._ahead: dict[tuple[int | None, int], list[dict[str, Any]]] = {}
-        """Schedule values for local steps, by length and step; cached because rewinding is slow."""
+        """A cache of the schedule's values, by (schedule length, step), for the optimizer steps that workers
+        will take on their own before they next synchronize. These lie ahead of the job, and rewinding a
+        scheduler is slow."""
         self.examples = 0
         self.extra_examples = 0
-        """In a job that ends by iterations, the examples after the N-th gradients, which warmup ignores."""
+        """The number of examples so far in gradients that an update waited for although it already had enough
+        (`adaptiveWait`). The learning-rate warmup ignores them. They are counted only in a job that ends by
+        iterations."""
         self._training = training
         self._reference = reference_workers
         self._paces: Paces = [(0, pace_by(training, reference_workers, reference_workers * local_steps))]
         self._schedule = Schedule(training.optimizer, training.schedule)
         self.updates = 0
         self.gradients: float = 0
-        """The applied mini-batches; a smaller one can count as a fraction."""
+        """The number of mini-batches applied so far, which is the job's progress through the schedule. A
+        smaller mini-batch can count as a fraction."""
         self.batch_weight: Callable[[], float] = lambda: 1
-        """Returns what a full mini-batch adds to `gradients`, which is 1 unless `batchSize` has changed."""
+        """Returns how much one full mini-batch counts towards the schedule's progress. That is 1 unless the
+        job has resumed with another `batchSize`."""
         self.worth = 0.0
-        """The progress made, in equivalent updates of `reference_workers` gradients."""
+        """The training progress so far, as the number of updates that would have achieved as much, by
+        AdaScale's estimate, with the number of workers that the learning rate was tuned for. With `scaling:
+        Adaptive`, a schedule that does not depend on the job's length uses this as its step number."""
         self.noise = NoiseMeter()
         optimizer = training.optimizer
         self._classes = [optimizer.name, *(group.name or optimizer.name for group in optimizer.groups)]
 
     def follow(self, paces: Paces, updates: int = 0, gradients: float = 0) -> None:
-        """Set the paces and the job's progress."""
+        """Set a job's position in its learning-rate schedule, and how fast the schedule advances.
+
+        `updates` and `gradients` count the updates and mini-batches applied so far. Each of `paces` gives the
+        schedule's length and its advance per update, from some update on.
+        """
         self._paces = paces
         self.updates = updates
         self.gradients = gradients
         self._local = ()
 
     def applied(self, gradients: int, sizes: Sequence[int] = (), extra: int = 0, missing: float = 0) -> None:
-        """Count an update; `sizes` holds the batch size of each gradient, of which the last are `extra`.
+        """Advance the learning-rate schedule past one update of `gradients` gradients.
 
-        `missing` is the number of full mini-batches by which `minBatchSize` has made it smaller.
+        `sizes` holds their batch sizes. `extra` is how many of them, at the end, arrived when the update
+        already had enough. `missing` is the number of full mini-batches by which the update fell short,
+        because slower workers got smaller batches (`minBatchSize`).
         """
         training = self._training
         pace = self._pace() or Pace()
@@ -160,13 +194,21 @@ class LearningRate:
         self.worth += gain
 
     def leave_out(self, tickets: float) -> None:
-        """Count tickets that were not trained on, if the schedule's length includes them."""
+        """Advance the learning-rate schedule by a number of mini-batches (`tickets`) that were skipped.
+
+        If workers take several optimizer steps per update, each of `tickets` stands for one mini-batch per
+        step. This applies only to a schedule that depends on the job's length.
+        """
         if self._schedule.uses_job_length:
             self.gradients += tickets * self._local_steps * self.batch_weight()
             self._local = ()
 
     def at(self, examples: int, accepted: int) -> Rates:
-        """Return the rates of the next update, after `examples`, for a mean of `accepted` gradients."""
+        """Return each parameter group's learning rate for the next update.
+
+        `examples` is the number trained on so far, and `accepted` the number of gradients that the update
+        averages.
+        """
         pace = self._pace()
         self._schedule.advance(self._steps(pace, examples), pace.steps if pace else None)
         warmup = self._warmup(examples - self.extra_examples)
@@ -175,9 +217,11 @@ class LearningRate:
         return Rates(tuple(group | {"lr": group["lr"] * factor} for group, factor in groups))
 
     def local(self, workers: int | None = None) -> tuple[Keywords, ...]:
-        """Return the rates of each local step of the next update; empty without local steps.
+        """Return each parameter group's learning rate for each of a worker's local steps in the next update.
 
-        The schedule advances as if the gradients of `workers` were applied after each local step.
+        Local steps are optimizer steps that workers take between two synchronizations; without them, the
+        result is empty. The schedule advances as if the gradients of `workers` were applied after each. That
+        defaults to the number of workers that the learning rate was tuned for.
         """
         if self._local_steps == 1 or self._local:
             return self._local
@@ -232,13 +276,17 @@ class LearningRate:
 
 
 class Schedule:
-    """A scheduler on a shadow optimizer, advanced one step at a time so that chained forms are exact."""
+    """Runs a torch learning-rate scheduler on a dummy optimizer, to look up the rates at any step.
+
+    It advances one step at a time, so that schedulers that depend on the previous rate are exact.
+    """
 
     def __init__(self, optimizer: OptimizerSpec, schedule: ScheduleSpec | None) -> None:
         self._optimizer = optimizer
         self._config = schedule_config(schedule) if schedule else None
         self.uses_job_length = self._config is not None and takes_length(self._config)
-        """Whether the schedule takes its length from the job."""
+        """Whether the learning-rate schedule depends on the job's length, because the manifest omits its own
+        length or gives its warmup as a fraction."""
         self._shadow = _shadow(assign_groups(optimizer, ()), optimizer)
         self._built: BuiltScheduler | None = None
         self._steps = 0
@@ -246,7 +294,10 @@ class Schedule:
         self._warned = False
 
     def advance(self, steps: int, length: int | None) -> None:
-        """Advance to `steps` in a job of `length` steps. Past its end, a schedule keeps its last rate."""
+        """Move the learning-rate scheduler to step number `steps`, in a job of `length` steps if known.
+
+        Past its end, a schedule keeps its last rate. Going back rebuilds the scheduler, which is slow.
+        """
         if self._config is None:
             return
         length = length if self.uses_job_length else None
@@ -268,7 +319,7 @@ class Schedule:
             self._steps += 1
 
     def groups(self) -> list[dict[str, Any]]:
-        """Return each group's `lr`, and its momentum if the schedule cycles it."""
+        """Return each parameter group's current `lr`, and its momentum if the schedule cycles that too."""
         cycles_momentum = self._built is not None and getattr(self._built.scheduler, "cycle_momentum", False)
         return [
             {"lr": group["lr"], **(self._cycled(group) if cycles_momentum else {})}
@@ -276,7 +327,10 @@ class Schedule:
         ]
 
     def _cycled(self, group: dict[str, Any]) -> dict[str, Any]:
-        """Return the momentum under this group's name for it; torch uses the first group's."""
+        """Return the momentum that a cyclic schedule has set for `group`, as `betas` or as `momentum`.
+
+        torch chooses between those keys by the first group's optimizer, but this group's may use the other.
+        """
         momentum = group["betas"][0] if "betas" in self._shadow.defaults else group["momentum"]
         if _has_betas(group.get(KIND, self._optimizer.name)):
             return {"betas": (momentum, *group["betas"][1:])}
@@ -289,7 +343,7 @@ def _has_betas(optimizer: str) -> bool:
 
 
 def _shadow(groups: Sequence[Group], spec: OptimizerSpec) -> torch.optim.Optimizer:
-    """Return an optimizer with the same groups and one dummy parameter in each."""
+    """Return a dummy optimizer for a scheduler to act on: these `groups`, each with one tiny tensor."""
     dummies = [torch.zeros(1, 1) for _ in groups]
     alone = [Group((index,), group.keywords) for index, group in enumerate(groups)]
     return build(spec, alone, dummies)

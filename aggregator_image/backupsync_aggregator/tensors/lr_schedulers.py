@@ -20,7 +20,8 @@ from backupsync.spec import ScheduleSpec
 
 Factor = Callable[[int], float]
 COMBINED: Final = ("ChainedScheduler", "SequentialLR")
-"""Classes that hold a list of schedules in `schedulers`."""
+"""The names of the torch schedulers that combine a list of other schedules, given in their argument
+`schedulers`."""
 _LENGTHS: Final = {
     "CosineAnnealingLR": "T_max",
     "LinearLR": "total_iters",
@@ -28,18 +29,18 @@ _LENGTHS: Final = {
     "PolynomialLR": "total_iters",
 }
 _PLACEHOLDER_STEPS: Final = 10_000
-"""Placeholder length while the job's length is unknown."""
+"""The number of steps that a learning-rate schedule is built with while the job's real length is unknown."""
 ScheduleConfig = Mapping[str, Any]
-"""A schedule as written in the manifest: its name and arguments."""
+"""A learning-rate schedule as written in the manifest: its name and arguments."""
 
 
 def get_constant_schedule_with_warmup(*, num_warmup_steps: float) -> Factor:
-    """Stay constant after the warmup."""
+    """Return the learning rate factor by step: a linear warmup, and then constant."""
     return _with_warmup(num_warmup_steps, lambda _: 1.0)
 
 
 def get_linear_schedule_with_warmup(*, num_warmup_steps: float, num_training_steps: int) -> Factor:
-    """Decay linearly to 0 after the warmup."""
+    """Return the learning rate factor by step: a linear warmup, and then a linear decay to 0."""
     length = max(1, num_training_steps - num_warmup_steps)
     return _with_warmup(
         num_warmup_steps, lambda step: max(0.0, float(num_training_steps - step) / float(length))
@@ -49,7 +50,10 @@ def get_linear_schedule_with_warmup(*, num_warmup_steps: float, num_training_ste
 def get_cosine_schedule_with_warmup(
     *, num_warmup_steps: float, num_training_steps: int, num_cycles: float = 0.5
 ) -> Factor:
-    """Decay to 0 along a cosine after the warmup."""
+    """Return the learning rate factor by step: a linear warmup, and then a cosine decay to 0.
+
+    `num_cycles` is the number of cosine periods after the warmup. The default, half a period, ends at 0.
+    """
 
     def factor(step: int) -> float:
         progress = float(step - num_warmup_steps) / float(max(1, num_training_steps - num_warmup_steps))
@@ -61,7 +65,7 @@ def get_cosine_schedule_with_warmup(
 def get_cosine_with_hard_restarts_schedule_with_warmup(
     *, num_warmup_steps: float, num_training_steps: int, num_cycles: int = 1
 ) -> Factor:
-    """Follow a cosine that restarts `num_cycles` times after the warmup."""
+    """Return the learning rate factor by step: a linear warmup, and then `num_cycles` cosine decays."""
 
     def factor(step: int) -> float:
         progress = float(step - num_warmup_steps) / float(max(1, num_training_steps - num_warmup_steps))
@@ -80,7 +84,10 @@ def get_polynomial_decay_schedule_with_warmup(
     lr_end: float = 1e-7,
     power: float = 1.0,
 ) -> Factor:
-    """Decay polynomially from `lr_init`, the optimizer's rate, to `lr_end` after the warmup."""
+    """Return the learning rate factor by step: a linear warmup, then a polynomial decay to `lr_end`.
+
+    `lr_init` is the optimizer's own rate.
+    """
 
     def factor(step: int) -> float:
         if step > num_training_steps:
@@ -93,7 +100,11 @@ def get_polynomial_decay_schedule_with_warmup(
 
 
 def get_inverse_sqrt_schedule(*, num_warmup_steps: float, timescale: int | None = None) -> Factor:
-    """Decay with the inverse square root of the step after the warmup."""
+    """Return the learning rate factor by step: a linear warmup, and then an inverse square root decay.
+
+    The factor falls to 1/sqrt(2) in the first `timescale` steps after the warmup. That defaults to
+    `num_warmup_steps`, or to 10,000 without a warmup.
+    """
     scale = timescale or num_warmup_steps or 10_000
     return _with_warmup(
         num_warmup_steps, lambda step: 1.0 / math.sqrt((step + (scale - num_warmup_steps)) / scale)
@@ -123,28 +134,28 @@ TRAINER_ALIASES: Final = {
     "linear": "get_linear_schedule_with_warmup",
     "polynomial": "get_polynomial_decay_schedule_with_warmup",
 }
-"""Their names in `TrainingArguments.lr_scheduler_type`."""
+"""The schedule functions of Transformers, by their names in `TrainingArguments.lr_scheduler_type`."""
 
 
 class BuiltScheduler(NamedTuple):
-    """A scheduler and the last step for which it defines a rate."""
+    """A torch learning-rate scheduler, and the last step for which it has a rate (infinity if endless)."""
 
     scheduler: lr_scheduler.LRScheduler
     last: float
 
 
 def schedule_config(schedule: ScheduleSpec) -> ScheduleConfig:
-    """Return the schedule's name and arguments as one mapping."""
+    """Return the name and the arguments of a manifest's learning-rate schedule as one mapping."""
     return {"name": schedule.name, **schedule.keywords}
 
 
 def scheduler_classes() -> dict[str, Callable[..., Any]]:
-    """Return the supported schedulers by name."""
+    """Return the learning-rate schedulers that a manifest may name, by name."""
     return {**subclasses(lr_scheduler, lr_scheduler.LRScheduler), **WARMUP_SCHEDULES}
 
 
 def length_keyword(config: ScheduleConfig) -> str | None:
-    """Return the name of the argument that sets the schedule's length, if it has one."""
+    """Return the scheduler argument that defaults to the job's length, such as `T_max`; None if none does."""
     name = config["name"]
     if name == "LinearLR":
         begin = number(config.get("start_factor", 1 / 3))
@@ -160,7 +171,7 @@ def length_keyword(config: ScheduleConfig) -> str | None:
 
 
 def takes_length(config: ScheduleConfig) -> bool:
-    """Whether the schedule depends on the job's length."""
+    """Whether the job's total number of steps is needed to build this learning-rate schedule."""
     if config["name"] in COMBINED:
         return any(takes_length(part) for part in config["schedulers"])
     keyword = length_keyword(config)
@@ -171,7 +182,11 @@ def takes_length(config: ScheduleConfig) -> bool:
 def build_scheduler(
     config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int | None
 ) -> BuiltScheduler:
-    """Build the scheduler on `shadow` for a job of `steps` steps."""
+    """Build the learning-rate scheduler that `config` describes, for a job of `steps` steps.
+
+    `shadow` is a dummy optimizer without gradients, whose rate the scheduler sets. If `steps` is None because
+    the length is not known, `_PLACEHOLDER_STEPS` is assumed.
+    """
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         built = _build(config, shadow, steps)
@@ -205,7 +220,11 @@ def _build(config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int | N
 
 
 def _lengths(config: ScheduleConfig, steps: int) -> dict[str, int]:
-    """Return the length arguments that are derived from the job."""
+    """Return the arguments of a learning-rate scheduler that follow from the job's number of `steps`.
+
+    These are the schedule's length, such as `T_max`, if the manifest omits it, and `num_warmup_steps` if the
+    manifest gives that as a fraction.
+    """
     keyword = length_keyword(config)
     filled = {keyword: steps} if keyword is not None and config.get(keyword) is None else {}
     if _is_fraction(warmup := config.get("num_warmup_steps", 0)):
@@ -215,7 +234,11 @@ def _lengths(config: ScheduleConfig, steps: int) -> dict[str, int]:
 
 
 def _sequence(config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int | None) -> BuiltScheduler:
-    """Build a SequentialLR, in which each schedule's length is the interval between its milestones."""
+    """Build a SequentialLR, in which each schedule's default length is the interval between its milestones.
+
+    The last interval ends at `steps`, the job's length (None if unknown). `shadow` is the dummy optimizer
+    whose rate the scheduler sets.
+    """
     milestones = [int(milestone) for milestone in config["milestones"]]
     intervals = list(zip([0, *milestones], [*milestones, steps], strict=True))
     parts = [
@@ -229,7 +252,7 @@ def _sequence(config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int 
 
 
 def _coerce_ints(scheduler_class: Callable[..., Any], keywords: dict[str, Any]) -> dict[str, Any]:
-    """Convert floats such as `1e3` to int where the class expects one."""
+    """Return a scheduler's `keywords`, with floats such as `1e3` made ints where its class expects one."""
     parameters = inspect.signature(scheduler_class).parameters
     wanted = {name for name in keywords if re.search(r"\bint\b", str(parameters[name].annotation))}
     return {
@@ -239,5 +262,5 @@ def _coerce_ints(scheduler_class: Callable[..., Any], keywords: dict[str, Any]) 
 
 
 def _is_fraction(warmup: Any) -> bool:
-    """Whether a warmup is given as a fraction of the job."""
+    """Whether a schedule's `num_warmup_steps` is a fraction of training, rather than a number of steps."""
     return isinstance(warmup, float) and 0 < warmup < 1

@@ -49,34 +49,46 @@ __all__ = ["ModelState", "UpdateResult", "WeightedGradient"]
 
 @dataclass(frozen=True, slots=True)
 class UpdateResult:
-    """The result of one update."""
+    """The statistics of one optimizer step, such as its learning rate and its number of examples."""
 
     learning_rate: float
-    """The learning rate of the parameters that belong to no group."""
+    """The update's learning rate for the parameters that match none of the manifest's parameter groups."""
     examples: int
     scale: float = 1.0
-    """Factor by which the mean was clipped."""
+    """The factor by which the mean gradient was multiplied to clip its norm; 1 if it was not clipped."""
     noise: NoiseSample | None = None
-    """None if the gradient noise was not sampled."""
+    """This update's estimates of the variance between mini-batches' gradients and of the true gradient's
+    squared norm; None if they were not sampled."""
     normalized: bool = False
-    """Whether averaged unit vectors were renormalized."""
+    """Whether buffers that hold unit vectors, as in `spectral_norm`, were scaled back to their length after
+    averaging."""
 
 
 class ModelState:
-    """Everything that an update changes. Created by `initial`, or from a checkpoint with `restore`."""
+    """Everything that an update changes: the parameters, the buffers, the optimizer's state and the EMA.
+
+    It is created by `initial`, or from a checkpoint with `restore`. One thread calls it, although `apply`
+    spreads its work over several. The result must depend only on the gradients and their order, never on the
+    number of threads, because a replay compares it bit for bit. Parameter bytes that were handed out for
+    workers stay unchanged for as long as anything refers to them.
+    """
 
     def __init__(self, schema: Schema, spec: JobSpec, moving: Buffer, frozen: Buffer) -> None:
         if not spec.aggregation.shard_replicas:  # a shard has only slices; its aggregator checks the model
             check_training(spec.training, schema, spec.aggregation.outer_optimizer)
         self._local = spec.aggregation.steps > 1
-        """With local steps the workers apply the schedule and clip, and send parameter differences."""
+        """Whether workers take several optimizer steps of their own per update (local steps). They then apply
+        the learning-rate schedule and clip, and send parameter differences instead of gradients."""
         self.schema = schema
         self.spec = spec
         self.earlier_schemas: tuple[str, ...] = ()
-        """Hashes (hex) of the schemas before tensor roles changed; a new worker starts with the first."""
+        """The hashes (hex) of the model's earlier schemas (tensor lists), from before changes such as
+        freezing or unfreezing a tensor. Workers may still join with them, because a new worker builds the
+        original model."""
         self.updates = 0
         self.threads = 1
-        """Default number of threads for `apply`."""
+        """The number of threads that average the gradients and step the optimizer, unless the caller gives
+        another."""
         self._pool = ThreadPoolExecutor(thread_name_prefix="update")
         self._split = schema.section_bytes(schema.moving[: len(schema.trainable)])
         self._frozen = copy_in(frozen)
@@ -91,14 +103,16 @@ class ModelState:
         self.rate = LearningRate(spec.training, spec.reference_workers, spec.aggregation.steps)
         self._memory = PagePool(self._split + len(self.buffers.section))
         self._scratch: list[ScratchBuffer] = []
-        """One per thread."""
+        """The reusable memory in which the mean gradient is computed piece by piece, one buffer for each
+        update thread."""
         self._publish_next()
         self.quantized = self._quantize(None)
-        """The workers' quantized copy of the parameters; None without compression."""
+        """The aggregator's record of the quantized parameters that the workers hold; None unless parameters
+        are sent compressed."""
 
     @classmethod
     def initial(cls, schema: Schema, spec: JobSpec, moving: Buffer, frozen: Buffer) -> "ModelState":
-        """Create the state from a model's initial `moving` and `frozen` sections.
+        """Create the state from the bytes of a model's trainable tensors and buffers, and of its frozen ones.
 
         Raises ManifestError for an invalid optimizer, group or schedule, and BackupSyncError for a section of
         the wrong size.
@@ -116,39 +130,42 @@ class ModelState:
         return state
 
     def knows(self, schema: Schema) -> bool:
-        """Whether `schema` is the job's current schema or an earlier one."""
+        """Whether `schema`, a model's tensor list, is the job's current one or an earlier one."""
         return schema.hash == self.schema.hash or schema.hash.hex() in self.earlier_schemas
 
     @property
     def averaged(self) -> bool:
-        """Whether an exponential moving average is kept."""
+        """Whether the job keeps an exponential moving average (EMA) of the parameters."""
         return self.average is not None
 
     def published(self) -> memoryview:
-        """Return the `moving` section (parameters and buffers), which is unchanged while referenced."""
+        """Return the bytes of the trainable tensors and buffers, which stay unchanged while referenced."""
         return self._published
 
     def share(self) -> None:
-        """Publish in shared memory from now on."""
+        """Keep the parameters for workers in shared memory from now on, so that local ones can map them."""
         self._memory = PagePool(self._split + len(self.buffers.section), shared=True)
         self._publish_next()
 
     @property
     def shared_memory(self) -> SharedMemory | None:
-        """The shared memory that holds exactly `published()`; None unless shared."""
+        """The shared memory from which workers on this host map the current parameters and buffers.
+
+        It holds exactly the bytes of `published()`. None unless the parameters are kept in shared memory.
+        """
         return self._shared_memory
 
     def frozen_section(self) -> memoryview:
-        """Return the `frozen` section."""
+        """Return the packed bytes of the model's frozen tensors, read-only."""
         return read_only(self._frozen)
 
     @cached_property
     def frozen_digest(self) -> bytes:
-        """The SHA-256 of the `frozen` section."""
+        """The SHA-256 of the packed bytes of the model's frozen tensors."""
         return hashlib.sha256(self.frozen_section()).digest()
 
     def evaluation_section(self) -> memoryview:
-        """Return the `moving` section to evaluate: the EMA if there is one, with the current buffers."""
+        """Return the parameter bytes to evaluate: the EMA if there is one, with the current buffers."""
         if self.average is None:
             return self._published
         page = self._memory.take()
@@ -157,7 +174,7 @@ class ModelState:
         return self._memory.publish(page)
 
     def digest(self) -> str:
-        """Return the SHA-256 (hex) of `published()`."""
+        """Return the SHA-256 (hex) of the current trainable parameters and buffers."""
         return hashlib.sha256(self._published).hexdigest()
 
     def apply(
@@ -172,11 +189,15 @@ class ModelState:
         missing: float = 0,
         mini_batches: int | None = None,
     ) -> UpdateResult:
-        """Average `gradients` in the given order, take one optimizer step, and publish the result.
+        """Average `gradients` in the given order, take one optimizer step, and make the result available.
 
-        The learning rate follows `examples_before`, the examples applied so far. Raises ValueError, before
-        changing anything, for gradients of a different model. The keyword arguments let a replay reproduce
-        older versions: see `UnitVectors` and `QuantizedParameters.follow`.
+        `examples_before` counts the examples trained on so far, for the learning rate. The schedule also
+        needs the update's number of `mini_batches`, how many `extra` ones came beyond the N required, and by
+        how many it fell short (`missing`) because of smaller batches. `threads=0` means `self.threads`.
+
+        A replay reproduces older versions with `normalize=False`, which does not scale averaged unit vectors
+        back to length 1 (see `UnitVectors`), and with `shared_blocks`, which lets quantization blocks span
+        tensors. Raises ValueError, before changing anything, for gradients of a different model.
         """
         mean = GradientMean(self.schema, gradients)
         written, rescaled = self.buffers.average(gradients, normalize=normalize)
@@ -189,7 +210,10 @@ class ModelState:
         return UpdateResult(plan.learning_rate, sum(sizes), plan.scale, noise, bool(rescaled))
 
     def squared_norm(self, mean: GradientMean, threads: int = 0) -> float:
-        """Return the squared 2-norm of a mean, which does not depend on the number of threads."""
+        """Return the squared 2-norm of the mean gradient.
+
+        It is the same for any number of `threads`; 0 means `self.threads`.
+        """
         squares = list[float]()
 
         def add_square(step: OptimizerPiece, scratch: ScratchBuffer) -> None:
@@ -209,9 +233,16 @@ class ModelState:
         shared_blocks: bool = False,
         reads: Sequence[EarlyRead] = (),
     ) -> None:
-        """Step the optimizer with `mean`, and publish. See `BufferState.average` for the other values.
+        """Step the optimizer with the mean gradient, and make the new parameters available to workers.
 
-        The parameters are stepped in the order of `reads`, which does not affect their values.
+        `plan` has the step's learning rates and clipping factor, and `threads=0` means `self.threads`.
+        `written` holds values that the program wrote into trainable tensors, by index, which are applied
+        first. `rescaled` names the buffers that were scaled back to length 1 when the workers' values were
+        averaged. Those of `spectral_norm` are then fitted to the new weights by power iteration.
+        `shared_blocks` lets quantization blocks span tensors, to replay an old trace.
+
+        `reads` are byte ranges of the parameters, each of which is delivered as soon as it is updated. The
+        parameters are stepped in that order, which does not affect their values.
         """
         if plan.groups:
             mean.scale = plan.scale
@@ -233,7 +264,7 @@ class ModelState:
             self.quantized.follow(self._published, shared_blocks=shared_blocks)
 
     def optimizer_state(self) -> tuple[dict[str, torch.Tensor], dict[str, dict[str, Scalar]]]:
-        """Return the optimizer's state (see `PiecewiseOptimizer.state`), for a checkpoint."""
+        """Return the optimizer's tensors and its other state for a checkpoint, both by parameter index."""
         return self._stepper.state()
 
     def restore(
@@ -243,9 +274,11 @@ class ModelState:
         scalars: Scalars,
         quantized: Buffer | None = None,
     ) -> None:
-        """Restore the update count and the optimizer state, and publish the current master weights.
+        """Restore a checkpoint's update count and optimizer state, and make the weights available to workers.
 
-        Raises CheckpointError if the configured optimizer needs a different state.
+        `named` and `scalars` are the two results of `optimizer_state`. `quantized` is the saved copy of the
+        quantized parameters that the workers hold, if any. Raises CheckpointError if the configured optimizer
+        needs a different state.
         """
         if not self._local:  # a momentum schedule determines which state exists
             self._stepper.set(self.rate.at(0, 1).groups)
@@ -262,7 +295,7 @@ class ModelState:
         return QuantizedParameters(self.schema, wire.chunk_bytes, kept or self._published, delta_form(wire))
 
     def frozen_tensors(self) -> list[torch.Tensor]:
-        """Return the frozen tensors, by position, as views into the state."""
+        """Return the model's frozen tensors in the schema's order, as views that can be written to."""
         return [slot_view(self._frozen, slot) for slot in self.schema.frozen]
 
     @cached_property
@@ -270,7 +303,7 @@ class ModelState:
         return bool(self.masters.infinite())
 
     def _decay(self) -> float:
-        """Return the EMA decay, which starts small: min(d, (1+t)/(10+t)) after t updates."""
+        """Return the EMA decay, which starts small: min(`emaDecay`, (1+t)/(10+t)) after t updates."""
         decay = self.spec.training.ema_decay or 0.0
         return min(decay, (1 + self.updates) / (10 + self.updates))
 
@@ -281,9 +314,11 @@ class ModelState:
         rescaled: Collection[str] = (),
         reads: Sequence[EarlyRead] = (),
     ) -> None:
-        """Apply `change` to each piece and publish the parameters, in place if nothing references them.
+        """Apply `change` to the parameters, one cache-sized piece at a time, and publish the result.
 
-        `rescaled` names the averaged unit vectors.
+        This happens in place if nothing references the previous parameters. `rescaled` names the buffers,
+        such as the vectors of `spectral_norm`, that were scaled back to length 1 after averaging. Each of
+        `reads` gets its bytes as soon as they are updated.
         """
         self._published = memoryview(b"")
         page = self._memory.take()
@@ -310,7 +345,11 @@ class ModelState:
         self._shared_memory = page.shared
 
     def _order_steps(self, reads: Sequence[EarlyRead]) -> tuple[list[OptimizerPiece], list[int]]:
-        """Return all pieces in the order in which they are read, and how many each read waits for."""
+        """Order the optimizer step's pieces so that the byte ranges in `reads` are updated in their order.
+
+        A piece is a cache-sized slice of the parameters. Returns all pieces in that order and, for each read,
+        how many of them must be done before it.
+        """
         steps = self._stepper.steps
         ordered = dict[OptimizerPiece, None]()
         steps_needed = []
@@ -326,7 +365,10 @@ class ModelState:
         return [self.masters.offset_of(step.piece) for step in self._stepper.steps]
 
     def _scratch_for(self, threads: int) -> list[ScratchBuffer]:
-        """Return a scratch buffer for each of these threads that can get a piece."""
+        """Return one scratch buffer for each thread that the optimizer step uses.
+
+        That is at least one, and otherwise no more than `threads` or the number of parameter slices to step.
+        """
         count = max(1, min(threads, len(self._stepper.steps)))
         dtype = sum_dtype(getattr(torch, self.spec.aggregation.wire.gradient_dtype))
         while len(self._scratch) < count:

@@ -41,7 +41,11 @@ _GROUP_EXAMPLE: Final = "groups: [{match: ['*.bias', '*norm*'], name: AdamW, lr:
 
 
 def optimizer_problems(spec: OptimizerSpec, *, is_outer: bool = False) -> list[Problem]:
-    """Return the problems of `spec` that can be found without a model."""
+    """Return the errors in the manifest's optimizer settings that can be found without a model.
+
+    `is_outer` says that `spec` is `aggregation.outerOptimizer`. An error about its name then omits the advice
+    on keeping a script's own optimizer.
+    """
     classes = optimizer_classes()
     unknown = _name_problem(f"{FIELD}.name", spec.name, is_outer=is_outer)
     if unknown:
@@ -73,9 +77,10 @@ def _name_problem(field: str, name: str, *, is_outer: bool) -> Problem | None:
 def group_problems(
     spec: OptimizerSpec, trainable: Sequence[TensorEntry], frozen: Sequence[TensorEntry] = ()
 ) -> list[Problem]:
-    """Return the problems of an otherwise valid `spec` with these tensors.
+    """Return the errors in otherwise valid optimizer settings that show only with the model's tensors.
 
-    A group may match only `frozen` tensors, because the program may unfreeze them later.
+    These are a parameter group that matches nothing, and a shape that an optimizer cannot train. It is no
+    error if a group matches only `frozen` tensors, because the program may unfreeze them later.
     """
     groups = assign_groups(spec, trainable)
     problems = []
@@ -99,7 +104,10 @@ def group_problems(
 
 
 def _value_problems(spec: OptimizerSpec) -> list[Problem]:
-    """Build and step the optimizer once per group, because torch checks a group's values only then."""
+    """Return the optimizer arguments that torch rejects, for the base settings or any parameter group.
+
+    The optimizer is built and stepped once per group, because torch checks a group's values only then.
+    """
     base, *groups = assign_groups(spec, ())
     problem = _value_problem(spec, FIELD, base.keywords, spec.keywords)
     if problem:
@@ -114,7 +122,11 @@ def _value_problems(spec: OptimizerSpec) -> list[Problem]:
 def _value_problem(
     spec: OptimizerSpec, field: str, keywords: dict[str, Any], given: dict[str, Any]
 ) -> Problem | None:
-    """Return which of the `given` values torch rejects, or that it rejects their combination."""
+    """Return the error if torch rejects an optimizer with these `keywords`, and otherwise None.
+
+    It names the first of the user's `given` arguments that fails alone, or else their combination. `field` is
+    the path of those arguments in the manifest.
+    """
     failure = _failure(spec, keywords, torch.ones(2, 2))
     if not failure:
         return None
@@ -127,7 +139,10 @@ def _value_problem(
 
 
 def mistyped_problems(field: str, keywords: Mapping[str, Any]) -> list[Problem]:
-    """Return problems for values that YAML parsed as the wrong type, which torch might silently accept."""
+    """Return problems for values that YAML parsed as the wrong type, which torch might silently accept.
+
+    `keywords` are the arguments to check, and `field` is their path in the manifest.
+    """
     checked = ((key, value, _mistyped(value)) for key, value in keywords.items())
     return [Problem(f"{field}.{key}", repr(value), why) for key, value, why in checked if why]
 
@@ -156,7 +171,10 @@ def _mistyped(value: object) -> str:
 
 
 def _failure(spec: OptimizerSpec, keywords: dict[str, Any], tensor: torch.Tensor) -> str | None:
-    """Build and step the optimizer on one tensor, and return the error message if that fails."""
+    """Build the optimizer with the arguments `keywords`, and step it on one tensor.
+
+    Return the error message, or None if that works.
+    """
     try:
         trial_step(build(spec, [Group((0,), keywords)], [tensor]))
     except Exception as error:  # each class raises its own exception types

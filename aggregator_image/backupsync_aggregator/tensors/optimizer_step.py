@@ -15,20 +15,23 @@ from backupsync_aggregator.tensors.flat_storage import MasterWeights, Part, Piec
 
 Scalar = bool | int | float | str | None
 _Stepped = tuple[torch.optim.Optimizer, torch.Tensor]
-"""A tensor, or part of one, and its optimizer."""
+"""A torch optimizer, and the tensor or slice of a tensor that it steps."""
 Scalars = Mapping[str, Mapping[str, Scalar]]
 
 
 @dataclass(frozen=True, eq=False, slots=True)
 class OptimizerPiece:
-    """Adjacent tensors, or parts of tensors, with their own optimizer."""
+    """A cache-sized run of adjacent weights with its own torch optimizer, so pieces can step in parallel."""
 
     piece: Piece
     tensors: list[torch.Tensor]
     optimizer: torch.optim.Optimizer
 
     def overwrite(self, written: Mapping[int, torch.Tensor]) -> None:
-        """Apply the values that the program wrote, by position; NaN marks an unwritten element."""
+        """Overwrite this slice of the model's weights with the values that the user's program assigned.
+
+        `written` holds whole tensors by their index, in which NaN marks an element that was not written.
+        """
         for part, tensor in zip(self.piece.parts, self.tensors, strict=True):
             if (value := written.get(part.position)) is not None:
                 new = value.view(-1)[part.start : part.stop].view_as(tensor).to(tensor.dtype)
@@ -40,14 +43,15 @@ class OptimizerPiece:
 
 
 class PiecewiseOptimizer:
-    """The optimizer for all master weights."""
+    """An optimizer that is split into one torch optimizer per piece of the weights, to run in parallel."""
 
     def __init__(self, spec: OptimizerSpec, trainable: Sequence[TensorEntry], masters: MasterWeights) -> None:
         groups = assign_groups(spec, trainable)
         group_of = {position: index for index, group in enumerate(groups) for position in group.positions}
         self.steps: list[OptimizerPiece] = []
         self._parts: dict[int, list[_Stepped]] = {position: [] for position in group_of}
-        """The parts of each tensor, in order."""
+        """For each trainable tensor, by index, the slices into which it is cut, in order and each with the
+        optimizer that steps it."""
         self._shapes = [entry.shape for entry in trainable]
         for piece in masters.pieces(cut=steps_elementwise(spec)):
             tensors = masters.tensors(piece)
@@ -63,16 +67,21 @@ class PiecewiseOptimizer:
                 self._parts[part.position].append((self.steps[-1].optimizer, tensor))
         sizes = [step.piece.elements.stop - step.piece.elements.start for step in self.steps]
         self.largest = max(sizes, default=0)
-        """Elements of the largest piece."""
+        """The number of elements in the largest slice of the weights that one torch optimizer steps. It sizes
+        the scratch buffers."""
 
     def set(self, groups: Sequence[Mapping[str, Any]]) -> None:
-        """Set hyperparameters, such as the learning rate, of every parameter group."""
+        """Set hyperparameters, such as the learning rate, from one mapping per parameter group, in order."""
         for optimizer_piece in self.steps:
             for group, values in zip(optimizer_piece.optimizer.param_groups, groups, strict=True):
                 group.update(values)
 
     def state(self) -> tuple[dict[str, torch.Tensor], dict[str, dict[str, Scalar]]]:
-        """Return the tensors of the state, named `POSITION.KEY`, and the rest as {POSITION: {KEY: value}}."""
+        """Return the optimizer's state as if it were not split: its tensors, and its other values.
+
+        The tensors are named `POSITION.KEY`, and the rest is {POSITION: {KEY: value}}. POSITION is the
+        parameter's index.
+        """
         named: dict[str, torch.Tensor] = {}
         scalars: dict[str, dict[str, Scalar]] = {}
         for position, stepped in self._parts.items():
@@ -85,10 +94,11 @@ class PiecewiseOptimizer:
         return named, scalars
 
     def restore(self, named: Mapping[str, torch.Tensor], scalars: Scalars) -> None:
-        """Restore the result of `state`; the optimizer takes ownership of the tensors.
+        """Load optimizer state in the form that `state()` returns, and take ownership of its tensors.
 
-        Raises CheckpointError if the optimizer's current arguments need a different state. A tensor that
-        never had a gradient gets no state.
+        `named` holds the tensors as `INDEX.KEY`, and `scalars` the other values by the parameter's index and
+        key. Raises CheckpointError if the optimizer's current arguments need a different state. A parameter
+        that never had a gradient gets no state.
         """
         states: dict[int, dict[str, Any]] = {
             int(position): dict(values) for position, values in scalars.items()
@@ -115,7 +125,10 @@ class PiecewiseOptimizer:
 
 
 def _join_parts(states: Sequence[dict[str, Any]], key: str, shape: Sequence[int]) -> torch.Tensor:
-    """Join the parts in `states` into one tensor, and make them views of it to avoid later copies."""
+    """Return the optimizer state `key` of a whole parameter, joined from the `states` of its slices.
+
+    The slices become views of the result, to avoid later copies.
+    """
     parts: list[torch.Tensor] = [state[key] for state in states]
     first = parts[0]
     if len(parts) == 1 or not first.dim():  # step counters are equal in all parts
@@ -129,7 +142,7 @@ def _join_parts(states: Sequence[dict[str, Any]], key: str, shape: Sequence[int]
 
 
 def _slice_state(value: Any, part: Part) -> Any:
-    """Return the slice of a state value that belongs to `part`."""
+    """Return the slice of a parameter's optimizer state for the elements `part`; a scalar in full."""
     if not isinstance(value, torch.Tensor):
         return value
     # Each part counts its own steps.

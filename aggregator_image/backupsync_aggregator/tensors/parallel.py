@@ -9,7 +9,7 @@ Scratch = TypeVar("Scratch")
 
 
 class EarlyRead(NamedTuple):
-    """Bytes of the trainable parameters that are needed as soon as a step has updated them."""
+    """A byte range of the parameters, and a callback that gets it as soon as a step has updated it."""
 
     offset: int
     size: int
@@ -23,10 +23,12 @@ def run_in_order(
     scratch: Sequence[Scratch],
     on_progress: Callable[[int], None] = lambda _: None,
 ) -> None:
-    """Start the tasks in order, on one thread for each `scratch`. The caller's thread is one of them.
+    """Call `work` for each task, starting them in order on several threads, and wait until all are done.
 
-    `on_progress` gets the number of leading tasks that are done. It runs on the caller's thread, which owns
-    the sockets, after each of that thread's tasks and at the end.
+    Each item of `scratch` is one thread's working memory, which `work` gets. The first thread is the
+    caller's, and the others come from `pool`. `on_progress` gets the number of leading tasks that are done.
+    It runs on the caller's thread, and so may use that thread's sockets, after each of that thread's tasks
+    and at the end.
     """
     waiting = iter(range(len(tasks)))  # a shared iterator gives each task to one thread
     is_done = [False] * len(tasks)

@@ -15,7 +15,11 @@ from backupsync_aggregator.tensors.flat_storage import Page, PagePool, read_only
 
 
 class PublishedModel:
-    """One version of the parameters after another, without an optimizer."""
+    """Holds the parameters of a job whose script runs its own optimizer, and serves them to the workers.
+
+    They come from the chief, the copy of the script that takes the optimizer steps. Only complete versions
+    are served.
+    """
 
     def __init__(self, schema: Schema, wire: WireSpec, *, shared: bool = False) -> None:
         self.schema: Final = schema
@@ -28,19 +32,25 @@ class PublishedModel:
         self._frozen = torch.zeros(schema.section_bytes(schema.frozen), dtype=torch.uint8)
 
     def next_page(self) -> Page:
-        """Return the memory of the next `moving` section: the current one, unless a worker still reads it."""
+        """Return the memory that receives the next parameters from the process that runs the optimizer.
+
+        The memory of the current parameters is reused for them, unless a worker still reads it.
+        """
         if self._next is None:
             self._published = memoryview(b"")
             self._next = self._pages.take()
         return self._next
 
     def write(self, section: Section, offset: int, data: Buffer) -> None:
-        """Write part of a section of the next version."""
+        """Store a chunk of the next parameters, which the process that runs the optimizer has sent.
+
+        `section` is "moving" for the trainable tensors and buffers, or "frozen". `offset` counts its bytes.
+        """
         target = self._frozen if section == "frozen" else self.next_page().section
         target.numpy()[offset : offset + len(data)] = np.frombuffer(data, np.uint8)
 
     def publish(self) -> None:
-        """Make the written version the one that workers receive."""
+        """Start serving workers the parameters that `write` has stored, in place of the previous ones."""
         page = self.next_page()
         self._next = None
         self._published = self._pages.publish(page)
@@ -52,9 +62,9 @@ class PublishedModel:
             self.quantized = QuantizedParameters(self.schema, self._wire.chunk_bytes, self._published, form)
 
     def published(self) -> memoryview:
-        """Return the `moving` section, which stays unchanged while it is referenced."""
+        """Return the bytes of the trainable tensors and buffers, which stay unchanged while referenced."""
         return self._published
 
     def frozen_section(self) -> memoryview:
-        """Return the `frozen` section."""
+        """Return the packed bytes of the model's frozen tensors, read-only."""
         return read_only(self._frozen)

@@ -50,19 +50,24 @@ _UNSUPPORTED_KEYWORDS: Final = {
     "scale_fn": f"{_FUNCTION}; without it, `mode` scales the cycles. {_KEPT}",
 }
 _TRIAL_STEPS: Final = 3
-"""The number of steps that `_failure` runs to see whether a scheduler accepts its arguments."""
+"""The number of steps that a trial run of a learning-rate scheduler takes, to see whether it accepts the
+manifest's arguments."""
 _TRIAL_LENGTH: Final = 10_000
-"""The job length, in steps, that `_failure` assumes in place of the real one."""
+"""The job length, in steps, that the trial run of a learning-rate scheduler assumes in place of the real
+one."""
 _MAX_TRIAL_STEPS: Final = 5000
-"""The most steps that `_early_end` simulates. A schedule written in epochs reaches zero long before."""
+"""The most scheduler steps that are simulated to see whether the learning rate reaches zero too early. A
+schedule that was mistakenly written in epochs does so long before."""
 _ZERO_RATIO: Final = 500
-"""A learning rate this many times below its peak counts as zero."""
+"""A learning rate this many times below its peak counts as zero, in the check for a schedule that ends too
+early."""
 _CYCLES: Final = {"OneCycleLR": (0.85, 0.95), "CyclicLR": (0.8, 0.9)}
-"""Schedules that also cycle the momentum, with their default range."""
+"""The learning-rate schedulers that also cycle the momentum, each with its default (lowest, highest)
+momentum."""
 
 
 def schedule_problems(optimizer: OptimizerSpec, schedule: ScheduleSpec | None) -> list[Problem]:
-    """Return the problems of the schedule, given a valid optimizer."""
+    """Return the errors in the manifest's learning-rate schedule; `optimizer` must already be valid."""
     if schedule is None:
         return []
     problems = _problems(FIELD, schedule_config(schedule))
@@ -73,7 +78,7 @@ def schedule_problems(optimizer: OptimizerSpec, schedule: ScheduleSpec | None) -
 
 
 def length_problems(schedule: ScheduleSpec | None, steps: int | None) -> list[Problem]:
-    """Return a problem if the schedule takes its length from a job of unknown length."""
+    """Return an error if the learning-rate schedule needs the job's number of `steps`, which is unknown."""
     if schedule is None or steps is not None or not takes_length(schedule_config(schedule)):
         return []
     remedy = (
@@ -85,7 +90,7 @@ def length_problems(schedule: ScheduleSpec | None, steps: int | None) -> list[Pr
 
 
 def length_mismatch(schedule: ScheduleSpec | None, steps: int | None) -> Remark | None:
-    """Return a warning if the schedule's length differs from the job's."""
+    """Return a warning if the schedule's explicit length is over about 1 % off the job's `steps`, or None."""
     explicit = _explicit_length(FIELD, schedule_config(schedule)) if schedule else None
     if explicit is None or steps is None:
         return None
@@ -123,7 +128,7 @@ def dropped_batches_warning(schedule: ScheduleSpec | None, backups: int) -> Rema
 
 
 def _explicit_length(field: str, config: ScheduleConfig) -> tuple[str, float] | None:
-    """Return the field that sets the schedule's length and the step at which it ends, if one is set."""
+    """Return the manifest field that sets a schedule's length, and its last step; None if none is set."""
     if config["name"] == "SequentialLR":
         last = len(config["schedulers"]) - 1
         explicit = _explicit_length(f"{field}.schedulers.{last}", config["schedulers"][last])
@@ -194,7 +199,11 @@ def _failure(optimizer: OptimizerSpec, schedule: ScheduleSpec) -> str | None:
 
 
 def learning_rate_warning(training: TrainingSpec, steps: int | None, reference_workers: int) -> Remark | None:
-    """Return a warning about the learning rate of a job with this many schedule steps, if any."""
+    """Return the first warning about probably unintended learning-rate settings, or None.
+
+    An example is a warmup that outlasts the job. `steps` is the job's length in scheduler steps, if known,
+    and `reference_workers` the number of mini-batches per scheduler step.
+    """
     if steps is None:
         return _overridden(training)
     return (
@@ -206,7 +215,7 @@ def learning_rate_warning(training: TrainingSpec, steps: int | None, reference_w
 
 
 def _overridden(training: TrainingSpec) -> Remark | None:
-    """Warn if a cyclic schedule overrides the optimizer's learning rate or momentum."""
+    """Return a warning if a cyclic schedule overrides the optimizer's learning rate or momentum, or None."""
     schedule = training.schedule
     optimizer = training.optimizer
     if schedule is None or schedule.name not in _CYCLES:
@@ -255,7 +264,7 @@ def _unfinished_warmup(training: TrainingSpec, examples: int) -> Remark | None:
 
 
 def _early_end(training: TrainingSpec, steps: int) -> Remark | None:
-    """Warn about a schedule that seems to be written for one step per epoch.
+    """Return a warning if the schedule seems to be written for one step per epoch, and otherwise None.
 
     The sign is a learning rate that stays almost zero for at least the last half of the simulated steps.
     """

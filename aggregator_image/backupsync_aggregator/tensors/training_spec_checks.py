@@ -10,7 +10,10 @@ from backupsync_aggregator.tensors.schedule_checks import learning_rate_warning,
 
 
 def validate_training(training: TrainingSpec, outer: OptimizerSpec | None = None) -> list[Problem]:
-    """Return the optimizer and schedule problems that can be found without a model."""
+    """Return the optimizer and schedule problems that can be found without a model.
+
+    `outer` is the job's `aggregation.outerOptimizer`, if any, which is checked too.
+    """
     inner = optimizer_problems(training.optimizer) or schedule_problems(training.optimizer, training.schedule)
     return inner + _of_outer(optimizer_problems(outer, is_outer=True) if outer else [])
 
@@ -23,7 +26,11 @@ def _of_outer(problems: list[Problem]) -> list[Problem]:
 
 
 def training_warnings(spec: JobSpec) -> list[str]:
-    """Return warnings about valid but probably unintended settings, as far as they need no dataset."""
+    """Return warnings about a valid but probably unintended learning rate or schedule.
+
+    Only what can be found without the dataset is reported, and nothing if the optimizer or schedule is
+    invalid.
+    """
     steps = pace_of(spec, spec.aggregation.workers, None).steps
     if validate_training(spec.training):
         return []
@@ -32,7 +39,11 @@ def training_warnings(spec: JobSpec) -> list[str]:
 
 
 def compression_warning(spec: JobSpec) -> Remark | None:
-    """Return a warning if the optimizer would amplify the linear Int8 levels of wire version 5."""
+    """Return the warning that the older Int8 compression rounds small gradients too coarsely.
+
+    It is for jobs that still use the evenly spaced levels of wire version 5, whose error optimizers other
+    than SGD amplify. Returns None with SGD, or without Int8.
+    """
     if not spec.aggregation.wire.packs or (name := spec.central_optimizer.name) == "SGD":
         return None
     return Remark(
@@ -45,7 +56,11 @@ def compression_warning(spec: JobSpec) -> Remark | None:
 
 
 def check_training(training: TrainingSpec, schema: Schema, outer: OptimizerSpec | None = None) -> None:
-    """Check the optimizer, groups and schedule against the model. Raises ManifestError with all problems."""
+    """Check the optimizer, its parameter groups and the schedule against the model's tensors in `schema`.
+
+    `outer` is the job's `aggregation.outerOptimizer`, if any, which is checked too. Raises ManifestError with
+    the problems of the first check that fails.
+    """
     problems = _model_problems(schema) or validate_training(training, outer)
     frozen = [entry for entry in schema.entries if entry.role == "frozen"]
     problems = problems or group_problems(training.optimizer, schema.trainable, frozen)
@@ -55,7 +70,10 @@ def check_training(training: TrainingSpec, schema: Schema, outer: OptimizerSpec 
 
 
 def refuse_infinite(names: list[str], spec: JobSpec) -> None:
-    """Raise ManifestError for trainable parameters with infinities, in a job that sends differences."""
+    """Raise ManifestError if `names`, the trainable parameters that contain an infinity, is not empty.
+
+    Call this for a job with compression or local steps, which sends differences of weights that would be NaN.
+    """
     field = "localSteps" if spec.aggregation.steps > 1 else "wire.compression"
     why = (
         f"contains an infinity, but with spec.aggregation.{field} the job sends differences between "

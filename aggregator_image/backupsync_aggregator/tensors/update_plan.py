@@ -13,9 +13,11 @@ from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 from backupsync_aggregator.tensors.learning_rate import LearningRate, Rates
 
 _NOISE_EVERY: Final = 8
-"""Updates between two samples of the gradient noise, which cost as much as averaging."""
+"""The number of updates between two samples of the gradient noise, each of which costs as much as averaging.
+A job that acts on the noise, or clips the mean's norm, samples at every update."""
 _EPSILON: Final = 1e-6
-"""What `torch.nn.utils.clip_grad_norm_` adds to the norm."""
+"""The constant that `torch.nn.utils.clip_grad_norm_` adds to the norm before dividing by it, so that clipping
+here matches it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,20 +25,25 @@ class UpdatePlan:
     """The settings of one optimizer step."""
 
     learning_rate: float
-    """The learning rate of the parameters that belong to no group."""
+    """The optimizer step's learning rate for the parameters that are in none of the manifest's parameter
+    groups."""
     groups: tuple[dict[str, Any], ...] = ()
-    """The hyperparameters of each group; empty with local steps, whose outer optimizer has no schedule."""
+    """The learning rate, and any scheduled momentum, of each parameter group. Empty if workers take local
+    steps, since the outer optimizer that merges those has no schedule."""
     scale: float = 1.0
-    """Factor by which the mean is clipped."""
+    """The factor by which the mean gradient is multiplied to clip its norm; 1 if it is not clipped."""
 
 
 def depends_on_norm(spec: JobSpec) -> bool:
-    """Whether an update can only be planned once the norm of its mean is known."""
+    """Whether the optimizer step needs the mean gradient's norm first, for clipping or adaptive scaling."""
     return spec.training.clip_mean_norm is not None or spec.training.scaling is Scaling.ADAPTIVE
 
 
 def needs_norm(spec: JobSpec, updates: int, gradients: Sequence[WeightedGradient]) -> bool:
-    """Whether to compute the mean's norm, an extra pass: for clipping, or for a noise sample."""
+    """Whether this update must spend an extra pass on the mean gradient's norm, to clip or sample noise.
+
+    `updates` is the number of earlier updates, which decides whether a sample of the gradient noise is due.
+    """
     if spec.training.clip_mean_norm is not None:
         return True
     acted_on = spec.training.scaling is Scaling.ADAPTIVE or spec.aggregation.chooses
@@ -47,7 +54,10 @@ def needs_norm(spec: JobSpec, updates: int, gradients: Sequence[WeightedGradient
 def record_noise(
     rate: LearningRate, gradients: Sequence[WeightedGradient], mean_norm: float | None
 ) -> NoiseSample | None:
-    """Add a sample to the gradient noise estimate if all norms are known, and return it."""
+    """Add one update's sample to the gradient noise estimate, and return it.
+
+    Returns None if the norm of a gradient or of their mean is unknown, or if they give no sample.
+    """
     norms = [gradient.norm * gradient.scale for gradient in gradients if gradient.norm is not None]
     if mean_norm is None or len(norms) != len(gradients):
         return None
@@ -66,9 +76,13 @@ def plan_update(
     missing: float = 0,
     mini_batches: int | None = None,
 ) -> UpdatePlan:
-    """Plan the update from gradients with these batch `sizes`, and advance the schedule past it.
+    """Return the learning rates and the clipping factor of one update, and advance the schedule past it.
 
-    The learning rate follows the number of `mini_batches`, which is one per gradient by default.
+    `sizes` are the batch sizes of its gradients, and `norm` is the norm of their mean, if known.
+    `examples_before` counts the examples of all earlier updates. The learning rate follows the number of
+    `mini_batches`, which is one per gradient by default, less the `extra` ones that arrived when the update
+    already had enough. `missing` is the number of full mini-batches by which the update fell short, because
+    slower workers got smaller batches.
     """
     count = mini_batches or len(sizes)
     if spec.aggregation.steps > 1:  # the workers have applied the schedule and clipped

@@ -15,68 +15,88 @@ from backupsync.spec import JobSpec
 
 @dataclass(frozen=True, slots=True)
 class Batching:
-    """How a job cuts its data into tickets."""
+    """How a job cuts its data into tickets: the numbered mini-batches that it assigns to workers."""
 
     batch_size: int
     local_steps: int = 1
     drop_last: bool = False
     divided: bool = False
-    """Whether the job has `minBatchSize`, with which a ticket names a `BatchRange`."""
+    """Whether the job has `minBatchSize`, so that mini-batches differ in size. A mini-batch's identifier
+    (ticket) then encodes its start and size as a `BatchRange`."""
     length: int | None = None
-    """The examples in the dataset, if a worker has reported them."""
+    """The number of examples in the dataset; None for a stream, and until a worker has reported it."""
     streamed: bool = False
     """Whether a worker has reported that the dataset is a stream."""
 
     @classmethod
     def of(cls, spec: JobSpec) -> Self:
-        """Return what the manifest determines."""
+        """Return the batch size and the related settings of a job's manifest, without a dataset length."""
         training = spec.training
         divided = training.min_batch_size is not None
         return cls(training.batch_size, spec.aggregation.steps, training.loader.drop_last, divided)
 
     @property
     def ticket_size(self) -> int:
-        """The examples of a full ticket."""
+        """The number of examples in one full assignment of a worker: the batch size times the local steps."""
         return self.batch_size * self.local_steps
 
     @property
     def per_epoch(self) -> int:
-        """The tickets in an epoch of a dataset with a length."""
+        """The number of mini-batches in an epoch. The dataset's length must be known."""
         assert self.length is not None
         return self.count_tickets(self.length)
 
     def count_used(self, examples: int) -> int:
-        """Return how many of these examples `dropLast` leaves."""
+        """Return how many of `examples` are trained on: all, or with `dropLast` only the full batches."""
         return examples - examples % self.batch_size if self.drop_last else examples
 
     def count_tickets(self, examples: int) -> int:
-        """Return the tickets that these examples need."""
+        """Return how many assignments to workers it takes to train on this many examples.
+
+        A full assignment has `batchSize` examples for each local optimizer step.
+        """
         return -(-self.count_used(examples) // self.ticket_size)
 
     def range_of(self, ticket: int) -> BatchRange:
-        """Return a ticket's range, for which an epoch's short last mini-batch counts as a full one."""
+        """Return the start and the size, in examples, of the mini-batch that `ticket` identifies.
+
+        The start is counted across epochs, as if each epoch's short last mini-batch were a full one.
+        """
         size = self.ticket_size
         return BatchRange.of(ticket, size) if self.divided else BatchRange(ticket * size, size)
 
 
 @dataclass(frozen=True, slots=True)
 class Remainder:
-    """The examples that the tickets from `first` to before `end` read, one after the other."""
+    """The examples that were left of an epoch when a job resumed with other batch sizes.
+
+    The tickets (mini-batch indices) from `first` to before `end` read them one after the other, instead of
+    the examples that they would usually read.
+    """
 
     first: int
     end: int
     examples: ExampleRanges
 
     def covers(self, batch: BatchRange, batching: Batching) -> bool:
-        """Whether this range belongs to the remainder."""
+        """Whether `batch` reads examples that were left of an epoch after a change of batch size.
+
+        If not, it reads the usual examples for its index.
+        """
         return self.first <= batch.start // batching.ticket_size < self.end
 
     def examples_of(self, batch: BatchRange, batching: Batching) -> ExampleRanges:
-        """Return the examples of a range that the remainder covers."""
+        """Return the examples that `batch` reads, out of those left of an epoch after a change of size.
+
+        `covers` must be true for it.
+        """
         return slice_ranges(self.examples, batch.start - self.first * batching.ticket_size, batch.size)
 
     def filled(self, batching: Batching) -> Self:
-        """Fill a short last mini-batch with the epoch's first examples, as `DistributedSampler` does."""
+        """Return a copy of an epoch's remaining examples, padded so that their last mini-batch is full.
+
+        The padding is the epoch's first examples, as with `DistributedSampler`.
+        """
         assert batching.length is not None
         missing = min(-_count(self.examples) % batching.batch_size, batching.length)
         if not missing:
@@ -87,24 +107,32 @@ class Remainder:
 
 @dataclass(frozen=True, slots=True)
 class TicketPosition:
-    """A position in tickets, which means something only together with a `Batching`."""
+    """How far a job has come in its data, counted in tickets (mini-batch indices).
+
+    It identifies examples only together with the `Batching` that gives the tickets' size.
+    """
 
     next: int
-    """The first ticket that was never assigned."""
+    """The lowest ticket (mini-batch index) that was never assigned to a worker."""
     offset: int = 0
-    """With `minBatchSize`, how many of its examples other tickets have taken."""
+    """With `minBatchSize`, how many examples of the full mini-batch `next` were already handed out in smaller
+    ones."""
     returned: tuple[int, ...] = ()
-    """Earlier tickets that are unfinished."""
+    """The tickets (mini-batch indices) before `next` that were handed out but not finished, and must be
+    assigned again."""
     remainder: Remainder | None = None
 
     def count_finished(self, batching: Batching) -> int:
-        """Count the examples of the finished tickets, as if each epoch's last one were full."""
+        """Count the examples in all finished mini-batches, as if each epoch's last one were full."""
         unfinished = sum(batching.range_of(ticket).size for ticket in self.returned)
         return max(0, self.next * batching.ticket_size + self.offset - unfinished)
 
 
 def regroup(position: TicketPosition, before: Batching, after: Batching) -> TicketPosition:
-    """Return the position at which tickets cut by `after` read exactly the examples that are left."""
+    """Translate a position in the data from the batch sizes `before` to the batch sizes `after`.
+
+    From the returned position, the job reads exactly the examples that are left of its epoch.
+    """
     assert after.length is not None
     epochs, left = _examples_left(position, before)
     left = slice_ranges(left, 0, after.count_used(_count(left)))
@@ -117,13 +145,13 @@ def regroup(position: TicketPosition, before: Batching, after: Batching) -> Tick
 
 
 def is_between_epochs(position: TicketPosition, batching: Batching) -> bool:
-    """Whether every epoch that has begun is finished."""
+    """Whether a position in the data lies between epochs: every epoch that has begun is finished."""
     _, left = _examples_left(position, batching)
     return not left
 
 
 def _examples_left(position: TicketPosition, batching: Batching) -> tuple[int, ExampleRanges]:
-    """Return the number of epochs that have begun, and their unfinished examples."""
+    """Return the number of epochs that have begun, and the ranges of their unfinished examples."""
     length = batching.length
     remainder = position.remainder
     assert length is not None
@@ -146,7 +174,7 @@ def _examples_left(position: TicketPosition, batching: Batching) -> tuple[int, E
 
 
 def examples_of(ticket: int, batching: Batching, remainder: Remainder | None) -> ExampleRanges:
-    """Return a ticket's examples, in a dataset with a length."""
+    """Return the ranges of examples in the mini-batch `ticket`. The dataset's length must be known."""
     batch = batching.range_of(ticket)
     if remainder is not None and remainder.covers(batch, batching):
         return remainder.examples_of(batch, batching)
@@ -154,7 +182,10 @@ def examples_of(ticket: int, batching: Batching, remainder: Remainder | None) ->
 
 
 def _usual_examples(batch: BatchRange, batching: Batching) -> ExampleRanges:
-    """Return the examples of a range that no remainder covers."""
+    """Return the ranges of examples that a mini-batch reads according to its place in the epoch.
+
+    They apply unless the job has resumed with other batch sizes during that epoch.
+    """
     assert batching.length is not None
     epoch, place = divmod(batch.start, batching.per_epoch * batching.ticket_size)
     stop = min(place + batch.size, batching.count_used(batching.length))
@@ -166,7 +197,7 @@ def _count(ranges: ExampleRanges) -> int:
 
 
 def slice_ranges(ranges: ExampleRanges, skip: int, count: int) -> ExampleRanges:
-    """Return up to `count` of these examples, after the first `skip`."""
+    """Return up to `count` examples from the (start, stop) `ranges`, after skipping the first `skip`."""
     sliced = []
     for start, stop in ranges:
         taken = range(start, stop)[skip : skip + count]
@@ -178,7 +209,7 @@ def slice_ranges(ranges: ExampleRanges, skip: int, count: int) -> ExampleRanges:
 
 
 def join_ranges(ranges: Iterable[tuple[int, int]]) -> ExampleRanges:
-    """Sort the ranges, and join those that touch."""
+    """Sort (start, stop) ranges of examples, and merge those that touch or overlap."""
     merged: list[tuple[int, int]] = []
     for start, stop in sorted(ranges):
         if merged and start <= merged[-1][1]:

@@ -12,29 +12,37 @@ from typing import Final, NamedTuple
 from backupsync.spec.stragglers import FULL_BATCH_SHARE
 
 _ANY_RANK: Final = -1
-"""Stands for no worker in particular, so that a new ticket has the full size."""
+"""The rank to pass when a new mini-batch is for no worker in particular, so that it gets the full batch
+size."""
 
 
 def runs_to_the_end(seed: int, ticket: int) -> bool:
-    """Whether this ticket is computed to the end even when it is late.
+    """Whether a worker must finish the mini-batch `ticket` even if it is late, so that its step is timed.
 
-    The answer depends only on (seed, ticket), so the step times of these tickets are an uncensored sample.
+    This picks a pseudo-random sample of the mini-batches from the seed and the index alone. Their step times
+    are therefore unbiased, while other slow steps are cut short.
     """
     return blake2b(b"to-the-end:%d:%d" % (seed, ticket), digest_size=1).digest()[0] % FULL_BATCH_SHARE == 0
 
 
 class GivenUp(NamedTuple):
-    """Tickets that are not assigned again, although their gradients were never applied."""
+    """The mini-batches that were left out, by cause: never applied, and not assigned again."""
 
     skipped: tuple[int, ...] = ()
-    """Those that no worker could finish within `maxRequeues` retries, or whose gradients were malformed."""
+    """The indices of the mini-batches that no worker could finish within `maxRequeues` retries, or whose
+    gradients were malformed."""
     not_finite: tuple[int, ...] = ()
     declined: tuple[int, ...] = ()
-    """Those for which the program's loss was None."""
+    """The indices of the mini-batches for which the program's `loss` returned None."""
 
 
 class TicketAllocator:
-    """The job's ticket allocator."""
+    """Hands out a job's tickets (mini-batch indices) in order, and queues those to be assigned again.
+
+    The state machine of the iterations owns it, and calls it only from the aggregator's event loop. It hands
+    out a ticket again only after that was given back or requeued. The caller must therefore report each
+    ticket that yields no accepted gradient, or its mini-batch is never trained on.
+    """
 
     def __init__(self, first: int, returned: Iterable[int], max_requeues: int, *, requeues: bool) -> None:
         self.next = first
@@ -60,35 +68,47 @@ class TicketAllocator:
 
     @property
     def returned(self) -> tuple[int, ...]:
-        """The requeued tickets, in ascending order."""
+        """The indices of the mini-batches that wait to be assigned again, in ascending order."""
         return tuple(self._returned)
 
     @property
     def available(self) -> bool:
-        """Whether any ticket is available."""
+        """Whether a mini-batch is left to hand out, either requeued or new."""
         return bool(self._returned) or self.has_new
 
     @property
     def has_new(self) -> bool:
-        """Whether a ticket is left that was never assigned."""
+        """Whether a mini-batch is left that was never assigned."""
         return self.limit is None or self.next < self.limit
 
     def index(self, ticket: int) -> int:
-        """Return a ticket's position in the job's data, in mini-batches."""
+        """Return the position of the mini-batch `ticket` in the job's data, counted in full mini-batches.
+
+        Here that is `ticket` itself. The two differ only in the subclass for `minBatchSize`.
+        """
         return ticket
 
     def count_finished(self, unfinished: Iterable[int]) -> float:
-        """Count the mini-batches that were assigned and are not `unfinished`."""
+        """Return how many mini-batches the job is done with: all that it has assigned, less `unfinished`.
+
+        The count is a fraction only in the subclass for `minBatchSize`, whose mini-batches vary in size.
+        """
         return self.next - len(list(unfinished))
 
     def available_before(self, end: int | None) -> bool:
-        """Whether a ticket is available for a worker whose data ends at `end` (None: no end)."""
+        """Whether a mini-batch is left for a worker whose data ends before index `end` (None: no end).
+
+        With an `end`, only requeued mini-batches count.
+        """
         if end is None:
             return self.available
         return bool(self._returned) and self._returned[0] < end
 
     def restart(self, first: int, returned: Iterable[int] = ()) -> None:
-        """Continue at this ticket, with only these requeued ones."""
+        """Reset the job's position in its data, so that the next new mini-batch has the index `first`.
+
+        Only the indices in `returned` wait to be assigned again, and all failure counts are forgotten.
+        """
         self.next = first
         self.offset = 0
         self._returned = sorted(returned)
@@ -97,14 +117,16 @@ class TicketAllocator:
         self.drops = {}
 
     def end_at(self, limit: int) -> None:
-        """Set the total number of tickets, and discard the requeued ones beyond it."""
+        """Set the job's total number of mini-batches, and discard the requeued ones beyond it."""
         self.limit = limit
         self._returned = [ticket for ticket in self._returned if self.index(ticket) < limit]
 
     def take(self, rank: int, end: int | None = None) -> int | None:
-        """Return a ticket below `end`, the lowest requeued one first, or None.
+        """Hand out a mini-batch index for `rank`: the lowest requeued one, or else a new one.
 
-        A rank gets a ticket that it was late with only if nothing else is left: it would be late again.
+        Return None if none is left. If the worker's data ends before index `end`, only requeued indices below
+        that are handed out. A rank gets a mini-batch that it was late with only if nothing else is left: it
+        would be late again.
         """
         for place, ticket in enumerate(self._returned):
             if end is not None and ticket >= end:
@@ -119,13 +141,16 @@ class TicketAllocator:
         return None
 
     def take_lowest(self, end: int | None = None) -> int | None:
-        """Return the lowest ticket below `end`, whichever worker will compute it, or None."""
+        """Hand out the lowest available mini-batch index, for any worker; None if there is none.
+
+        With `end`, only requeued indices below it are handed out.
+        """
         if self._returned and (end is None or self._returned[0] < end):
             return self._returned.pop(0)
         return self._create(_ANY_RANK) if end is None and self.has_new else None
 
     def take_exactly(self, ticket: int) -> int:
-        """Return a particular ticket, which is either requeued or the next new one."""
+        """Hand out a particular mini-batch index, which must be requeued or the next new one."""
         if ticket == self.next:
             return self._create(_ANY_RANK)
         self._returned.remove(ticket)
@@ -143,9 +168,10 @@ class TicketAllocator:
         return self.next - 1
 
     def reserve(self, rank: int, others: int = 0) -> int | None:
-        """Return a ticket in advance for prefetching, or None once tickets are scarce.
+        """Hand out a mini-batch index in advance, so that `rank` can prefetch it.
 
-        The next `others` tickets are left for other workers, so that mini-batches are applied in order.
+        Return None at the end of the data. The next `others` mini-batches are left for other workers, so that
+        mini-batches are applied in order.
         """
         if self.scarce:
             return None
@@ -160,15 +186,16 @@ class TicketAllocator:
         return reserved
 
     def give_back(self, ticket: int) -> None:
-        """Requeue an unfinished ticket."""
+        """Requeue an unfinished mini-batch, unless it lies beyond the job's last one."""
         if self.limit is None or self.index(ticket) < self.limit:
             bisect.insort(self._returned, ticket)
 
     def record_loss(self, ticket: int, *, requeued: bool = False) -> bool:
-        """Record that a worker was lost while computing `ticket`; return False if the ticket is now skipped.
+        """Record that a worker was lost while computing the mini-batch `ticket`, and requeue or skip it.
 
-        A ticket is skipped after more than `maxRequeues` losses, so that a mini-batch that crashes its worker
-        cannot crash all of them. `requeued` means that the ticket was already requeued.
+        Return False if it is now skipped for good. That happens after more than `maxRequeues` lost workers,
+        so that a mini-batch that crashes its worker cannot crash all of them. `requeued` means that it was
+        already requeued.
         """
         if self.count_loss(ticket) <= self._max_requeues:
             if not requeued:

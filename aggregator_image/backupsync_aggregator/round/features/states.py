@@ -16,90 +16,125 @@ from backupsync_aggregator.round.features.streams.stream_states import SavedStre
 from backupsync_aggregator.round.workers.worker_state import Assignment
 
 Obstacle = Mobility | Literal["older-image"]
-"""Why a worker cannot read the data shards of others. It is never `movable`."""
+"""Why a worker cannot take over other workers' data shards (their parts of a streamed dataset). The value
+`movable` of `Mobility` means that it can, and so never occurs here."""
 
 
 class AdaptiveWaitState:
-    """What `adaptiveWait` knows about the gradients that are still being computed."""
+    """The state with which `adaptiveWait` decides how long to wait for gradients beyond the first N."""
 
     def __init__(self) -> None:
         self.deadline: float | None = None
-        """While the iteration has N gradients and waits for more, when it stops waiting."""
+        """The time on the aggregator's clock, in seconds, at which an iteration that has N gradients stops
+        waiting for more; None while it does not wait."""
         self.silent: frozenset[MemberId] = frozenset()
         """The workers that have missed two heartbeats, and are not waited for."""
         self.announcements = 0
-        """How many finishes have been announced in the current iteration."""
+        """How many times in the current iteration a worker has announced when it expects to finish its
+        gradient."""
         self.previous_arrival: tuple[float, Assignment] | None = None
-        """When the previous iteration accepted its N-th gradient, and that gradient's assignment."""
+        """When the previous iteration accepted its N-th gradient, and that gradient's assignment. None
+        without `adaptiveWait`, before the first update, and after one that fewer than N workers computed."""
 
 
 class RedistributionState:
-    """What the policy Redistribute knows about the workers and the program. It outlives a `GlobalBatch`."""
+    """What the policy Redistribute remembers across updates about the workers and the user's program.
+
+    With this policy, the remaining workers compute the examples of those that are missing.
+    """
 
     def __init__(self) -> None:
         self.unresponsive: set[MemberId] = set()
-        """The live workers that count as missing, because they are silent."""
+        """The workers that are still connected but have missed their heartbeats, so that others compute their
+        examples."""
         self.lagging: set[MemberId] = set()
-        """The live workers that count as missing, because they are catching up while others can train."""
+        """The workers that are still skipping ahead in a streamed dataset, so that others compute their
+        examples. Empty unless enough others can train."""
         self.program_limits = ProgramLimits()
         self.last_loss_at = -math.inf
-        """When the loss of a worker was last counted against its mini-batches."""
+        """When a lost worker was last counted as a failure of the mini-batches that it was computing. Workers
+        that are lost right afterwards have probably died with it, and are not counted again."""
         self.has_own_loader = False
-        """Whether a worker has computed a gradient, and still reports no dataset."""
+        """Whether the script reads its own data, so that the job cannot choose a worker's examples. It is set
+        once a worker has computed a gradient and still reports no dataset."""
 
     @property
     def missing(self) -> set[MemberId]:
-        """The live workers whose mini-batches are redistributed."""
+        """The workers that are connected, but whose examples others compute.
+
+        They have missed their heartbeats, or are still skipping ahead in a streamed dataset.
+        """
         return self.unresponsive | self.lagging
 
 
 class ChiefState:
-    """What the round knows about the job's chief."""
+    """What the aggregator knows about the chief, the process that runs the script's own optimizer."""
 
     def __init__(self) -> None:
         self.is_awaited = False
-        """Whether the chief has yet to publish the parameters of the current iteration."""
+        """Whether the workers must wait, because the chief (which runs the script's optimizer) has yet to
+        send the parameters of the current iteration."""
         self.mean_loss: float | None = None
-        """The loss of the last update, which the workers' scripts receive too."""
+        """The mean training loss of the last update, which is passed on to the script in each worker; None if
+        there is none."""
         self.whole_passes = False
-        """Whether the chief starts each pass, perhaps on another dataset, whose length its workers check."""
+        """Whether the chief process, which runs the script's optimizer, starts each pass over the script's
+        data loader, so that no update spans two passes. Each pass may use another dataset, so the workers
+        check its length, and the aggregator does not."""
         self.total_steps: int | None = None
-        """How many steps the script will train, if it has said so."""
+        """The job's total number of optimizer steps, as the user's script has reported it; None if it has
+        not."""
 
 
 class DataShardsState:
-    """The data shards of a sharded stream, their readers, and what the workers have reported about them."""
+    """The state of a stream that is split among the workers into data shards.
+
+    It has each data shard's position, the rank that reads it, and what the workers have reported about it.
+    """
 
     def __init__(self, positions: ShardPositions, is_exact: bool | None) -> None:
         self.positions = positions
         self.readers = ShardReaders(positions.total)
         self.is_exact = is_exact
-        """Whether a restored data shard continues with the same examples; None until a worker has tried."""
+        """Whether a data shard continues with exactly the same examples after its saved state is loaded; None
+        until a worker has tried."""
         self.trial_index: int | None = None
-        """The data shard whose reader is asked to try that, before the first handover for balance."""
+        """The index of the data shard whose worker is asked to test whether loading a saved `state_dict`
+        continues with exactly the same examples; None if no test is due. The test precedes the first swap of
+        data shards between a slow and a fast worker."""
         self.obstacles: dict[MemberId, Obstacle | None] = {}
-        """What each live worker has reported; None if it can read any data shard."""
+        """For each live worker, why it cannot take over the data shards of others; None if it can."""
         self.obstacle: Obstacle | None = None
-        """The first of those. It stays while no worker is live."""
+        """The first reported reason why workers cannot take over each other's data shards; None if they can.
+        It is kept while no worker is live."""
         self.opened: dict[MemberId, set[DataShard]] = {}
-        """The data shards in which each worker has found its place, so that it needs no state."""
+        """For each worker, the data shards that it has open at the right position, so that it need not be
+        sent their saved state."""
         self.last_readers: dict[int, int] = {}
-        """The rank that has had the latest ticket of each data shard from this aggregator."""
+        """For each data shard, the rank to which this aggregator last assigned one of its mini-batches."""
         self.unconfirmed: set[tuple[int, int]] = set()
-        """The rank and the data shard of each handover whose exactness has not been reported."""
+        """(rank, data shard) for each worker that has taken over a data shard, and has yet to report whether
+        it continued with exactly the same examples."""
         self.waiting_since: float | None = None
-        """Since when the only data that is left waits for a lost worker."""
+        """Since when the job has waited for a lost worker, because only that worker can read the data that is
+        left; None if it does not wait."""
 
 
 class StreamsState:
-    """The saved states of the job's stream, its data shards, and the workers that are behind in it."""
+    """What the aggregator knows about the workers' progress through a streamed (iterable) dataset.
+
+    That is the stream's saved states, its data shards, and the workers that are behind in it.
+    """
 
     def __init__(self, saved: SavedStream) -> None:
         self.shared = StateHistory(saved.shared)
-        """The states of a stream that all workers share."""
+        """The saved `state_dict`s of a streamed dataset that is not sharded, so that every worker reads the
+        same stream."""
         self.shards: DataShardsState | None = None
-        """Set if the stream is sharded, unless the job has a chief."""
+        """The progress and the readers of the stream's data shards. None if the stream is not sharded, or the
+        script runs its own optimizer in a chief process."""
         self.has_reported_shard = False
         """Whether a worker has told this aggregator that it reads a data shard."""
         self.catching_up: dict[MemberId, tuple[int, int]] = {}
-        """The workers that are far behind in their stream, with their position and their target."""
+        """The workers that are skipping far ahead in a streamed dataset to reach their mini-batch. Each has
+        the number of the mini-batch that it has reached, and of the one that it needs."""

@@ -6,7 +6,7 @@ from backupsync.spec import AggregationSpec, BelowQuorum, Mode
 
 
 class QuorumChange(Enum):
-    """The result of checking the number of live workers."""
+    """Whether a job has enough live workers, or else waits for more, trains with fewer, or must fail."""
 
     FINE = "fine"
     BELOW = "below"
@@ -15,64 +15,93 @@ class QuorumChange(Enum):
 
 
 class Quorum:
-    """The current and the desired N and b, and the number of gradients that the current iteration needs."""
+    """Tracks how many gradients an iteration needs, and whether enough workers are live for that.
+
+    It holds the current and the desired numbers of workers (N) and backup workers (b).
+    """
 
     def __init__(self, spec: AggregationSpec, workers: int, backups: int, now: float) -> None:
         self._policy = spec.below_quorum
         self._async = spec.mode is Mode.ASYNC
         self.workers = workers
-        """The current N."""
+        """N, the number of gradients that an update averages, as it is currently in force."""
         self.backups = backups
-        """The current b."""
+        """b, the number of backup workers, as it is currently in force."""
         self._desired_workers = workers
         self._desired_backups = backups
         self.shrunk: int | None = None
-        """The reduced N under the Shrink policy."""
+        """The reduced number of gradients per update while `belowQuorum.policy: Shrink` lets the job train
+        with too few workers; None at other times."""
         self.redistributes = False
-        """Whether the Redistribute policy applies, so that `belowQuorum.minimum` workers are enough."""
+        """Whether the live workers take over the examples of missing ones (`belowQuorum.policy:
+        Redistribute`), so that `belowQuorum.minimum` workers are enough to train."""
         self.begun = False
         self.goal = 0
-        """Gradients that the current iteration needs."""
+        """The number of gradients that the current iteration needs to complete. It is usually the job's
+        number of workers, not counting backups (1 in mode Async), but may be lower, as at the end of the
+        data."""
         self.note: str | None = None
-        """Why the current iteration needs fewer than N."""
+        """Why the current iteration needs fewer gradients than usual: workers are missing ("Shrunk"), the job
+        is being scaled down ("Resized"), or the data has run out ("EndOfData"). None if it needs the usual
+        number."""
         self.left_in_pass: int | None = None
-        """The mini-batches that remain if the iteration is the last of a chief's pass over its loader."""
+        """How many mini-batches are left in the current pass over the script's data loader. None unless this
+        iteration is the last of the pass and the script runs its own optimizer."""
         self.excused = False
-        """Whether the missing workers cannot start yet, so that the backend's deadline applies instead."""
+        """Whether the operator or `backupsync run` has reported that the job's missing workers cannot start
+        yet. The aggregator's deadline for them to join is then paused, and the reporter's own applies."""
         self._below_since: float | None = now
-        """Since when fewer workers than `needed` are live."""
+        """Since when too few workers are live for the job to train; None while there are enough."""
         self._minimum_since: float | None = now
-        """Since when fewer than `belowQuorum.minimum` are live."""
+        """Since when fewer than `belowQuorum.minimum` workers are live; None while there are enough."""
 
     @property
     def nominal(self) -> int:
-        """Gradients per update with all workers live: N, or 1 in Async."""
+        """The number of gradients per update when no worker is missing.
+
+        It is the number of workers, not counting backups, or 1 with asynchronous SGD (mode Async).
+        """
         return 1 if self._async else self.workers
 
     @property
     def required(self) -> int:
-        """Gradients per update, after shrinking."""
+        """The number of gradients that an update needs at present.
+
+        It is the number of workers, not counting backups, or 1 with asynchronous SGD (mode Async). It is
+        lower while workers are missing and `belowQuorum.policy: Shrink` lets the others train on.
+        """
         return self.nominal if self.shrunk is None else min(self.nominal, self.shrunk)
 
     @property
     def needed(self) -> int:
-        """Live workers below which the job cannot train."""
+        """The smallest number of live workers with which the job can train at present."""
         return self.fewest if self.redistributes else self.full
 
     @property
     def fewest(self) -> int:
-        """Live workers that are enough for the policies Shrink and Redistribute."""
+        """The fewest live workers with which the `belowQuorum` policies Shrink and Redistribute train.
+
+        It is `belowQuorum.minimum`, capped at the number below which that policy applies (`full`).
+        """
         return min(self._policy.minimum, self.full)
 
     @property
     def full(self) -> int:
-        """Live workers below which `belowQuorum` applies: N before training starts, then `required`."""
+        """The number of live workers below which the job's `belowQuorum` policy applies.
+
+        Before training starts, it is the number of workers, not counting backups, unless the policy Shrink
+        has lowered it. Afterwards it is the number of gradients that an update needs, or the desired number
+        of workers if that is lower.
+        """
         if not self.begun:
             return self.workers if self.shrunk is None else self.shrunk
         return min(self.required, 1 if self._async else self._desired_workers)
 
     def set_target(self, workers: int, backups: int) -> None:
-        """Set the desired N and b; before training starts they apply at once."""
+        """Set the desired numbers of workers (N) and backup workers (b).
+
+        Before training starts they apply at once, and later only between iterations.
+        """
         self._desired_workers = workers
         self._desired_backups = backups
         if not self.begun:
@@ -80,7 +109,7 @@ class Quorum:
             self.backups = backups
 
     def set_excused(self, excused: bool, now: float) -> None:
-        """Pause the deadline while the missing workers cannot start yet, and restart it afterwards."""
+        """Pause the deadline for missing workers while they cannot start yet, and restart it afterwards."""
         if self.excused and not excused:
             if self._minimum_since is not None:
                 self._minimum_since = now
@@ -89,9 +118,10 @@ class Quorum:
         self.excused = excused
 
     def settle(self, live: int) -> bool:
-        """Between iterations, apply the desired N and b; return whether they changed.
+        """Between iterations, adopt the desired numbers of workers (N) and backup workers (b).
 
-        N falls at once, but rises only when enough workers are live; b changes with it.
+        Return whether they changed. A lower N is adopted at once, but a higher one only when that many
+        workers are `live`. b changes together with N.
         """
         if self.shrunk is not None and not self._async:
             # Grow back towards N as workers return.
@@ -105,14 +135,14 @@ class Quorum:
         return before != (self.workers, self.backups)
 
     def open(self) -> None:
-        """Start an iteration."""
+        """At the start of an iteration, set how many gradients it needs for its update."""
         self.goal = self.required
         self.note = "Shrunk" if self.goal < self.nominal else None
         if self.left_in_pass is not None:
             self._lower(self.left_in_pass, "EndOfData")
 
     def begin(self) -> None:
-        """Start training."""
+        """Note that training has started, and set how many gradients the first iteration needs."""
         self.begun = True
         self._below_since = None
         if self._async:
@@ -120,17 +150,25 @@ class Quorum:
         self.open()
 
     def end_of_data(self, accepted: int) -> None:
-        """Let the current iteration complete with the gradients it has, at the end of the data."""
+        """Let the current iteration complete with its `accepted` gradients, as the data has run out."""
         self.goal = accepted
         self.note = "EndOfData"
 
     def relax(self, accepted: int, reachable: int) -> None:
-        """Lower the current iteration's goal if it is unreachable and N is about to fall."""
+        """Let the current iteration complete with fewer gradients, if the job is being scaled down.
+
+        That applies only if it can no longer get as many as it needs; `reachable` is the most that it can
+        get. It then needs the new number of workers, or the gradients already `accepted` if those are more.
+        """
         if reachable < self.goal and self._desired_workers < self.workers and not self._async:
             self._lower(max(self._desired_workers, accepted), "Resized")
 
     def watch(self, live: int, accepted: int, now: float) -> QuorumChange:
-        """Check the number of live workers against the `belowQuorum` policy."""
+        """Check the number of `live` workers against the `belowQuorum` policy, and return what follows.
+
+        The job is fine, waits, or must fail. Or the policy Shrink lowers the number of gradients per update
+        in this call, though for the current iteration not below the number already `accepted`.
+        """
         shrinks = self._policy.policy is BelowQuorum.SHRINK
         minimum = self.fewest
         self._minimum_since = _since(self._minimum_since, live < minimum, now)
@@ -153,11 +191,11 @@ class Quorum:
         return QuorumChange.SHRUNK
 
     def is_short(self, live: int) -> bool:
-        """Whether the policy must be checked because too few workers are live."""
+        """Whether so few workers are live that the job's `belowQuorum` policy must be checked."""
         return live < max(self.full, self.goal) or self._below_since is not None
 
     def time_left(self, now: float) -> float | None:
-        """Return the seconds until the policy's deadline, or None while enough workers are live."""
+        """Return the seconds that the job still waits for missing workers; None while enough are live."""
         if self._below_since is None:
             return None
         return max(0.0, self._policy.deadline_seconds - (now - self._below_since))

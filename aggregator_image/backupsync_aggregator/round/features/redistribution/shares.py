@@ -12,7 +12,10 @@ from backupsync.batch_ranges import ExampleRanges
 
 
 class Piece(NamedTuple):
-    """The examples from `start` to before `stop` of a ticket's mini-batch, which has `length` examples."""
+    """A range of examples within the mini-batch `ticket`, from `start` to before `stop`.
+
+    `length` is the size of the whole mini-batch.
+    """
 
     ticket: int
     start: int
@@ -21,17 +24,17 @@ class Piece(NamedTuple):
 
     @classmethod
     def whole(cls, ticket: int, length: int) -> "Piece":
-        """Return all examples of a mini-batch."""
+        """Return the range that covers all `length` examples of the mini-batch with the index `ticket`."""
         return cls(ticket, 0, length, length)
 
     @property
     def size(self) -> int:
-        """The number of its examples."""
+        """The number of examples in this range of a mini-batch."""
         return self.stop - self.start
 
     @property
     def is_whole(self) -> bool:
-        """Whether it is the entire mini-batch."""
+        """Whether this range of examples covers its entire mini-batch."""
         return self.size == self.length
 
 
@@ -39,46 +42,54 @@ Pieces = tuple[Piece, ...]
 
 
 class Batch(NamedTuple):
-    """The examples that a worker loads at once."""
+    """The examples that a worker loads for one forward pass, while it covers for missing workers."""
 
     ticket: int
-    """The ticket of a whole mini-batch, or else that of the `BatchRange` with the same start and size."""
+    """The number by which the aggregator tells a worker which examples to load. For a whole mini-batch it is
+    that mini-batch's index. Otherwise it encodes the batch's start and size, as a `BatchRange` does."""
     size: int
     ranges: ExampleRanges
-    """Its examples, unless they are the usual ones of its ticket."""
+    """The ranges of examples to load; empty if the batch is a whole mini-batch whose examples follow from its
+    index."""
     is_whole: bool
 
 
 class Share(NamedTuple):
-    """The work behind one gradient of an iteration that has fewer than N workers."""
+    """The examples that one worker accumulates into one gradient, while it covers for missing workers."""
 
     pieces: Pieces
     batches: tuple[Batch, ...]
-    """The same examples, as the worker loads them."""
+    """The examples of the worker's gradient, grouped into the batches that it loads and accumulates."""
 
     @property
     def ticket(self) -> int:
-        """The ticket under which the share is assigned."""
+        """The number that identifies, in messages, the gradient that a worker computes from these examples.
+
+        It is the number of the first of the batches that the worker accumulates.
+        """
         return self.batches[0].ticket
 
     @property
     def tickets(self) -> tuple[int, ...]:
-        """The mini-batches from which it has examples."""
+        """The indices of the mini-batches from which this gradient has examples."""
         return tuple(dict.fromkeys(piece.ticket for piece in self.pieces))
 
     @property
     def is_one_mini_batch(self) -> bool:
-        """Whether it is what a worker computes while none is missing."""
+        """Whether these examples are exactly one whole mini-batch, as when no worker is missing."""
         return len(self.pieces) == 1 and self.pieces[0].is_whole
 
 
 def count_examples(pieces: Sequence[Piece]) -> int:
-    """Return the number of examples in these pieces."""
+    """Return the total number of examples in these ranges of mini-batches."""
     return sum(piece.size for piece in pieces)
 
 
 def apportion(total: int, speeds: Sequence[float], smallest: int = 1) -> list[int]:
-    """Divide `total` in proportion to `speeds`, into numbers of at least `smallest` if it is large enough."""
+    """Split `total` into one whole number per entry of `speeds`, in proportion to those speeds.
+
+    Each number is at least `smallest`, provided that `total` is large enough for that.
+    """
     counts = [0] * len(speeds)
     left = total
     speed_left = sum(speeds)
@@ -95,19 +106,26 @@ def apportion(total: int, speeds: Sequence[float], smallest: int = 1) -> list[in
 def divide_examples(
     pieces: Sequence[Piece], speeds: Sequence[float], step: int, smallest: int
 ) -> list[Pieces]:
-    """Cut the pieces into one share per speed. Sizes are multiples of `step`, except the last one."""
+    """Split ranges of examples into one group per worker, in proportion to the workers' `speeds`.
+
+    Except for the last one, the groups' sizes are multiples of `step`, and at least `smallest` if there are
+    enough examples.
+    """
     steps = apportion(-(-count_examples(pieces) // step), speeds, -(-smallest // step))
     return _cut(pieces, [count * step for count in steps])
 
 
 def divide_pieces(pieces: Sequence[Piece], speeds: Sequence[float]) -> list[Pieces]:
-    """Group the pieces into one share per speed, without cutting any."""
+    """Group ranges of examples by worker, in proportion to the workers' `speeds`, without splitting any."""
     ends = accumulate(apportion(len(pieces), speeds), initial=0)
     return [tuple(pieces[start:stop]) for start, stop in pairwise(ends)]
 
 
 def cut_into_batches(share: Pieces, batch_size: int, step: int) -> list[Pieces]:
-    """Cut a share into the fewest batches of up to `batch_size` examples, as evenly as `step` allows."""
+    """Cut a worker's examples into the fewest batches of up to `batch_size`.
+
+    The batches are as equal as possible, with sizes that are multiples of `step` except for the last one.
+    """
     count = -(-count_examples(share) // batch_size)
     if count == len(share) and all(piece.is_whole for piece in share):
         return [(piece,) for piece in share]
@@ -115,7 +133,7 @@ def cut_into_batches(share: Pieces, batch_size: int, step: int) -> list[Pieces]:
 
 
 def _cut(pieces: Sequence[Piece], sizes: Sequence[int]) -> list[Pieces]:
-    """Return consecutive groups of these sizes. The last one may have fewer examples."""
+    """Split ranges of examples into consecutive groups of the given sizes. The last one may be smaller."""
     left = list(reversed(pieces))
     groups = []
     for size in sizes:

@@ -45,11 +45,12 @@ _OBSTACLES: Final[dict[Obstacle, tuple[str, str]]] = {
     ),
     "other-dataset": ("the script has switched its dataset", "train on one stream"),
 }
-"""For each reason why data shards cannot move, the cause and the remedy in a message."""
+"""For each reason why workers cannot take over each other's data shards, the cause and the suggested fix as
+users see them."""
 
 
 def set_up(state: State) -> None:
-    """Continue the data shards of a checkpoint, if it has any."""
+    """Restore the positions of a sharded stream's data shards, if the job's checkpoint has any."""
     if _is_in_checkpoint(state):
         create(state)
 
@@ -60,7 +61,7 @@ def _is_in_checkpoint(state: State) -> bool:
 
 
 def create(state: State) -> DataShardsState:
-    """Begin to track the data shards, from the checkpoint's positions if there are any."""
+    """Create and return the state that tracks a stream's data shards, from the checkpoint if it has any."""
     saved = state.origin.stream
     total = saved_total(saved) or _ranks(state)
     positions = ShardPositions.restored(saved, total, int(state.finished_at_start))
@@ -79,7 +80,11 @@ def _ranks(state: State) -> int:
 
 
 def obstacle(state: State) -> tuple[str, str] | None:
-    """Return why the job's data shards cannot move, and the remedy."""
+    """Return the cause and the suggested fix if workers cannot take over each other's data shards.
+
+    A data shard is one worker's part of a streamed dataset. Return None if they can, or if the job has no
+    sharded stream. An unusable `state_dict` is no obstacle while there are fewer ranks than data shards.
+    """
     shards = state.streams.shards
     if shards is None or shards.obstacle is None:
         return None
@@ -93,7 +98,10 @@ def obstacle(state: State) -> tuple[str, str] | None:
 
 
 def note_update(state: State) -> None:
-    """Advance the data shards whose mini-batches are in the current iteration's update, or were left out."""
+    """Advance a streamed dataset's shards past the mini-batches in the current iteration's update.
+
+    They also move past mini-batches that were discarded and will not be computed again.
+    """
     shards = state.streams.shards
     if shards is None:
         return
@@ -129,7 +137,10 @@ def before_iteration(state: State) -> None:
 
 
 def check(state: State) -> None:
-    """Adapt the data shards and their readers to the job's workers."""
+    """Reassign a sharded stream's data shards after workers have joined or left, or the job was scaled.
+
+    If the number of data shards no longer fits the workers, the stream is divided again.
+    """
     shards = state.streams.shards
     if shards is None or state.conclusion is not None:
         return
@@ -168,7 +179,11 @@ def _policy(state: State, shards: DataShardsState) -> Policy:
 
 
 def _divide_again(state: State, shards: DataShardsState, *, can_move: bool) -> None:
-    """Make one data shard for each rank. A running worker that cannot open another keeps its own."""
+    """Split the stream into a new number of data shards, one for each rank, after the job was scaled.
+
+    `can_move` says whether workers can open another data shard. If not, running workers keep the one that
+    they have.
+    """
     before = shards.positions.total
     total = _ranks(state)
     has_begun = any(shard.position or shard.tickets for shard in shards.positions.shards)
@@ -208,7 +223,11 @@ def _warn_of_division(state: State, before: int, total: int, *, workers_keep_sha
 
 
 def _wait_for_reader(state: State, shards: DataShardsState, *, is_needed: bool) -> None:
-    """Apply the quorum's deadline while the only data that is left waits for a lost worker."""
+    """Fail the job if it has waited too long for a lost worker that alone can read the remaining data.
+
+    `is_needed` means that data remains, and none of it is assigned to a live worker. The limit is
+    `belowQuorum.deadlineSeconds`.
+    """
     if not is_needed or obstacle(state) is None:
         shards.waiting_since = None
         return
@@ -221,7 +240,10 @@ def _wait_for_reader(state: State, shards: DataShardsState, *, is_needed: bool) 
 
 
 def describe_wait(state: State) -> str | None:
-    """Say for which worker the job waits at the end of its data, if it does."""
+    """Return a status message if the job waits for a lost worker that alone can read the remaining data.
+
+    Return None if it does not wait.
+    """
     shards = state.streams.shards
     if shards is None or shards.waiting_since is None:
         return None
@@ -238,7 +260,10 @@ def _describe_awaited(state: State, shards: DataShardsState) -> str:
 
 
 def _why_unbalanced(state: State, shards: DataShardsState) -> tuple[str, str] | None:
-    """Return why no data shard will be moved for balance, and the remedy."""
+    """Return the cause and the suggested fix if a slow worker's data shard cannot go to a faster one.
+
+    Return None if it can.
+    """
     if shards.obstacle is not None:
         return _OBSTACLES[shards.obstacle]
     if shards.is_exact is False and state.spec.training.epochs is not None:
@@ -250,7 +275,7 @@ def _why_unbalanced(state: State, shards: DataShardsState) -> tuple[str, str] | 
 
 
 def warn_at_end(state: State) -> None:
-    """Warn if a job that has reached its length has neglected a data shard."""
+    """At the end of training, warn if one data shard was trained on much less than the others."""
     if (shards := state.streams.shards) is not None and (trained := _trained(shards)):
         _warn_if_far_behind(state, shards, min(trained, key=trained.__getitem__))
 

@@ -13,34 +13,42 @@ from backupsync_aggregator.round.features.streams.stream_states import SavedShar
 
 @dataclass(slots=True)
 class ShardProgress:
-    """The progress of one data shard. A mini-batch is finished once it is in an update, or left out."""
+    """The progress of training in one data shard, a part of a streamed dataset.
+
+    A mini-batch is finished once it is in an update, or has been skipped for good.
+    """
 
     position: int = 0
-    """The first mini-batch that is not finished."""
+    """The number of the data shard's first mini-batch that is neither in an update nor skipped for good."""
     trained: int = 0
-    """The number of its mini-batches that are in an update."""
+    """How many of the data shard's mini-batches were trained on, without those that were left out."""
     finished: set[int] = field(default_factory=set)
-    """The finished mini-batches after `position`."""
+    """The numbers of the mini-batches that are already in an update or skipped for good, although an earlier
+    one (`position`) is not."""
     tickets: dict[int, int] = field(default_factory=dict)
-    """The ticket of each mini-batch that has been handed out, and is not finished."""
+    """For each of the data shard's mini-batches that is handed out but not finished, the job-wide index
+    (ticket) under which it was assigned."""
     end: int | None = None
-    """The number after its last mini-batch, once a worker has asked for that one."""
+    """The number after the data shard's last mini-batch; None until a worker has reached the end."""
     states: StateHistory = field(default_factory=StateHistory)
 
     @property
     def has_ended(self) -> bool:
-        """Whether it has made all its passes."""
+        """Whether all of the data shard's mini-batches are finished, in all epochs."""
         return self.end is not None and self.position >= self.end
 
     def next_number(self) -> int | None:
-        """Return the first mini-batch that has never been handed out, or None at the end."""
+        """Return the number of the data shard's first mini-batch that was never handed out.
+
+        Return None if the data shard has no more.
+        """
         number = self.position
         while number in self.finished or number in self.tickets:
             number += 1
         return number if self.end is None or number < self.end else None
 
     def finish(self, number: int) -> None:
-        """Note that a mini-batch is not to be read again."""
+        """Mark the data shard's mini-batch `number` as trained on or left out, and advance `position`."""
         self.finished.add(number)
         while self.position in self.finished:
             self.finished.remove(self.position)
@@ -48,23 +56,26 @@ class ShardProgress:
 
 
 class ShardPositions:
-    """The data shards of a job's stream, with the tickets that stand for their mini-batches.
+    """How far training has come in each data shard of a stream, and which mini-batches are handed out.
 
-    A ticket is bound to a mini-batch when it is first assigned. It keeps that mini-batch when it is requeued,
-    so the round's rules for late, lost and faulty mini-batches apply as to any other data. A checkpoint
-    stores only the positions: its unfinished tickets are bound again.
+    A ticket (a job-wide mini-batch index) is bound to one mini-batch of one data shard when it is first
+    assigned. It keeps that mini-batch when it is requeued, so the usual rules for late, lost and faulty
+    mini-batches apply. A checkpoint stores only the positions: its unfinished tickets are bound again.
     """
 
     def __init__(self, shards: list[ShardProgress]) -> None:
         self.shards = shards
         self.batch_of: dict[int, DataShardBatch] = {}
-        """The mini-batch of each bound ticket."""
+        """For each unfinished ticket (a job-wide mini-batch index), the data shard and the mini-batch in it
+        that the ticket stands for."""
 
     @classmethod
     def restored(cls, saved: SavedStream, total: int, finished_batches: int) -> Self:
-        """Continue from a checkpoint whose job has finished this many mini-batches in all data shards.
+        """Restore the positions of `total` data shards from a checkpoint.
 
-        Those that the checkpoint does not account for are divided evenly among the data shards that it lacks.
+        `finished_batches` is the number of mini-batches that the job has finished in all of them. If the
+        checkpoint lacks some data shards, the mini-batches that it does not account for are divided evenly
+        among those.
         """
         known = {index: shard for index, shard in saved.shards.items() if index < total}
         unaccounted = max(0, finished_batches - sum(shard.position for shard in known.values()))
@@ -77,31 +88,43 @@ class ShardPositions:
         return len(self.shards)
 
     def unfinished(self) -> list[int]:
-        """Return the indices of the data shards that have not made all their passes."""
+        """Return the indices of the data shards that still have mini-batches to train on."""
         return [index for index, shard in enumerate(self.shards) if not shard.has_ended]
 
     def available(self, index: int, requeued: Collection[int]) -> int | None:
-        """Return the data shard's first mini-batch that is requeued or new, if it has one."""
+        """Return the number of the next mini-batch to hand out of data shard `index`; None if it has none.
+
+        Mini-batches whose job-wide index is in `requeued` come before new ones.
+        """
         shard = self.shards[index]
         again = (number for number, ticket in shard.tickets.items() if ticket in requeued)
         return min(again, default=shard.next_number())
 
     def bind(self, ticket: int, index: int, number: int) -> DataShardBatch:
-        """Make a ticket stand for a mini-batch, and return that."""
+        """Make the job-wide index `ticket` stand for mini-batch `number` of data shard `index`.
+
+        Returns that data shard and `number`.
+        """
         self._unbind(ticket)
         self.shards[index].tickets[number] = ticket
         self.batch_of[ticket] = DataShardBatch(DataShard(index, self.total), number)
         return self.batch_of[ticket]
 
     def end_at(self, index: int, number: int) -> None:
-        """Note that a data shard lacks this mini-batch and all later ones, which frees their tickets."""
+        """Note that data shard `index` ends before its mini-batch `number`.
+
+        Job-wide mini-batch indices that were given to that one or to later ones become free for other data.
+        """
         shard = self.shards[index]
         shard.end = number
         for ticket in [ticket for later, ticket in shard.tickets.items() if later >= number]:
             self._unbind(ticket)
 
     def continue_at(self, index: int, number: int) -> None:
-        """Follow a worker that counts its own mini-batches, and is at another one than was expected."""
+        """Move data shard `index` to mini-batch `number`, where its worker has reported that it really is.
+
+        This is for a worker of an older version, which chooses its mini-batches itself.
+        """
         shard = self.shards[index]
         for ticket in list(shard.tickets.values()):
             self._unbind(ticket)
@@ -109,7 +132,11 @@ class ShardPositions:
         shard.finished.clear()
 
     def note_update(self, applied: Collection[int], unfinished: Collection[int]) -> None:
-        """Finish the mini-batches of the `applied` tickets, and of all others that are not `unfinished`."""
+        """Advance the data shards after an update, past the mini-batches that were applied or skipped.
+
+        Both arguments are tickets (job-wide mini-batch indices). An assigned one that is in neither was
+        skipped for good.
+        """
         for ticket, ((index, _), number) in list(self.batch_of.items()):
             if ticket in applied or ticket not in unfinished:
                 self._unbind(ticket)
@@ -117,7 +144,11 @@ class ShardPositions:
                 self.shards[index].trained += ticket in applied
 
     def divide_again(self, total: int, *, keeps_positions: bool) -> None:
-        """Change the number of data shards. A new one begins as far in as the old ones were on average."""
+        """Change the number of data shards into which the stream is split to `total`.
+
+        With `keeps_positions`, the existing data shards keep their positions. Every other one starts at an
+        estimate: the sum of the old positions, divided by `total`.
+        """
         estimate = sum(shard.position for shard in self.shards) // total
         kept = self.shards[:total] if keeps_positions else []
         bound = self.batch_of
@@ -128,7 +159,11 @@ class ShardPositions:
                 self.bind(ticket, index, number)
 
     def saved(self, unfinished: Collection[int]) -> dict[int, SavedShard]:
-        """Return the data shards for a checkpoint, whose job assigns the `unfinished` tickets again."""
+        """Return each data shard's position and state for a checkpoint, by its index.
+
+        The mini-batches whose job-wide indices are in `unfinished` count as not read, so a resumed job
+        assigns them again.
+        """
         return dict(enumerate(self._saved(unfinished)))
 
     def _saved(self, unfinished: Collection[int]) -> Iterator[SavedShard]:
@@ -155,13 +190,16 @@ class _Batching(Struct):
 
 
 class _Snapshot(Struct):
-    """The part of a worker's state that says into how many data shards it had divided the stream."""
+    """The part of a stream's saved state that says into how many data shards the stream was divided."""
 
     batching: _Batching
 
 
 def saved_total(saved: SavedStream) -> int | None:
-    """Return the number of data shards in a checkpoint. An older one has it only in the workers' states."""
+    """Return into how many data shards a checkpoint's stream was split; None if that is unknown.
+
+    An older checkpoint has the number only inside the stream states that workers have sent.
+    """
     if saved.total is not None:
         return saved.total
     totals = set()

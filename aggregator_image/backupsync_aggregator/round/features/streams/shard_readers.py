@@ -11,59 +11,84 @@ from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 ABSENCE_SECONDS: Final = 60.0
-"""How long a data shard waits for a reader that is lost, evaluates or catches up, while the others train on.
-A process restarts and a pod is replaced within about that time, which saves two handovers."""
+"""How long a data shard (one worker's part of a stream) waits at most for its lost worker before another
+takes it over. A worker that is lost, evaluating or skipping ahead also does not count as slow for this long.
+A process restarts and a pod is replaced within about that time, which saves moving the data shard to another
+worker and back."""
 BEHIND_DEVIATIONS: Final = 3.0
-"""A data shard is behind if it lacks this many square roots of the mean number of mini-batches. Among equal
-workers, chance decides who is late, and its standard deviation is at most 0.7 of that square root."""
+"""A data shard counts as behind if its number of trained mini-batches is below the mean of all data shards by
+more than this many square roots of that mean. Among equal workers, chance decides who is late, and its
+standard deviation is at most 0.7 of that square root."""
 FAR_BEHIND_SHARE: Final = 0.75
-"""Below this share of the mean, a data shard is worth a warning."""
+"""One of two conditions for warning that a data shard (one worker's part of a stream) is neglected: its
+number of trained mini-batches must be below this fraction of the mean over the unfinished data shards. The
+other is that the gap is too large for chance, as `WARNING_DEVIATIONS` defines."""
 WARNING_DEVIATIONS: Final = 2.0
-"""A warning needs less evidence than a handover, so that a job that ends before its next one gets it."""
+"""One of two conditions for warning that a data shard (one worker's part of a stream) is neglected: its
+number of trained mini-batches must be below the mean by more than this many square roots of the mean.
+`FAR_BEHIND_SHARE` is the other. The value is less than `BEHIND_DEVIATIONS`, at which the data shard may go to
+a faster worker, so that a job that ends before then still gets the warning."""
 INEXACT_LAG_EXAMPLES: Final = 24_000
-"""An inexact data shard moves for balance only if it lacks this many examples. Exchanges are then so rare
-that shuffle buffers of 1,000 examples cost less than 1 % of the data."""
+"""How many examples a data shard must at least be behind the mean of all data shards before it may go to a
+faster worker, if its saved state cannot be restored exactly. Such swaps are then so rare that losing shuffle
+buffers of 1,000 examples costs less than 1 % of the data."""
 SEEK_PAUSE_FACTOR: Final = 25.0
-"""The next exchange waits this many times as long as the last one took, so seeks cost at most 4 %."""
+"""After two workers have swapped data shards, the next swap waits this many times as long as it took to seek
+to the new position. Seeks thus cost at most 4 % of the time."""
 
 Trained = Mapping[int, int]
-"""The number of applied mini-batches of each data shard that has not ended, by its index."""
+"""How many mini-batches the job has trained on from each data shard (one worker's part of a stream), by the
+data shard's index. Data shards that have been read to their end are left out."""
 
 
 class Policy(NamedTuple):
-    """What is known about the cost of a handover, and whether the job may pay it only for balance."""
+    """The facts that decide whether a stream's data shard may move to another worker.
+
+    A move can lose examples, such as those in a shuffle buffer.
+    """
 
     is_exact: bool | None
-    """Whether a restored data shard continues with the same examples; None until a worker has tried."""
+    """Whether a data shard continues with exactly the same examples after its saved state is loaded; None
+    until a worker has tried."""
     needs_every_example: bool
     batch_size: int
 
     @property
     def allows_balancing(self) -> bool:
-        """Whether a data shard may move although its reader could go on."""
+        """Whether a data shard may move between two working ranks just to even out how many each reads.
+
+        It may if the move is known to lose no examples, or the job does not need every example.
+        """
         return self.is_exact is True or not self.needs_every_example
 
 
 class Exchange(NamedTuple):
-    """Two data shards whose readers should change places."""
+    """A swap of two data shards between their workers: one has fallen behind, and the other is ahead."""
 
     behind: int
     ahead: int
 
 
 class ShardReaders:
-    """The reader of each data shard. The round calls it between events, and sends tickets accordingly."""
+    """Decides which rank reads each data shard of a streamed dataset.
+
+    A data shard's mini-batches are assigned only to that rank, its reader.
+    """
 
     def __init__(self, total: int) -> None:
         self.rank_of = list(range(total))
-        """The reader of each data shard, which may be absent."""
+        """The rank that reads each data shard, by the data shard's index. That rank's worker may be absent at
+        the moment."""
         self._absent_since: dict[int, float] = {}
-        """The readers that cannot train at the moment."""
+        """For each rank that has a data shard but cannot train at the moment, the time since which that is
+        so."""
         self._recent: list[float] = [0.0] * total
-        """The mini-batches that each data shard has gained since the last handover of any. They show the
-        speed of its present reader, which its overall lag does not."""
+        """For each data shard, how many of its mini-batches were trained on since any data shard last moved
+        to another worker. This shows the speed of its present worker, which the total since the job's start
+        does not."""
         self._seeking: tuple[int, float] | None = None
-        """The data shard that was last moved for balance and when, until its new reader is in position."""
+        """The index of the data shard that last went to a faster worker, and the time of that move. None once
+        that worker has loaded its first mini-batch from it, or the data shard has moved again."""
         self._next_exchange_at = 0.0
 
     def shards_of(self, rank: int) -> list[int]:
@@ -71,26 +96,40 @@ class ShardReaders:
         return [index for index, reader in enumerate(self.rank_of) if reader == rank]
 
     def note_training(self, ranks: Collection[int], now: float) -> None:
-        """Note which ranks can train: they are live, and neither evaluate nor catch up."""
+        """Note the `ranks` that can train, and start timing the absence of the others that have a data shard.
+
+        A rank can train if its worker is connected, and neither evaluates nor seeks to a position in its
+        stream.
+        """
         absent = set(self.rank_of).difference(ranks)
         self._absent_since = {rank: self._absent_since.get(rank, now) for rank in absent}
 
     def note_update(self, applied: Mapping[int, int], now: float) -> None:
-        """Count the mini-batches of each data shard in an update. A short absence counts as average speed."""
+        """Count the mini-batches of one parameter update, to measure the workers' speeds.
+
+        `applied` has their number for each data shard (one worker's part of a stream), by its index. A worker
+        that is only briefly absent counts as having the average speed.
+        """
         average = sum(applied.values()) / len(self.rank_of)
         for index, rank in enumerate(self.rank_of):
             is_excused = rank in self._absent_since and not self._is_overdue(rank, now)
             self._recent[index] += max(applied.get(index, 0), average if is_excused else 0)
 
     def note_position_found(self, index: int, at: float) -> None:
-        """Note when a data shard's new reader had its first mini-batch."""
+        """Note when a worker that took over a data shard had loaded its first mini-batch from it.
+
+        The longer that took, the later the next swap of data shards is allowed.
+        """
         if self._seeking is not None and self._seeking[0] == index:
             _, moved_at = self._seeking
             self._next_exchange_at = at + SEEK_PAUSE_FACTOR * (at - moved_at)
             self._seeking = None
 
     def return_to_own_ranks(self) -> None:
-        """Give each data shard to the rank with its index, since the workers can read no other."""
+        """Give data shard i back to rank i, for every i.
+
+        This is for when data shards cannot change workers.
+        """
         for index in range(len(self.rank_of)):
             self._move(index, index)
 
@@ -104,9 +143,12 @@ class ShardReaders:
         *,
         at_once: bool,
     ) -> None:
-        """Give the data shards of absent ranks to live ones, and even out how many each reads.
+        """Give the data shards of lost ranks to `live` ones, and even out how many each rank reads.
 
-        The job has `ranks` ranks. Unless `at_once`, a lost rank's data shard waits for the replacement.
+        `trained` counts the trained mini-batches of each unfinished data shard, `ranks` is the job's number
+        of ranks, and `policy` limits the moves that only even out the load. Unless `at_once`, a lost rank's
+        data shard first waits up to `ABSENCE_SECONDS` for that rank's replacement, provided that every live
+        rank has something to read.
         """
         if not live:
             return
@@ -123,16 +165,22 @@ class ShardReaders:
         self._even_out(trained, load, policy)
 
     def _least_loaded(self, index: int, load: Mapping[int, int], trained: Trained) -> int:
-        """Prefer the data shard's own rank, then one that can train now, then one whose data is ahead."""
+        """Return the live rank that should take over data shard `index`: one with the fewest data shards.
+
+        `load` has their number for each live rank. Among equals, prefer the rank equal to `index`, then one
+        that can train now, and then the one whose own data shard has the most mini-batches in `trained`.
+        """
         lead = {self.rank_of[other]: count for other, count in trained.items()}
         return min(
             load, key=lambda rank: (load[rank], rank != index, rank in self._absent_since, -lead.get(rank, 0))
         )
 
     def _even_out(self, trained: Trained, load: Counter[int], policy: Policy) -> None:
-        """Move data shards from the ranks that have most to those that have fewest.
+        """Move unfinished data shards from the ranks that have most to those that have fewest.
 
-        A rank that has returned needs one. Any further move only serves the balance.
+        `trained` counts the trained mini-batches of each such data shard. `load`, their number per live rank,
+        is updated. A rank without any data shard, such as one that has just returned, gets one if another has
+        several. Further moves are made only if `policy` allows moves that merely even out the load.
         """
         for taker in sorted(load, key=load.__getitem__):
             while (giver := max(load, key=load.__getitem__)) != taker and load[giver] - load[taker] > 1:
@@ -145,15 +193,22 @@ class ShardReaders:
                 load[taker] += 1
 
     def slow_shard(self, trained: Trained) -> int | None:
-        """Return the data shard that is furthest behind, among those that keep falling back."""
+        """Return the index of the least trained data shard among those whose worker is too slow, or None.
+
+        `trained` counts the trained mini-batches of each unfinished data shard. One qualifies if it lags
+        behind the others both in that total and since data shards last changed workers.
+        """
         recent = {index: self._recent[index] for index in trained}
         behind = set(_behind(trained)) & set(_behind(recent))
         return min(sorted(behind), key=trained.__getitem__, default=None)
 
     def due_exchange(self, trained: Trained, policy: Policy, now: float) -> Exchange | None:
-        """Return the exchange that would help the balance now, if it is worth its handovers.
+        """Return two data shards whose workers should swap them now, or None if no swap is worth its cost.
 
-        The slow reader gets the data shard that is furthest ahead, so it still serves as a backup worker.
+        A fast worker gets the data shard that is furthest behind. The slow worker gets the one that is
+        furthest ahead, so it still serves as a backup worker. `trained` counts the trained mini-batches of
+        each unfinished data shard, and `policy` says whether a swap loses examples and whether the job allows
+        that.
         """
         behind = self.slow_shard(trained)
         if behind is None or self._seeking is not None or now < self._next_exchange_at:
@@ -173,7 +228,7 @@ class ShardReaders:
         return None if ahead is None or trained[ahead] <= trained[behind] else Exchange(behind, ahead)
 
     def exchange(self, shards: Exchange, now: float) -> None:
-        """Let the readers of two data shards change places."""
+        """Swap two data shards between the ranks that read them."""
         slow_rank = self.rank_of[shards.behind]
         self._move(shards.behind, self.rank_of[shards.ahead])
         self._move(shards.ahead, slow_rank)
@@ -199,7 +254,10 @@ def is_far_behind(trained: Trained, index: int) -> bool:
 
 
 def _behind(batches: Mapping[int, float], deviations: float = BEHIND_DEVIATIONS) -> list[int]:
-    """Return the data shards that lack more mini-batches than chance explains."""
+    """Return the data shards whose count of mini-batches is further below the mean than chance explains.
+
+    The gap must exceed `deviations` times the square root of the mean.
+    """
     mean = _mean(batches)
     return [index for index, count in batches.items() if mean - count > deviations * math.sqrt(mean)]
 

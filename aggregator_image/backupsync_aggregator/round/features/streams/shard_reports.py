@@ -20,7 +20,10 @@ def _reported(state: State) -> DataShardsState | None:
 
 
 def on_ready(state: State, worker: WorkerState, event: events.MemberReady) -> None:
-    """Learn whether the stream is sharded, and whether the worker can read the data shards of others."""
+    """Note from a worker's report whether the streamed dataset is split into data shards.
+
+    If so, also note whether this worker can take over the data shard of another.
+    """
     if event.is_implied:
         return
     if not event.reads_own_shard:
@@ -43,7 +46,10 @@ def on_ready(state: State, worker: WorkerState, event: events.MemberReady) -> No
 
 
 def _forget_data_shards(state: State) -> None:
-    """Continue a checkpoint that has data shards with a program that has none."""
+    """Stop tracking data shards (parts of a stream), as a resumed job's dataset no longer has `shard()`.
+
+    If the job has already read data, warn that examples will be repeated or lost.
+    """
     state.streams.shards = None
     if state.finished_at_start:
         fact = (
@@ -99,7 +105,11 @@ def on_shard_read(state: State, event: events.ShardRead) -> None:
 
 
 def on_restored(state: State, event: events.ShardRestored) -> None:
-    """Learn whether the data shards are restored exactly, and record a handover that was not."""
+    """Note whether a worker that loaded a data shard's saved state continued with the same examples.
+
+    A data shard is the part of a streamed dataset that one worker reads. If the examples differ, and the
+    worker had taken it over from another one, record that in the trace.
+    """
     worker = state.roster.get(event.member)
     shards = state.streams.shards
     if worker is None or shards is None:
@@ -114,7 +124,11 @@ def on_restored(state: State, event: events.ShardRestored) -> None:
 
 
 def on_commit(state: State, worker: WorkerState, assignment: Assignment, commit: Commit) -> None:
-    """Note that the worker has found its place in the data shards of a gradient, even a late one."""
+    """Note that a worker which has sent a gradient is already iterating over that gradient's data shards.
+
+    It then needs no saved state to continue these parts of the streamed dataset. A late gradient shows that
+    too.
+    """
     shards = state.streams.shards
     if shards is None:
         return
@@ -125,7 +139,7 @@ def on_commit(state: State, worker: WorkerState, assignment: Assignment, commit:
 
 
 def on_exhausted(state: State, worker: WorkerState, assignment: Assignment) -> None:
-    """Note the end of the data shard in which a worker has found no mini-batch for its ticket."""
+    """Record where a data shard ends, after its worker has found no data for the assigned mini-batch."""
     shards = state.streams.shards
     assert shards is not None
     ((shard, number),) = assignment.data_shards
@@ -138,7 +152,10 @@ def on_exhausted(state: State, worker: WorkerState, assignment: Assignment) -> N
 
 
 def forget(state: State, worker: WorkerState) -> None:
-    """Forget what a worker that leaves has open and has reported, since its next process may differ."""
+    """Forget which parts of a stream a leaving worker was reading, and whether it could take over others.
+
+    Its next process may differ in both.
+    """
     if (shards := state.streams.shards) is not None:
         shards.opened.pop(worker.member, None)
         shards.obstacles.pop(worker.member, None)

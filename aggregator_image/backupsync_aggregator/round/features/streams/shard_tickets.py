@@ -13,9 +13,10 @@ from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerS
 
 
 def take_tickets(state: State, ranks: Collection[int], count: int, held: Iterable[int] = ()) -> list[int]:
-    """Take up to `count` tickets that these ranks can read, in addition to those that are `held` for them.
+    """Hand out up to `count` mini-batches from the data shards of these ranks, and return their indices.
 
-    The ranks get equally many, and each reads the data shard that it has trained on least.
+    The ranks get equally many, counting the mini-batches in `held`, which they already have. A rank with
+    several data shards reads the one that has been trained on least.
     """
     shards = state.streams.shards
     assert shards is not None
@@ -44,19 +45,25 @@ def take_tickets(state: State, ranks: Collection[int], count: int, held: Iterabl
 
 
 def _handed_out(positions: ShardPositions, index: int, requeued: Collection[int] = ()) -> int:
-    """Count a data shard's mini-batches that are in an update, or on their way into one."""
+    """Count the mini-batches of data shard `index` that were trained on or are assigned to a worker.
+
+    Those in `requeued`, which wait to be assigned again, do not count.
+    """
     shard = positions.shards[index]
     return shard.trained + sum(ticket not in requeued for ticket in shard.tickets.values())
 
 
 def next_ticket(state: State, worker: WorkerState) -> int | None:
-    """Return the ticket that the worker computes now, if one of its data shards has a mini-batch."""
+    """Hand out the next mini-batch of the worker's data shards; return its index, or None if none is left."""
     state.release_reserved(worker)  # a ticket that it has asked to repeat
     return next(iter(take_tickets(state, (worker.member.rank,), 1)), None)
 
 
 def reader_of(state: State, ticket: int) -> int | None:
-    """Return the rank that can read a ticket's mini-batch; None if the ticket stands for none."""
+    """Return the rank that reads the data shard of mini-batch `ticket`.
+
+    Returns None if no data shard has been chosen for that index, which happens when it is handed out.
+    """
     shards = state.streams.shards
     assert shards is not None
     batch = shards.positions.batch_of.get(ticket)
@@ -64,7 +71,10 @@ def reader_of(state: State, ticket: int) -> int | None:
 
 
 def has_data(state: State, rank: int | None = None) -> bool:
-    """Whether a mini-batch can be handed out from a data shard of this rank, or from any."""
+    """Whether a sharded stream has a mini-batch to hand out in the data shards that `rank` reads.
+
+    If `rank` is None, all data shards count.
+    """
     shards = state.streams.shards
     assert shards is not None
     requeued = set(state.tickets.returned)
@@ -73,7 +83,12 @@ def has_data(state: State, rank: int | None = None) -> bool:
 
 
 def describe_reads(state: State, worker: WorkerState, assignment: Assignment) -> DataShardReads | None:
-    """Return what the worker reads for an assignment, and record each data shard that it takes over."""
+    """Return which mini-batches of which data shards a worker must read for an assignment.
+
+    The result includes any saved `state_dict` of the stream from which the worker must continue, and is None
+    unless the stream is sharded. A data shard that the worker takes over from another is recorded in the
+    trace.
+    """
     shards = state.streams.shards
     if shards is None:
         return None
@@ -100,7 +115,7 @@ def describe_reads(state: State, worker: WorkerState, assignment: Assignment) ->
 
 
 def _following(positions: ShardPositions, indices: list[int]) -> DataShardBatch | None:
-    """Predict which mini-batch of these data shards is handed out next."""
+    """Predict which mini-batch of these data shards is handed out next; None if they have no new one."""
     for index in sorted(indices, key=lambda index: _handed_out(positions, index)):
         if (number := positions.shards[index].next_number()) is not None:
             return DataShardBatch(DataShard(index, positions.total), number)
@@ -124,7 +139,11 @@ def _record_handover(state: State, shards: DataShardsState, worker: WorkerState,
 
 
 def start_for_older_worker(state: State, assignment: Assignment) -> StreamStart | None:
-    """Return where a worker that counts its own mini-batches continues its data shard."""
+    """Return the stream's saved `state_dict` and the mini-batch at which a worker continues its data shard.
+
+    Returns None if no usable state was saved. A worker of an older version needs this, because it counts its
+    mini-batches itself.
+    """
     shards = state.streams.shards
     assert shards is not None
     shard, number = assignment.data_shards[0]

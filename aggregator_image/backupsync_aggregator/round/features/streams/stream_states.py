@@ -4,12 +4,13 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 MAX_WAITING_STATES: Final = 8
-"""The most states that are kept until every mini-batch before them is finished. Later ones are ignored."""
+"""The most `state_dict`s of a stream that are kept although they lie beyond an unfinished mini-batch, and so
+cannot be used yet. Later ones are ignored."""
 
 
 @dataclass(frozen=True, slots=True)
 class SavedState:
-    """A stream's state, from which mini-batch `first` and all later ones can be read."""
+    """A streamed dataset's serialized `state_dict`, from which mini-batch `first` and later can be read."""
 
     first: int
     data: bytes
@@ -17,51 +18,64 @@ class SavedState:
 
 @dataclass(frozen=True, slots=True)
 class SavedShard:
-    """What a checkpoint holds of one data shard."""
+    """A checkpoint's record of how far one data shard (a part of a streamed dataset) has been trained on."""
 
     position: int
-    """The first mini-batch that is neither in an update nor left out."""
+    """The number of the first mini-batch that is still to be trained on in this shard of a streamed dataset.
+    All earlier ones are in an update, or were given up."""
     state: SavedState | None
-    """A state before `position`."""
+    """The latest `state_dict` of this shard of a streamed dataset from which its first unfinished mini-batch
+    (`position`) can be read; None if no worker has sent one."""
     finished: tuple[int, ...] = ()
-    """The later mini-batches that are in an update or left out."""
+    """The numbers of the mini-batches in this shard of a streamed dataset that are already in an update or
+    were given up, although they come after its first unfinished one (`position`)."""
     trained: int | None = None
-    """The number of its mini-batches that are in an update. Older checkpoints lack it."""
+    """How many mini-batches from this shard of a streamed dataset have been part of an update. It is None in
+    older checkpoints."""
 
 
 @dataclass(frozen=True, slots=True)
 class SavedStream:
-    """What a checkpoint holds of a stream."""
+    """What a checkpoint holds in order to continue a streamed dataset: its saved states and positions."""
 
     shared: SavedState | None = None
     shards: dict[int, SavedShard] = field(default_factory=dict)
-    """The data shards by index. Older checkpoints have only those for which a worker has sent a state."""
+    """The progress in each part (shard) of the streamed dataset, by index. Older checkpoints have only the
+    parts for which a worker has sent a `state_dict`."""
     total: int | None = None
-    """The number of data shards; None if all workers share the stream, and in older checkpoints."""
+    """The number of parts (shards) into which the streamed dataset is split; None if all workers share the
+    stream, and in older checkpoints."""
     is_exact: bool | None = None
-    """Whether a restored data shard continues with the same examples; None until a worker has tried."""
+    """Whether a shard of the streamed dataset continues with exactly the same examples after its saved
+    `state_dict` is loaded; None until a worker has tried."""
 
 
 class StreamStart(NamedTuple):
-    """Where a worker that has joined continues."""
+    """The saved state from which a worker that has just joined continues reading a streamed dataset."""
 
     state: bytes
     shard_position: int | None = None
 
 
 class StateHistory:
-    """A stream's latest state before a position that only rises, and the states after that position."""
+    """The saved `state_dict`s of a streamed dataset that are still useful for continuing it.
+
+    It keeps the latest one before the first unfinished mini-batch, and a few after that mini-batch.
+    """
 
     def __init__(self, saved: SavedState | None = None) -> None:
         self._states = [] if saved is None else [saved]
 
     def before(self, position: int) -> SavedState | None:
-        """Return the latest state from which mini-batch `position` can be read."""
+        """Return the stream's latest saved state from which mini-batch `position` can be read, or None."""
         usable = (state for state in self._states if state.first <= position)
         return max(usable, key=lambda state: state.first, default=None)
 
     def add(self, new: SavedState, position: int) -> None:
-        """Keep a state. `position` is the first mini-batch that may still have to be read."""
+        """Store a stream's `state_dict`, and discard those that are no longer useful.
+
+        `position` is the first mini-batch that may still have to be read.
+        """
         self._states = [new, *(state for state in self._states if state.first != new.first)]
         latest = self.before(position)
         waiting = [state for state in self._states if state.first > position]

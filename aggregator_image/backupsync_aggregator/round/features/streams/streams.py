@@ -11,7 +11,7 @@ from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerS
 
 
 def on_state(state: State, event: events.StreamStateTaken) -> None:
-    """Keep a state for later workers and for checkpoints."""
+    """Store a stream's `state_dict` that a worker has sent, for workers that join later and checkpoints."""
     if state.roster.get(event.member) is None:
         return
     if event.is_shard:
@@ -21,13 +21,16 @@ def on_state(state: State, event: events.StreamStateTaken) -> None:
 
 
 def _first_unfinished(state: State) -> int:
-    """Return the lowest ticket that this aggregator, or one that resumes from it, may still assign."""
+    """Return the lowest mini-batch index that may still be assigned, even after the job resumes."""
     given_up = chain.from_iterable(state.current.given_up)
     return min((state.tickets.next, *state.unfinished_tickets(), *given_up))
 
 
 def saved(state: State, given_up: GivenUp) -> SavedStream:
-    """Return what a checkpoint holds of the stream. A job that resumes tries the `given_up` tickets again."""
+    """Return the states and positions of a streamed dataset for a checkpoint.
+
+    `given_up` has the mini-batches that were left out since the last update, which a resumed job tries again.
+    """
     shards = state.streams.shards
     if shards is None:
         return SavedStream(state.streams.shared.before(_first_unfinished(state)))
@@ -36,7 +39,10 @@ def saved(state: State, given_up: GivenUp) -> SavedStream:
 
 
 def start_for(state: State, worker: WorkerState, assignment: Assignment) -> StreamStart | None:
-    """Return where a worker continues the stream, until it has computed a gradient since it joined."""
+    """Return the saved state from which a newly joined worker should continue a streamed dataset.
+
+    Return None if there is no such state, or the worker has already sent a gradient since it joined.
+    """
     if not state.batching.streamed or worker.has_computed:
         return None
     if assignment.data_shards:
@@ -46,7 +52,7 @@ def start_for(state: State, worker: WorkerState, assignment: Assignment) -> Stre
 
 
 def on_catching_up(state: State, event: events.CatchingUp) -> None:
-    """Note how far a worker has read on the way to its ticket."""
+    """Note how far a worker has skipped ahead in a streamed dataset towards its assigned mini-batch."""
     worker = state.roster.get(event.member)
     if worker is None or worker.assignment is None:
         return
@@ -59,7 +65,7 @@ def on_catching_up(state: State, event: events.CatchingUp) -> None:
 
 
 def end_catching_up(state: State, member: events.MemberId) -> None:
-    """Note that a worker has answered its ticket, or has left."""
+    """Note that a worker no longer skips ahead in a streamed dataset: its step has ended, or it left."""
     if state.streams.catching_up.pop(member, None) is not None:
         state.needs_check = True
         state.needs_assignment = True
