@@ -28,7 +28,11 @@ def _register(module: "ModuleType") -> None:
 
 
 def install() -> None:
-    """Register the strategy once Lightning is imported, and begin any observation once torch is."""
+    """Register `strategy="backupsync"` with Lightning, once that is imported.
+
+    If `BACKUPSYNC_OBSERVE` is set, this also arranges to measure the script's training once torch is
+    imported.
+    """
     for name in _REGISTRIES:
         after_import(name, _register)
     if "BACKUPSYNC_OBSERVE" in os.environ:

@@ -12,7 +12,10 @@ _callbacks: "dict[str, list[Callable[[ModuleType], None]]]" = {}
 
 
 class _CallingFinder:
-    """Lets the other finders find a module, and calls its callbacks after it is imported."""
+    """An import hook that runs a module's `after_import` callbacks once the module has been executed.
+
+    It leaves finding the module to the other finders.
+    """
 
     def find_spec(
         self, name: str, path: "Sequence[str] | None" = None, target: "ModuleType | None" = None
@@ -39,7 +42,7 @@ class _CallingFinder:
 
 
 def after_import(name: str, callback: "Callable[[ModuleType], None]") -> None:
-    """Call `callback` with a module now if it has been imported, and otherwise when it is."""
+    """Call `callback` with the module `name`: now if it has been imported, and otherwise once it is."""
     if not _callbacks:
         sys.meta_path.append(_CallingFinder())
     # A finder that was put first since the last call might not ask the others.

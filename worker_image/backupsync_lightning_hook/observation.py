@@ -17,7 +17,8 @@ OBSERVE_VARIABLE = "BACKUPSYNC_OBSERVE"
 PYTHON_VERSIONS = ((3, 11), (3, 12), (3, 13), (3, 14))
 MINIMUM_TORCH = (2, 6)
 _LAUNCH_VARIABLE = "BACKUPSYNC_OBSERVED_LAUNCH"
-"""A rank sets it for its children, which inherit its rank, but are no ranks unless a launcher starts them."""
+"""The environment variable in which a rank that BackupSync measures records its torchrun or srun launch. Its
+child processes inherit `RANK`, and tell from this that they are not ranks themselves."""
 _LAUNCHERS = (
     "torchrun",
     "torch.distributed.run",
@@ -33,7 +34,11 @@ _RANK_VARIABLES = ("RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
 
 
 def observe_after_import() -> None:
-    """Wait for torch, unless this process cannot be a rank."""
+    """Arrange for BackupSync to measure this process's training, once the script imports torch.
+
+    That applies only to a process that a launcher has started as a rank. Any other gets a warning if it later
+    trains as a rank without being measured.
+    """
     has_rank = any(name in os.environ for name in _RANK_VARIABLES)
     is_child = os.environ.get(_LAUNCH_VARIABLE) == _launch()
     if has_rank and not is_child and not _starts_other_processes():
@@ -41,12 +46,15 @@ def observe_after_import() -> None:
 
 
 def _launch() -> str:
-    """Return a text that changes when torchrun or srun starts a process."""
+    """Return an ID of the torchrun run or srun step that this process belongs to, from its environment."""
     return "/".join(os.environ.get(name, "") for name in ("TORCHELASTIC_RUN_ID", "SLURM_STEP_ID"))
 
 
 def _starts_other_processes() -> bool:
-    """Whether this is a launcher, or a process of multiprocessing, which has no parent_process() yet."""
+    """Whether this process is a launcher such as torchrun, or was spawned by `multiprocessing`.
+
+    It goes by the command line, because `parent_process()` is not set this early.
+    """
     arguments = getattr(sys, "argv", [""])
     command = getattr(sys, "orig_argv", arguments)[-len(arguments) :]  # it names the module after -m
     program = command[0] if command else ""
@@ -54,7 +62,10 @@ def _starts_other_processes() -> bool:
 
 
 def _belongs_to_our_job() -> bool:
-    """The operator and `backupsync run` choose the mode of their own processes."""
+    """Whether this process is BackupSync's client or aggregator, or a worker of a BackupSync job.
+
+    Such a process ignores `BACKUPSYNC_OBSERVE`, because its job decides how it runs.
+    """
     is_ours = "backupsync_client" in sys.modules or "backupsync_aggregator" in sys.modules
     return is_ours or "BACKUPSYNC_WORKER" in os.environ
 
@@ -81,7 +92,10 @@ def _observe(torch: "ModuleType") -> None:
 
 
 def _setup_problem(value: str, torch_version: str) -> str:
-    """Return why BackupSync must not even be imported, or ""."""
+    """Return why BackupSync cannot measure this process, without importing it; "" if nothing is wrong.
+
+    This checks the `value` of `BACKUPSYNC_OBSERVE`, and the versions of Python and torch.
+    """
     if value not in ("1", "true"):
         return f"{OBSERVE_VARIABLE} is {value!r}; set it to 1 or 0"
     if sys.version_info[:2] not in PYTHON_VERSIONS:

@@ -15,14 +15,18 @@ from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.runtime.stacks import read_stacks
 
 BLOCKED_SECONDS = 10.0
-"""A thread from the training loop that is blocked this long is assumed to be idle, like a prefetcher."""
+"""How long a thread that the script left running after training may stay blocked before the worker exits
+without it. This applies only to threads that already ran during training, such as a prefetcher."""
 _POLL_SECONDS: Final = 0.1
 
 _log = logging.getLogger(__name__)
 
 
 def report_thread_errors(succeeded: Callable[[], bool]) -> None:
-    """Warn about exceptions in threads after training has succeeded; Python only prints them."""
+    """Install a hook that reports exceptions in threads as job warnings; Python only prints them.
+
+    It warns only if `succeeded()` is true at the time, which means that training has ended successfully.
+    """
     original = threading.excepthook
 
     def hook(failure: threading.ExceptHookArgs) -> None:
@@ -40,8 +44,9 @@ def report_thread_errors(succeeded: Callable[[], bool]) -> None:
 def finish_background_work(spec: JobSpec, training_threads: Collection[threading.Thread]) -> None:
     """Wait for executors, threads and `atexit` functions, as the interpreter would at exit.
 
-    Unless `runPolicy.afterLoopSeconds` is set, the process warns and exits after `wire.stallSeconds`.
-    `training_threads` are the threads that were already running during the loop.
+    If that takes longer than `wire.stallSeconds`, the process warns and exits, unless
+    `runPolicy.afterLoopSeconds` is set. `training_threads` already ran during the training loop, and are
+    given up on sooner if they are blocked.
     """
     seconds = spec.aggregation.wire.stall_seconds
     limit = threading.Timer(seconds, _give_up, (seconds,))
@@ -62,7 +67,11 @@ def finish_background_work(spec: JobSpec, training_threads: Collection[threading
 
 
 def _join_threads(training_threads: Collection[threading.Thread]) -> list[threading.Thread]:
-    """Wait until the threads have ended, or only blocked `training_threads` are left; return those."""
+    """Wait for the script's non-daemon threads to end, and return those that were given up on.
+
+    The wait ends early once all remaining threads are among `training_threads`, which already ran during
+    training, and have been blocked for `BLOCKED_SECONDS`.
+    """
     blocked_for = 0.0
     main = threading.current_thread()
     while True:

@@ -25,19 +25,22 @@ from typing import NoReturn
 from urllib.parse import unquote, urlsplit
 
 PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14")
-"""The versions for which the init container has wheels."""
+"""The Python versions that the user's image may have: those for which the init container brings wheels."""
 MINIMUM_TORCH = (2, 6)
 REQUIREMENTS_VARIABLE = "BACKUPSYNC_REQUIREMENTS"
-"""Holds `spec.program.requirements` as a JSON list."""
+"""The environment variable that holds `spec.program.requirements` as a JSON list."""
 UNSUITABLE_IMAGE = 78
-"""Exit.CONFIGURATION, which ends the job."""
+"""The exit code for an image whose Python, C library or torch is not supported. It equals
+`Exit.CONFIGURATION`, which fails the job without a retry."""
 INSTALLATION_FAILED = 70
-"""Exit.BROKEN, which is retried since an index may be down."""
+"""The exit code for a failed `pip install`. It equals `Exit.BROKEN`, after which the worker is retried, since
+the package index may only be down for a while."""
 _GKE_DRIVER = Path("/usr/local/nvidia/lib64")
 _PIP = ("install", "--quiet", "--no-input", "--no-compile", "--no-cache-dir", "--disable-pip-version-check")
 _PIP_DESTINATIONS = ("PIP_PREFIX", "PIP_ROOT", "PIP_TARGET", "PIP_USER")
 _ERROR_CHARACTERS = 1200
-"""How much of pip's output fits into a termination message beside our own text."""
+"""How many characters of a failed pip's output go into the container's termination message, which must also
+have room for BackupSync's own text."""
 
 
 def main() -> NoReturn:
@@ -77,7 +80,10 @@ def installed_version(name: str) -> str:
 
 
 def image_problems(python: str, glibc: bool, torch: str) -> list[str]:
-    """Return everything that keeps a worker from running in an image, each with its remedy."""
+    """Return everything that keeps a worker from running in an image, each with its remedy.
+
+    `python` and `torch` are the image's versions, and `glibc` is whether its C library is glibc.
+    """
     problems = []
     if python not in PYTHON_VERSIONS:
         problems.append(
@@ -105,7 +111,11 @@ def _has_glibc() -> bool:
 
 
 def _complete_environment(programs: Path, packages: Path) -> None:
-    """Set what BackupSync's own image sets. The pod's user usually has no name and no home in the image."""
+    """Set the environment variables that BackupSync's own image has, such as HOME, LOGNAME and PATH.
+
+    The pod's user usually has no name and no home directory in the user's image. `programs` and `packages`
+    are the `bin` and `site-packages` directories of the new virtual environment.
+    """
     if not os.access(os.environ.get("HOME", "/"), os.W_OK):
         os.environ["HOME"] = "/tmp"  # noqa: S108  the pod's own volume
     os.environ.setdefault("LOGNAME", "backupsync")  # torch names its cache directory after the user
@@ -119,7 +129,7 @@ def _complete_environment(programs: Path, packages: Path) -> None:
 
 
 def _create_virtual_environment(directory: Path) -> Path:
-    """Create an environment in front of the image's packages, and return its site-packages.
+    """Create a venv that falls back on the image's packages, and return its site-packages directory.
 
     `--system-site-packages` would miss the packages of an image that uses a virtual environment itself.
     """
@@ -136,7 +146,11 @@ def _create_virtual_environment(directory: Path) -> Path:
 
 
 def _install_backupsync(here: Path, packages: Path) -> None:
-    """Install BackupSync, and each dependency that the image lacks or has in a version that is too old."""
+    """Install BackupSync, and each dependency that the image lacks or has in a version that is too old.
+
+    `here` is this script's directory, which has the wheels, and `packages` the new virtual environment's
+    `site-packages`. The process exits if pip fails.
+    """
     import zipfile  # noqa: PLC0415
 
     # Unpacked, because pip would keep another build of the same version that the image may contain.
@@ -151,7 +165,11 @@ def _install_backupsync(here: Path, packages: Path) -> None:
 
 
 def _install_requirements(here: Path, packages: Path, requirements: list[str], torch: str) -> None:
-    """Install the program's requirements, without replacing the image's torch or breaking the worker."""
+    """Install the program's requirements, without replacing the image's torch or breaking the worker.
+
+    `here` is this script's directory, `packages` the new virtual environment's `site-packages`, and `torch`
+    the image's torch version. The process exits if pip fails.
+    """
     _say(f"installing {', '.join(requirements)}")
     environment = {name: value for name, value in os.environ.items() if name not in _PIP_DESTINATIONS}
     files = constraint_files(_pip_command(here))
@@ -178,7 +196,10 @@ def _install_requirements(here: Path, packages: Path, requirements: list[str], t
 
 
 def constraint_files(pip: list[str]) -> list[str]:
-    """Return the constraint files that a pip command gets from PIP_CONSTRAINT, or else from pip.conf."""
+    """Return the constraint files that a pip command gets from PIP_CONSTRAINT, or else from pip.conf.
+
+    `pip` is the command line that starts pip.
+    """
     if os.environ.get("PIP_CONSTRAINT"):
         return os.environ["PIP_CONSTRAINT"].split()
     command = [*pip, "config", "list"]
@@ -189,7 +210,11 @@ def constraint_files(pip: list[str]) -> list[str]:
 
 
 def constraints_in(files: Iterable[str], parents: tuple[Path, ...] = ()) -> Iterator[str]:
-    """Yield the lines of constraint files, and of the files that they include."""
+    """Yield the lines of pip constraint files, and of the files that they include, without comments.
+
+    A file that cannot be read here, such as a URL, yields a `-c` line for pip. `parents` is the chain of
+    files that have included `files`, which resolves relative paths and stops cycles.
+    """
     for file in files:
         name = unquote(urlsplit(file).path) if file.startswith("file:") else file
         path = (parents[-1].parent / name if parents else Path(name)).absolute()
@@ -217,7 +242,12 @@ def package_names(paths: Iterable[Path]) -> set[str]:
 
 
 def _outdated_constraints(lines: list[str], here: Path, packages: Path) -> list[str]:
-    """Return the constraints on the worker's packages that we, or the image's own build, have overridden."""
+    """Return those of the image's pip constraints (`lines`) that must be ignored for the worker to run.
+
+    They either constrain a package that this script has just installed into the directory `packages`, or pin
+    torch or a dependency of the worker to another version than the image really has. `here` is this script's
+    directory, which has the dependencies' wheels.
+    """
     added = package_names(packages.glob("*.dist-info")) - {"torch"}
     needed = package_names((here / "wheels").glob("*.whl")) - {"pip"} | {"torch"}
     outdated = []
@@ -230,7 +260,10 @@ def _outdated_constraints(lines: list[str], here: Path, packages: Path) -> list[
 
 
 def _pins_of_torch() -> list[str]:
-    """Pin the image's versions of torch, and of what torch needs in one specific release, such as Triton."""
+    """Return `name==version` constraints that keep pip from replacing the image's torch.
+
+    They also cover the installed packages of which torch needs one specific release, such as Triton.
+    """
     from importlib.metadata import requires  # noqa: PLC0415
 
     exact = (re.match(r"([\w.-]+)(\[.*?\])? *\(?[=~]=", line) for line in requires("torch") or ())
@@ -241,7 +274,7 @@ def _pins_of_torch() -> list[str]:
 
 @contextmanager
 def _torch_without_dependencies(packages: Path, version: str) -> Iterator[None]:
-    """Make pip see a torch that needs nothing else.
+    """Within the block, make pip believe that the installed torch has no dependencies.
 
     Many images satisfy torch's requirements in their own way, for example with the system's CUDA libraries.
     pip would report a conflict, or download gigabytes to replace those.
@@ -259,7 +292,11 @@ def _pip_command(here: Path) -> list[str]:
 
 
 def _pip(here: Path, arguments: list[str], environment: dict[str, str]) -> str:
-    """Run `pip install`. Return the end of its output if it fails, and otherwise log its warnings."""
+    """Run `pip install`, and return the end of its output if it fails.
+
+    If it succeeds, this logs its warnings and returns "". `here` is this script's directory, which has pip's
+    wheel and the virtual environment to install into.
+    """
     result = subprocess.run(  # noqa: S603
         [*_pip_command(here), *_PIP, *arguments],
         env=environment,
@@ -276,7 +313,7 @@ def _pip(here: Path, arguments: list[str], environment: dict[str, str]) -> str:
 
 
 def _describe_additions(packages: Path) -> str:
-    """List the installed packages, and say which of them take the place of one of the image's."""
+    """List what was installed into the directory `packages`, with the image's versions that it hides."""
     described = []
     for folder in sorted(packages.glob("*.dist-info")):
         name, _, version = folder.stem.partition("-")

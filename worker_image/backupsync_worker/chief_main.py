@@ -61,7 +61,10 @@ _log = logging.getLogger(__name__)
 
 
 def run_with_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], None]) -> int:
-    """Run the script and return the exit code. Raises the script's own errors."""
+    """Run the user's script as the chief or a worker of a job with a chief, and return the exit code.
+
+    The chief is the copy of the script that steps the optimizer. Raises the script's own errors.
+    """
     STOP.fatal = True  # nothing needs to be saved or returned yet
     if STOP.requested:
         return Exit.RESTART if launch.chief else Exit.SUCCESS
@@ -151,7 +154,11 @@ def _run_worker(spec: JobSpec, script: Callable[[], None]) -> int:
 
 
 def _run_until_asked_to_exit(script: Callable[[], None]) -> Exit | None:
-    """Run the script. If the job has told this process to exit, return that code however the script ends."""
+    """Run the user's script, and return the exit code that the job or a signal has asked for, if any.
+
+    After such a request, errors of the script are only logged. Without one, they propagate, and a script that
+    ends normally gives None.
+    """
     try:
         with explaining_ddp_errors():
             script()

@@ -24,7 +24,11 @@ from backupsync_worker.tensors.device_selection import set_up_device
 
 
 def train(launch: WorkerLaunch, between_steps: Callable[[], None]) -> int | Exception:
-    """Return the worker's exit code, or the exception that ended it, without the worker's outer frames."""
+    """Run the worker of `backupsync run --debug` in this process, and return its exit code.
+
+    The training thread calls `between_steps` between steps, to show the progress. If an exception ends the
+    worker, that is returned instead, with BackupSync's outer frames removed from its traceback.
+    """
     if DEBUGGING.active:
         return ProgramError("--debug: a process can train only once; quit the debugger and start it again")
     DEBUGGING.active = True
@@ -49,12 +53,15 @@ def train(launch: WorkerLaunch, between_steps: Callable[[], None]) -> int | Exce
 
 
 def stop() -> None:
-    """Make `train` end before its next step. Any thread may call this."""
+    """Make the worker of `backupsync run --debug` end before its next step. Any thread may call this."""
     STOP.requested = True
 
 
 def _original(error: Exception) -> Exception:
-    """Return the program's own exception, since a post-mortem debugger opens the one that is raised last."""
+    """Return the user's own exception if `error` is a ProgramError that wraps one, and else `error`.
+
+    A post-mortem debugger opens the exception that is raised last, so that should be the user's.
+    """
     cause = error.__cause__
     if not isinstance(error, ProgramError) or not isinstance(cause, Exception):
         return error

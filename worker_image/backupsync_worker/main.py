@@ -51,7 +51,8 @@ from backupsync_worker.training.forward_overlap import ForwardAbandoned
 from backupsync_worker.training.loss_weights import loss_and_weight
 
 _RESERVED_CODES: Final = (Exit.RESTART, Exit.FENCED)
-"""Exit codes that use no restart budget. A program that exits with one would be restarted forever."""
+"""The exit codes after which a worker is restarted without counting as a crash. A user's program that exits
+with one would be restarted forever, so that is reported as a crash instead."""
 _NO_GROUP: Final = re.compile(
     r"process group has not been initialized|environment variable (RANK|WORLD_SIZE|MASTER_ADDR) expected"
     r"|^'((LOCAL_)?(RANK|WORLD_SIZE)|MASTER_ADDR|MASTER_PORT)'$"
@@ -116,7 +117,10 @@ def _run_with_own_optimizer(launch: WorkerLaunch, spec: JobSpec, local_rank: Loc
 
 
 def run_with_manifest_optimizer(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> int:
-    """Run a Program, or a script that calls `join()`, and return the exit code."""
+    """Run a worker of a job whose manifest defines the optimizer, and return the exit code.
+
+    The user's code is a Program, or a script that calls `join()`.
+    """
     ignored_training_code.install_torch_hooks()
     seed_loaders_per_process(launch, spec, _loader_check, _between_tickets, local_rank)
     if spec.program.script is None:
@@ -148,7 +152,10 @@ def _between_tickets() -> bool:
 
 
 def _fork(launch: WorkerLaunch, spec: JobSpec) -> tuple[WorkerLaunch, LocalRank]:
-    """Fork the worker's other processes. Only the first serves metrics and injects slowness."""
+    """Fork this worker into its several processes, and return in each its configuration and local rank.
+
+    Only process 0 serves Prometheus metrics and applies the slowdowns that `--inject` asks for.
+    """
     local_rank = SUPERVISOR.start(spec.worker.process_count, spec.aggregation.wire.stall_seconds)
     if local_rank.process:
         # torch recreates its thread pool after a fork. If autograd's threads race to do it, one aborts.
@@ -167,7 +174,7 @@ def _fork(launch: WorkerLaunch, spec: JobSpec) -> tuple[WorkerLaunch, LocalRank]
 
 
 def run_program(launch: WorkerLaunch, spec: ProgramSpec) -> int:
-    """Load and train a Program, and return the exit code."""
+    """Load and train the user's `Program` class (a model, a dataset and a loss); return the exit code."""
     DEBUGGING.refuse_breakpoints()
     set_command_line(sys.argv[0], spec)
     with join(launch) as session:
@@ -209,7 +216,7 @@ def _prepare_script(launch: WorkerLaunch, spec: ProgramSpec) -> Path:
 
 
 def run_script(launch: WorkerLaunch, spec: ProgramSpec) -> int:
-    """Run the user's script, which calls `backupsync_worker.join()` itself."""
+    """Run the user's script, which calls `backupsync_worker.join()` itself, and return the exit code."""
     path = _prepare_script(launch, spec)
     MISSING_JOIN_CHECK.watch(resolve_links(path))
     try:
@@ -242,7 +249,7 @@ def _exit_code_after_return(session: Session) -> int:
 
 
 def _exit_code_for_error(error: BaseException) -> int:
-    """Report the exception and return the exit code for it."""
+    """Report the exception that has ended the worker, and return the process's exit code for it."""
     match error:
         case SystemExit():
             return _exit_code_for_system_exit(error)
@@ -280,7 +287,10 @@ def _exit_code_for_error(error: BaseException) -> int:
 
 
 def _program_line(error: BaseException) -> str:
-    """Name the innermost line outside Python and its packages. A traceback would bury the remedy."""
+    """Return the file and line of the innermost frame of the user's own code in the error's traceback.
+
+    A message shows this instead of the whole traceback, in which its advice would be overlooked.
+    """
     frames = traceback.extract_tb(trim_traceback(error).__traceback__)
     program_frames = [
         frame for frame in frames if not re.search(r"^<|/lib/python|-packages/", frame.filename)
@@ -309,7 +319,10 @@ def _exit_code_for_system_exit(error: SystemExit) -> int:
 
 
 def _fail(code: int, message: str, cause: BaseException | None = None) -> int:
-    """Log `message` and the traceback, write both as the termination message, and return `code`."""
+    """Log `message` and the traceback of any `cause`, and return `code`.
+
+    Both also become the container's termination message.
+    """
     if cause:
         cause = trim_traceback(cause)
     _log.error("%s", message, exc_info=cause)
@@ -319,7 +332,11 @@ def _fail(code: int, message: str, cause: BaseException | None = None) -> int:
 
 
 def _fail_for_memory(error: BaseException) -> int:
-    """Report a failed allocation. A note survives where only the end of the traceback is kept."""
+    """Report that the program ran out of memory, and return the exit code for that.
+
+    The batch's shapes are added to the exception as a note, which is still visible where only the end of the
+    traceback is kept.
+    """
     session = current()
     shapes = session.steps.batch_shapes if session is not None and session.attached else ""
     error.add_note(f"{OUT_OF_MEMORY} in a batch with {shapes}" if shapes else OUT_OF_MEMORY)

@@ -19,7 +19,8 @@ from backupsync_worker.runtime.program_errors import is_transient
 from backupsync_worker.tensors.seeding import seed_everything
 
 _NOT_WRAPPED: Final = (ProgramError, MemoryError, torch.OutOfMemoryError)
-"""Exceptions that are not wrapped: they are already clear, or not the program's fault."""
+"""Exceptions that are not wrapped in a ProgramError when importing or creating the user's program raises
+them: they are already clear, or not the program's fault."""
 _REQUIRED_METHODS: Final = ("model", "dataset", "loss")
 
 _NO_PYTHON_FILES: Final = (
@@ -35,7 +36,7 @@ class Program(ABC):
     Name your subclass in the manifest as `spec.program.entrypoint`. Its constructor receives
     `spec.program.args` as keyword arguments. The manifest also defines the optimizer and schedule.
 
-    A subclass may define two more methods:
+    A subclass may define three more methods:
 
     - `evaluate(self, model) -> dict[str, float]` returns validation metrics. It runs in eval mode without
       gradients, on a copy of the model (with the averaged parameters, if the job keeps an average).
@@ -45,6 +46,8 @@ class Program(ABC):
       A hook that `evaluate` leaves registered is called in later evaluations, which ignore its result, and
       never in training.
     - `collate(self, examples: list) -> batch` replaces torch's `default_collate`.
+    - `lengths(self, dataset) -> list[int]` returns the length of each example. Only a job with
+      `spec.training.loader.groupByLength` calls it.
     """
 
     @abstractmethod

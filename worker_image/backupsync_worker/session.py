@@ -48,7 +48,8 @@ from backupsync_worker.training.worker_loop import WorkerLoop
 __all__ = ["Iteration", "Session", "current", "current_iteration", "finish", "join", "log"]
 
 _MAX_EMPTY_LOOPS: Final = 10_000
-"""Loops that a program may start after its job has ended: enough for any remaining epochs."""
+"""How often a script may start `for ... in session` after its job has ended, before it is made to exit. Such
+loops are empty, and the limit is high enough for any remaining epochs."""
 
 _log = logging.getLogger(__name__)
 
@@ -98,10 +99,11 @@ class Session:
         self._warned: set[str] = set()
         self.checks = ProgramChecks(self._spec, launch.program_directory, self.notice)
         self.training_threads = set(threading.enumerate())
-        """The threads that were running when the loop ended."""
+        """The threads that were running when the training loop ended, such as the script's prefetchers."""
         self.closed = False
         self.custom_loop = True
-        """Whether the program may read its model after `push`. If not, shared memory is updated in place."""
+        """Whether the script has its own loop, and so may read its model after `push`. If not, as for a
+        `Program`, parameters in shared memory are updated in place."""
         if cpu_warning is not None and not self._process:
             self.notice(cpu_warning.reason, cpu_warning.fact, cpu_warning.remedy)
 
@@ -123,12 +125,12 @@ class Session:
 
     @property
     def exit_code(self) -> Exit | None:
-        """The exit code for this process once the loop has ended for good; None while the job is running."""
+        """The exit code for this process once the job has ended or this worker was stopped; else None."""
         return self._exit_before_joining if self._loop is None else self._loop.exit_code
 
     @property
     def succeeded(self) -> bool:
-        """Whether the loop ended because training succeeded, and not because of a stop or a failure."""
+        """Whether the training loop ended because the job succeeded, and not by a stop or a failure."""
         return self._loop is not None and self._loop.succeeded
 
     @property
@@ -166,7 +168,7 @@ class Session:
 
     @property
     def steps(self) -> StepRunner:
-        """The step-by-step interface, for a framework that owns the training loop."""
+        """The interface for running single training steps, for a framework with its own training loop."""
         if self._steps is None:
             raise ProgramError("the training loop began before attach(model); call attach() first")
         return self._steps
@@ -187,12 +189,14 @@ class Session:
                 otherwise you can pass it to `batch()` or use your own `DataLoader`.
             evaluate: A function that takes a copy of the model and returns a dict of validation metrics.
             collate: A function that turns a list of examples into a batch; `default_collate` by default.
+            lengths: A function that takes the dataset and returns the length of each example. Only a job with
+                `training.loader.groupByLength` calls it.
 
         Returns:
             The model, with the weights from `training.initFrom` or `checkpoint.from` if either is set.
 
         Raises:
-            ProgramError: The model cannot be trained, a required dataset is missing, or a model is already
+            ProgramError: The model cannot be trained, a required argument is missing, or a model is already
                 attached.
             backupsync.errors.Refused: The aggregator rejected this worker.
         """
@@ -258,7 +262,7 @@ class Session:
             self.notice(warning.reason, warning.fact, warning.remedy)
 
     def __iter__(self) -> Iterator[Iteration]:
-        """Run the training loop. Each pass must call `push` once.
+        """Run the training loop. The body of the `for` statement must call `push` once each time.
 
         Yields:
             One `Iteration` per micro-batch, after the job's current parameters are loaded into the model.
@@ -283,7 +287,7 @@ class Session:
         self.checks.close()
 
     def batch(self, dataset: Any = None) -> Any:
-        """Get the training data for this pass of the loop.
+        """Get the training data for the current iteration of the loop over the session.
 
         Args:
             dataset: The dataset to read. Defaults to the one passed to `attach()`.
@@ -366,12 +370,18 @@ class Session:
             self._loop.report_loop_exit()
 
     def see_out(self) -> None:
-        """After the program has left its loop, wait for the job to end unless it has more work."""
+        """Wait for the job to end, after the program has left its training loop.
+
+        This returns early if the job turns out to have more work.
+        """
         if self._steps is not None and not self.closed and self.exit_code is None:
             self._steps.wait_for_end()
 
     def close(self, reason: str = "the program ended") -> None:
-        """Disconnect from the aggregator and release all resources. A second call does nothing."""
+        """Disconnect from the aggregator and release all resources. A second call does nothing.
+
+        `reason` tells the aggregator why this worker leaves.
+        """
         if not self.closed:
             self.closed = True
             if self._steps is not None:
@@ -400,7 +410,10 @@ class Session:
             self.close(reason)
 
     def notice(self, reason: reasons.Reason, fact: str, remedy: str) -> None:
-        """Report a warning about the program in the log and the job's status, once per `reason`."""
+        """Report a warning about the program in the log and the job's status, once per `reason`.
+
+        `reason` is the warning's identifier, `fact` says what is wrong, and `remedy` how to fix it.
+        """
         if reason not in self._warned:
             self._warned.add(reason)
             if self.closed or self.exit_code is not None:  # the connection is gone
@@ -410,12 +423,15 @@ class Session:
                 self._member.notice(reason, fact, remedy)
 
     def drew(self, source: LoaderSource) -> None:
-        """Record that the program has read a mini-batch from its own DataLoader."""
+        """Record that the program has read a mini-batch from its own DataLoader, described by `source`.
+
+        `push` then warns if that loader is unshuffled or has a wrong batch size.
+        """
         self.checks.loaders.drew(source)
 
     @property
     def attached(self) -> bool:
-        """Whether a model is attached."""
+        """Whether `attach()` has been called with a model."""
         return self._steps is not None
 
     @property
@@ -437,7 +453,7 @@ class Session:
 
     @property
     def computed(self) -> bool:
-        """Whether a complete gradient has been sent, which shows that the program can train."""
+        """Whether this worker has sent a complete gradient yet, which shows that the program can train."""
         return self._steps is not None and self._steps.computed
 
     def _load_starting_weights(self, model: nn.Module) -> None:
@@ -455,7 +471,10 @@ class Session:
             warn_of_missing_weights(field, self.notice)
 
     def _limit_empty_loops(self) -> None:
-        """Exit a program that waits for more passes than the job had, as in `while step < 100`."""
+        """Count the loops over the session after the job has ended, and raise SystemExit after too many.
+
+        An outer loop such as `while step < 100` would otherwise never end if the job had fewer steps.
+        """
         if self.exit_code is None:
             return
         self._empty_loops += 1
@@ -473,12 +492,15 @@ _other_logs: list[Callable[[dict[str, Any]], None]] = []
 
 
 def register(session: Session) -> None:
-    """Make `session` this process's session."""
+    """Make `session` the one that `current()`, `backupsync.log()` and the like use in this process."""
     _sessions.append(session)
 
 
 def log_without_session(handle: Callable[[dict[str, Any]], None]) -> None:
-    """Give `handle` the values of `log()` in a process that is no worker, such as a chief."""
+    """Make `backupsync.log()` pass its metrics to `handle` if this process has no `Session` from `join()`.
+
+    This serves scripts that run their own optimizer.
+    """
     _other_logs[:] = [handle]
 
 

@@ -36,31 +36,41 @@ _SAME_SEED: Final = (
     "use session.batch(dataset)",
 )
 _WHOLE_BATCHES: Final = 4
-"""This many distinct mini-batches in the same order are not a coincidence."""
+"""How many distinct mini-batches two workers must read in the same order before the job warns that they train
+on the same data."""
 _FIELD_BATCHES: Final = 16
-"""The same threshold for a single field, such as labels, which has fewer possible values."""
+"""In how many distinct batches one field, such as the labels, must match in order between two workers before
+the job warns that they train on the same data. That is more than for whole batches, since a single field
+matches by chance more easily."""
 _MAX_BATCHES: Final = 64
-"""Only this many mini-batches at the start are hashed, so that the check then costs nothing."""
+"""How many of a process's first mini-batches are hashed, to detect workers that read the same data. After
+them, the check costs nothing."""
 _MAX_FIELDS: Final = 8
-"""The number of a mini-batch's fields that are also compared separately."""
+"""How many fields of a mini-batch, such as images and labels, are also hashed one by one, to detect workers
+that read the same data."""
 _SAMPLED_ELEMENTS: Final = 4096
-"""Number of evenly spaced elements of a tensor that are hashed."""
+"""About how many evenly spaced elements of each tensor go into the hash with which workers' mini-batches are
+compared."""
 _original_iter: Final = DataLoader.__iter__
 _shared: list[bool] = []
-"""Non-empty while data must be read identically on every worker."""
+"""Non-empty within `shared_loader_seed()`, where DataLoaders get no seed per process, because every worker
+must read the same data."""
 
 
 class LoaderSource(NamedTuple):
-    """The relevant settings of a DataLoader. A reference to the loader would keep its processes alive."""
+    """The identity, order and batch size of a DataLoader from which the program has read a batch.
+
+    It is kept instead of the loader, because a reference to that would keep its processes alive.
+    """
 
     identity: int
     in_order: bool
     batch_size: int | None
-    """None if the loader has a custom batch sampler."""
+    """The loader's batch size; None if it has a custom batch sampler."""
 
 
 def source_of(loader: DataLoader[Any]) -> LoaderSource:
-    """Return the relevant settings of a DataLoader."""
+    """Return a DataLoader's `id()`, whether it reads its dataset in order, and its batch size."""
     batch_sampler = loader.batch_sampler
     if type(batch_sampler) is BatchSampler:
         in_order = isinstance(batch_sampler.sampler, SequentialSampler)
@@ -100,7 +110,7 @@ class ObservedIterator:
 
 
 class BatchFingerprints:
-    """Hashes the first mini-batches that a process trains on, for the aggregator to compare.
+    """Hashes a process's first mini-batches, so that the aggregator can warn if workers read the same data.
 
     Whole sequences are compared, because backup workers do not stay in step. Fields are also compared
     separately, because random augmentation changes the images but not the labels.
@@ -111,16 +121,25 @@ class BatchFingerprints:
         self._pushes = 0
         self._newest: list[bytes] = []
         self._sequences: dict[int, dict[bytes, None]] = {}
-        """The distinct hashes of each field, in order; the key -1 is the entire mini-batch."""
+        """By the index of a mini-batch's field, such as its images or labels, the distinct hashes that the
+        field has had in this process so far, in order. The key -1 has the hashes of entire mini-batches."""
 
     def drew(self, batch: Any) -> None:
-        """Hash a mini-batch together with the others since the last push: any may be the training batch."""
+        """Hash a mini-batch that the program has read, to detect workers that train on the same data.
+
+        All mini-batches since the last `session.push()` go into one hash, because any of them may be the one
+        that the program trains on.
+        """
         if self._pushes < _MAX_BATCHES:
             pairs = zip(self._newest or repeat(b""), sample_fields(batch), strict=False)
             self._newest = [hashlib.sha256(before + field).digest() for before, field in pairs]
 
     def pushed(self, *, trained: bool) -> None:
-        """Count the newest mini-batch if it was `trained` on, and send each sequence that is long enough."""
+        """At a `session.push()`, append the hashes of the batch just read to those of the earlier batches.
+
+        They are discarded unless the program `trained` on that batch. Once there are enough, their digest
+        goes to the aggregator, which warns if another worker sends the same one.
+        """
         fields = self._newest
         self._newest = []
         if not trained or not fields:
@@ -135,7 +154,10 @@ class BatchFingerprints:
 
 
 def sample_fields(batch: Any) -> Iterator[bytes]:
-    """Yield a sample of each tensor or list of strings in a mini-batch, ignoring other objects."""
+    """Yield bytes that sample each tensor or list of strings in a mini-batch, for hashing it.
+
+    Other objects are ignored.
+    """
     if isinstance(batch, torch.Tensor):
         if batch.layout is torch.strided and not (batch.is_nested or batch.is_meta or batch.is_quantized):
             flat = batch.detach().flatten()
@@ -149,7 +171,7 @@ def sample_fields(batch: Any) -> Iterator[bytes]:
 
 
 class DataLoaderCheck:
-    """Checks the mini-batches that the program reads from its own DataLoaders between pushes."""
+    """Warns if the program's own DataLoader has the wrong batch size, or gives all workers the same data."""
 
     def __init__(self, spec: JobSpec, notice: Notice) -> None:
         self._training = spec.training
@@ -158,26 +180,35 @@ class DataLoaderCheck:
         self._processes = spec.worker.process_count
         self._drawn: list[LoaderSource] = []
         self._before: list[LoaderSource] = []
-        """The loaders that were read for the previous push."""
+        """The DataLoaders that the program read for its previous `session.push()`, with one entry per
+        batch."""
         self._has_several_processes = spec.aggregation.total * self._processes > 1
         self._fingerprints = BatchFingerprints(
             lambda digest: NOTE_SENDER.send(*_SAME_SEED, fingerprint=digest)
         )
         self.knows_rank = False
-        """The program has read its rank or process number, so it may shard the data itself."""
+        """Whether the program has read its rank or process number. It may then shard the data itself, so a
+        loader that does not shuffle gives no warning."""
 
     def record_content(self, batch: Any) -> None:
-        """Record the content of a mini-batch that the program has read."""
+        """Hash a mini-batch that the program has read, to detect workers that train on the same data."""
         if self._has_several_processes and torch.is_grad_enabled():
             self._fingerprints.drew(batch)
 
     def drew(self, source: LoaderSource) -> None:
-        """Record that the program has read a mini-batch from `source`."""
+        """Record that the program has read a mini-batch from the DataLoader that `source` describes.
+
+        A read without gradients enabled, as in an evaluation, does not count.
+        """
         if torch.is_grad_enabled():
             self._drawn.append(source)
 
     def pushed(self, *, handed_out: bool) -> None:
-        """Record a push. `handed_out` means that its data came from `session.batch()`."""
+        """At a `session.push()`, warn if the program's DataLoader is unshuffled or has a wrong batch size.
+
+        A loader is checked only if it was also read for the previous push. `handed_out` means that the data
+        came from `session.batch()` instead, which needs no check.
+        """
         drawn = [] if handed_out else self._drawn
         self._drawn = []
         before = self._before
@@ -223,8 +254,11 @@ def seed_loaders_per_process(
     """Patch DataLoader so that a loader without a generator gets one that is unique to this process.
 
     All workers start from the job's seed to build the same model, so their loaders would otherwise shuffle
-    identically. Between tickets the global generators are also reseeded, because streams and samplers may use
-    them.
+    identically. If a loader starts while no mini-batch is being computed (`between_tickets`), the global
+    generators are also reseeded, because streams and samplers may use them.
+
+    `launch` identifies the worker, and `local_rank` the process within it. Each batch that is read is
+    reported to the `DataLoaderCheck` that `check` returns, if any.
     """
     identity: tuple[Stream, ...] = ("loader", launch.rank, launch.attempt, launch.start, *local_rank.stream)
     numbers = itertools.count()
@@ -254,7 +288,10 @@ def seed_loaders_per_process(
 
 @contextmanager
 def shared_loader_seed() -> Iterator[None]:
-    """Disable per-process seeding in the block, for evaluation and for reading the job's dataset."""
+    """Within the block, give DataLoaders no seed per process, so that all workers read the same data.
+
+    This is for evaluation, and for reading the job's dataset.
+    """
     _shared.append(True)
     try:
         yield

@@ -13,7 +13,8 @@ from backupsync.reasons import Notice
 class _Replacement(NamedTuple):
     advice: str
     method: str = ""
-    """A Program that has this method gets no warning, because it probably calls the other one."""
+    """The name of the Program method that BackupSync calls in place of an ignored one, if any. A Program that
+    defines it gets no warning, because it probably calls the ignored one from there."""
 
 
 _COLLATE: Final = _Replacement("define the Program's method collate(self, examples)", "collate")
@@ -38,11 +39,15 @@ _EPOCH_IN_DATASET: Final = (
 )
 _EPOCH_IN_CHAIN: Final = "give the outermost IterableDataset a set_epoch() that calls it"
 _FRAMEWORKS: Final = ("lightning", "pytorch_lightning")
-"""Packages whose base classes define these methods as placeholders."""
+"""Packages whose base classes define methods such as `configure_optimizers` as placeholders. A Program that
+only inherits one is not warned that BackupSync ignores it."""
 
 
 def report_ignored_methods(program: object, dataset: Any, notice: Notice) -> None:
-    """Give one warning that names every such method and its replacement."""
+    """Warn of methods of a Program or its dataset that BackupSync never calls, such as `collate_fn`.
+
+    One warning, sent through the callback `notice`, names all of them, and what to use instead.
+    """
     advice_by_method = dict(_ignored_methods(program, dataset))
     if advice_by_method:
         notice(
@@ -66,7 +71,10 @@ def _ignored_methods(program: object, dataset: Any) -> Iterator[tuple[str, str]]
 
 
 def _defines(owner: object, name: str) -> bool:
-    """Whether `owner` has this method. It runs no property, and ignores objects such as a noise scheduler."""
+    """Whether `owner` has a method called `name`.
+
+    This runs no property, and ignores other objects of that name, such as a noise `scheduler`.
+    """
     member = inspect.getattr_static(owner, name, None)
     if str(getattr(member, "__module__", "")).partition(".")[0] in _FRAMEWORKS:
         return False
@@ -75,7 +83,11 @@ def _defines(owner: object, name: str) -> bool:
 
 
 def _with_wrapped(dataset: Any, seen: set[int]) -> Iterator[Any]:
-    """Yield a dataset and those within it, as in a Subset or a ConcatDataset."""
+    """Yield a dataset and those within it, as in a Subset or a ConcatDataset.
+
+    `seen` collects their `id()`s, so that none is yielded twice. An IterableDataset is not searched, unless
+    it is a ChainDataset.
+    """
     if id(dataset) in seen:
         return
     seen.add(id(dataset))

@@ -39,7 +39,8 @@ _HOOKS: Final = (
     "lr_scheduler_step",
     "transfer_batch_to_device",
 )
-"""Prefixes of the hooks that a Lightning Trainer calls during training."""
+"""The name prefixes of the hooks that a Lightning Trainer calls during training. A model that overrides one
+but trains without a Trainer gets a warning."""
 _NOT_TRAINING: Final = ("validation_", "test_", "predict_", "on_validation_", "on_test_", "on_predict_")
 _KEPT: Final = kept_by_ddp_mode("optimizer and scheduler")
 _USE_MANIFEST: Final = (
@@ -49,7 +50,10 @@ _REMOVE_OPTIMIZER: Final = f"{_USE_MANIFEST}. {_KEPT}"
 
 
 def report_missing_trainer(model: nn.Module, notice: Notice) -> None:
-    """Warn if a LightningModule in `model` reads a Trainer's counters or overrides its hooks."""
+    """Warn if a LightningModule in `model` relies on a Lightning Trainer, which this job does not have.
+
+    That is so if it reads `global_step` or `current_epoch`, or overrides a training hook.
+    """
     for kind in dict.fromkeys(type(module) for module in model.modules()):
         bases = [base for base in kind.__mro__ if base.__module__.partition(".")[0] in _PACKAGES]
         if not any(base.__name__ == "LightningModule" for base in bases):
@@ -78,7 +82,7 @@ def report_missing_trainer(model: nn.Module, notice: Notice) -> None:
 
 
 def report_kept_optimizer(program: object, model: nn.Module, notice: Notice) -> None:
-    """Warn if a Program holds an optimizer or scheduler for `model`, which nothing will step."""
+    """Warn if a Program keeps its own optimizer or scheduler for `model`, which the job never steps."""
     parameters = {id(parameter) for parameter in model.parameters()}
     for name, value in getattr(program, "__dict__", {}).items():
         optimizer = value.optimizer if isinstance(value, lr_scheduler.LRScheduler) else value
@@ -93,7 +97,7 @@ def report_kept_optimizer(program: object, model: nn.Module, notice: Notice) -> 
 
 
 def names_in(member: object) -> Iterator[str]:
-    """Yield the attributes and globals that a method or property uses."""
+    """Yield the names of the attributes and globals that a method or property uses."""
     function = member.fget if isinstance(member, property) else member
     codes = [inspect.unwrap(function).__code__] if inspect.isfunction(function) else []
     while codes:
@@ -103,16 +107,25 @@ def names_in(member: object) -> Iterator[str]:
 
 
 class IgnoredCodeCheck:
-    """Watches one attached model for training code that the job ignores."""
+    """Warns if the program uses its own optimizer, scheduler, clipping or GradScaler on the job's model.
+
+    Those have no effect in a job whose manifest defines the optimizer.
+    """
 
     def __init__(self, model: nn.Module, workers: int, accumulate: int, notice: Notice) -> None:
-        """Inspect the model. Raises ProgramError if DistributedDataParallel already averages it."""
+        """Start watching for optimizers, schedulers and clipping that the program itself applies to `model`.
+
+        `workers` is the job's number of workers, `accumulate` the micro-batches per mini-batch, and `notice`
+        reports a warning. Raises ProgramError if DistributedDataParallel already averages the model's
+        gradients.
+        """
         self._notice = notice
         self._accumulate = accumulate
         self.closed = False
         self._parameters = {id(parameter): parameter for parameter in model.parameters()}
         self._rates: weakref.WeakKeyDictionary[Optimizer, list[float]] = weakref.WeakKeyDictionary()
-        """The initial learning rates of each optimizer; empty if it optimizes another model."""
+        """The learning rates that each of the program's optimizers had when it was first seen, to warn if
+        they change. The list is empty for an optimizer of another model."""
         self._training = False
         self._hook = Patch.IGNORED_CODE.add_hook(register_optimizer_step_pre_hook, self._on_optimizer_step)
         _watching[:] = [*(other for other in _watching if not other.closed), self]
@@ -127,13 +140,17 @@ class IgnoredCodeCheck:
             )
 
     def close(self) -> None:
-        """Allow the program to train its own copy after the loop. Unused optimizers are still reported."""
+        """Stop warning about the program's own optimizer steps and clipping.
+
+        The program may train its model itself after the job's training loop. Saving or scheduling an
+        optimizer that has never stepped still gives a warning.
+        """
         self._hook.remove()
         self.closed = True
         self._training = False
 
     def on_scheduler_step(self, scheduler: Any) -> None:
-        """Warn if a scheduler steps an optimizer of the attached model."""
+        """Warn that the program's scheduler has no effect, if its optimizer is for the job's model."""
         optimizer = getattr(scheduler, "optimizer", None)
         if (self._training and self._model_parameters_of(optimizer)) or self._is_idle(optimizer):
             fact = f"the program's {type(scheduler).__name__}.step() does not change the job's learning rate"
@@ -153,16 +170,22 @@ class IgnoredCodeCheck:
             )
 
     def _is_idle(self, optimizer: Any) -> bool:
-        """Return whether this optimizer of the attached model existed during training but has no state."""
+        """Return whether this is the program's own optimizer for the job's model, and has never stepped.
+
+        It must have been seen during training, and counts as never stepped if it has no state.
+        """
         return isinstance(optimizer, Optimizer) and bool(self._rates.get(optimizer)) and not optimizer.state
 
     def _model_parameters_of(self, optimizer: Any) -> list[Tensor]:
-        """Return the attached model's parameters among those of `optimizer`."""
+        """Return those of `optimizer`'s parameters that belong to the model that the job trains."""
         groups = getattr(optimizer, "param_groups", ())
         return [p for group in groups for p in group["params"] if id(p) in self._parameters]
 
     def compare_rates(self) -> None:
-        """Warn about a schedule outside `torch.optim`, such as assignments to `group["lr"]`."""
+        """Warn if the program has changed its own optimizer's learning rate, which does not affect the job.
+
+        This catches a schedule outside `torch.optim`, such as assignments to `group["lr"]`.
+        """
         for optimizer in list(_optimizers):
             before = self._rates.get(optimizer)
             if before == []:
@@ -176,7 +199,11 @@ class IgnoredCodeCheck:
                 self._notice(reasons.OPTIMIZER_IGNORED, fact, _REMOVE_OPTIMIZER)
 
     def check_loss(self, loss: Any) -> Any:
-        """Check the loss, and return it without any scaling by the program's GradScaler."""
+        """Check a loss that the program passes to `session.push`; return it without a GradScaler's scaling.
+
+        This warns of such scaling, and of a division by `spec.training.accumulate` (the number of
+        micro-batches), since the job does both itself. It also disables that GradScaler.
+        """
         self._training = True
         self.compare_rates()
         scaler, unscaled = getattr(loss, "_backupsync_scaled", (None, loss))
@@ -198,7 +225,10 @@ class IgnoredCodeCheck:
         return unscaled
 
     def on_clip(self, parameters: Iterable[Any], name: str) -> None:
-        """Warn if the program clips gradients of the attached model."""
+        """Warn that the program's gradient clipping has no effect, if it applies to the job's model.
+
+        `name` is that of the function that it has called, such as `clip_grad_norm_`.
+        """
         if not self.closed and any(id(parameter) in self._parameters for parameter in parameters):
             self._notice(
                 reasons.CLIPPING_IGNORED,
@@ -247,7 +277,10 @@ _optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
 @functools.cache
 def install_torch_hooks() -> None:
-    """Install the hooks in torch. Call this before the program imports the hooked functions by name."""
+    """Patch torch's optimizers, schedulers, GradScaler and clipping, to warn that a job ignores them.
+
+    Call this before the program imports those functions by name.
+    """
     wrap = Patch.IGNORED_CODE.wrap
     wrap(Optimizer, "add_param_group", _hook_add_group)
     wrap(Optimizer, "state_dict", functools.partial(_notify_first, IgnoredCodeCheck.on_state_dict))
@@ -261,7 +294,7 @@ def install_torch_hooks() -> None:
 
 
 def divisor_of(loss: Any) -> float | None:
-    """Return the divisor if the last operation on the loss was a division by a scalar."""
+    """Return the divisor if the last operation on the loss was a division by a scalar, and else None."""
     operation = getattr(loss, "grad_fn", None)
     if operation is None or not operation.name().lower().startswith("div"):
         return None

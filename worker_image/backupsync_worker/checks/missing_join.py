@@ -25,9 +25,11 @@ from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.runtime.program_digests import is_user_file
 
 _CALLS_OF_A_LOOP: Final = 3
-"""This many backward() and step() calls count as a loop; initializing lazy modules takes two."""
+"""After this many `backward()` and `optimizer.step()` calls before `join()`, the script is taken to be
+training on its own. Initializing lazy modules takes two."""
 _WARM_UP_SECONDS: Final = 2.0
-"""A script that joins within this time after those calls is not reported."""
+"""How long a script that seems to train on its own still has to call `join()`, before the job warns. It may
+only be warming up."""
 _DYNAMIC_IMPORT: Final = re.compile(rb"importlib|__import__|runpy|\bexec\(|hydra|pickle")
 USE_DDP_MODE: Final = (
     "to run a torchrun script unchanged, pass --ddp before its name (in a manifest, spec.program.ddp: true)"
@@ -39,7 +41,7 @@ _REMEDY: Final = (
 
 
 class MissingJoinCheck:
-    """Counts backward passes and optimizer steps from `watch` until `stop`."""
+    """Detects a script that trains without joining the job, by counting its backward passes and steps."""
 
     def __init__(self) -> None:
         self._calls = 0
@@ -47,13 +49,17 @@ class MissingJoinCheck:
         self._refusal = ""
         self._remedy = _REMEDY
         self._timer: threading.Timer | None = None
-        """Created late, as Python 3.13.0 cannot start a thread that was created before a fork."""
+        """The timer after which a script that trains without joining is reported. It is created only when
+        needed, as Python 3.13.0 cannot start a thread that was created before a fork."""
         self._hook: RemovableHandle | None = None
         self._backward: Any = None
         self._patch = ExitStack()
 
     def watch(self, script: Path, remedy: str = _REMEDY) -> None:
-        """Start counting. Once the script is rejected, backward() and step() raise ProgramError."""
+        """Hook `backward()` and `optimizer.step()`, to warn if the script trains before it joins the job.
+
+        If nothing in its source could join, those calls then raise ProgramError, with `remedy` as the advice.
+        """
         original = torch.autograd.backward
         self._script = script
         self._remedy = remedy
@@ -68,7 +74,7 @@ class MissingJoinCheck:
         self._hook = Patch.MISSING_JOIN.add_hook(register_optimizer_step_post_hook, self._count)
 
     def stop(self) -> None:
-        """Remove the hooks from torch."""
+        """End the check for training before joining, and remove its hooks from torch."""
         if self._timer is not None:
             self._timer.cancel()
         if self._hook is not None:

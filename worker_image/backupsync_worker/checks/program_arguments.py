@@ -39,10 +39,11 @@ class UnreadArgumentsCheck:
         self._notice = notice
         self._is_only_process = spec.aggregation.total * spec.worker.process_count == 1
         self.args_read = spec.program.script is None or not spec.program.args
-        """Starts as True for a Program, which receives them in its constructor."""
+        """Whether the script has read `session.args`. It starts as True if there are none, and for a Program,
+        which receives them in its constructor."""
 
     def check_at_first_step(self) -> None:
-        """Warn if no source file of the program appears to read the arguments."""
+        """Warn if `spec.program.argv` or `args` is set, but the program's source seems not to read it."""
         if self._program.argv and self._mentions(_READS_ARGV) is False:
             self._notice(
                 reasons.ARGV_NOT_READ,
@@ -53,7 +54,10 @@ class UnreadArgumentsCheck:
             self._report_args()
 
     def check_at_end(self) -> None:
-        """Warn if the script never read `args`, unless another process may have read them."""
+        """At the script's end, warn if `spec.program.args` is set, but it never read `session.args`.
+
+        This applies only to a job with one worker process, since otherwise another one may have read them.
+        """
         if not self.args_read and self._is_only_process:
             self._report_args()
 
@@ -66,7 +70,10 @@ class UnreadArgumentsCheck:
         )
 
     def _mentions(self, pattern: re.Pattern[bytes]) -> bool | None:
-        """Search the script and the modules imported from its folder; None if there is no such file."""
+        """Return whether the program's source matches `pattern`; None if there is no file to search.
+
+        This searches the script, and the modules that were imported from its folder.
+        """
         if self._program.script is None:
             files = list(imported_user_files(resolve_links(self._directory)))
         else:
@@ -84,7 +91,10 @@ class UnreadArgumentsCheck:
 
 
 class StartupOutput:
-    """Records the tail of stderr until the program joins, because an early exit has no traceback."""
+    """Records the end of the program's stderr until it joins the job, for the message if it exits early.
+
+    Such an exit, as from argparse, has no traceback.
+    """
 
     def __init__(self) -> None:
         self._text = ""
@@ -92,12 +102,12 @@ class StartupOutput:
 
     @property
     def suffix(self) -> str:
-        """The last recorded lines, for the end of an error message."""
+        """The last lines that the program printed before joining, to append to an error message; or ""."""
         text = tail(self._text, _SHOWN_BYTES)
         return f"; it printed:\n{text}" if text else ""
 
     def record(self, spec: ProgramSpec) -> None:
-        """Start recording stderr, and also stdout if the command line asks for help."""
+        """Start recording the program's stderr, and also its stdout if the command line asks for help."""
         asks_for_help = not {"-h", "--help"}.isdisjoint(spec.argv or ())
         streams = [sys.stderr, sys.stdout] if asks_for_help else [sys.stderr]
         for stream in streams:
@@ -105,7 +115,7 @@ class StartupOutput:
                 self._patches.push(Patch.SCRIPT_ERRORS.wrap(stream, "write", self._recording))
 
     def stop(self) -> None:
-        """Stop recording and discard the text."""
+        """Stop recording the program's output, and discard what was recorded."""
         self._patches.close()
         self._text = ""
 
@@ -119,9 +129,10 @@ class StartupOutput:
 
 
 def is_rejection(stop: SystemExit) -> bool:
-    """Return whether an exit before joining means that the program rejected its command line.
+    """Return whether the program's exit, before it joined the job, means that it rejected its command line.
 
-    An exit caused by an I/O error does not count: a download or a mount may work on the next start.
+    That is so for exit code 2, as from argparse, unless an I/O error other than a missing file caused it: a
+    download or a mount may work on the next start.
     """
     cause = stop.__context__
     if isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError):

@@ -17,7 +17,10 @@ from backupsync_worker.tensors.starting_weights import warn_of_compiled_keys
 
 
 class ProgramChecks:
-    """The checks of one session. They report their warnings through `notice`."""
+    """Checks the user's program for mistakes while a worker runs it.
+
+    Warnings go to the callback `notice`.
+    """
 
     def __init__(self, spec: JobSpec, directory: str, notice: Notice) -> None:
         self._spec = spec
@@ -42,12 +45,19 @@ class ProgramChecks:
         self._ignored_code = IgnoredCodeCheck(model, replicas, spec.training.accumulate, self._notice)
 
     def on_loop_start(self) -> None:
-        """Check for a learning rate that the program changed between two loops."""
+        """When a loop over the session begins, warn if the program has changed its own learning rate.
+
+        Such a change, as between epochs, does not affect the job's optimizer.
+        """
         assert self._ignored_code is not None
         self._ignored_code.compare_rates()
 
     def on_push(self, loss: Tensor, *, handed_out: bool) -> Tensor:
-        """Check a loss, and return it without any scaling by the program's GradScaler."""
+        """Check for mistakes when the user's program submits a `loss` with `session.push()`.
+
+        Returns the loss without any scaling by a GradScaler. `handed_out` is whether the data came from
+        `session.batch()`.
+        """
         assert self._ignored_code is not None
         self.loaders.pushed(handed_out=handed_out)
         loss = self._ignored_code.check_loss(loss)
@@ -58,6 +68,9 @@ class ProgramChecks:
         return loss
 
     def close(self) -> None:
-        """Stop watching the model, which the program may now train by itself."""
+        """After the job's training loop, stop warning if the user's program steps an optimizer of its own.
+
+        From then on, it may train its model by itself.
+        """
         if self._ignored_code is not None:
             self._ignored_code.close()

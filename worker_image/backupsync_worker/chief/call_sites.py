@@ -14,7 +14,7 @@ from backupsync_worker.chief.script_source import TESTS_ROLE, Loop, lines_of, so
 
 
 class Line(NamedTuple):
-    """One frame of a call stack."""
+    """One frame of a call stack: its file, function and line number."""
 
     file: str
     function: str
@@ -22,23 +22,30 @@ class Line(NamedTuple):
 
 
 CallSite = tuple[Line, ...]
-"""The script's own frames, the innermost first."""
+"""The place of a call in the user's script: the frames of its call stack that are in the user's own code, the
+innermost first."""
 
 
 class Position(NamedTuple):
-    """A place in the run of a script, as checksums."""
+    """Identifies the training loop that a script is in, and the epoch or phase, by four checksums.
+
+    A worker compares its own position with that of the chief, the copy of the script that runs the optimizer,
+    to tell whether both are at the same place in the script.
+    """
 
     loader: int
-    """The calls that led to `prepare`."""
+    """A checksum of the call stack at which the script passed its DataLoader to `backupsync.prepare`, which
+    identifies that loader in every copy of the script; 0 without a loader."""
     lines: int
-    """The calls that led to the training loop."""
+    """A checksum of the source lines of the training loop and of the calls that led to it."""
     outer: int
-    """The variables of the outer loops, such as the fold or the phase."""
+    """A checksum of the values of the variables of the script's outer loops around training, such as the fold
+    or the phase. It shows whether two copies of the script are in the same round of those loops."""
     inner: int
-    """The variables of the innermost loop, such as the epoch."""
+    """A checksum of the variables of the loop directly around the loop over the loader, such as the epoch."""
 
     def differences(self, other: "Position") -> set[str]:
-        """Return the names of the fields that differ."""
+        """Return the names of the checksums in which this place in the script differs from `other`."""
         if self == other:
             return set()
         return {
@@ -49,19 +56,23 @@ class Position(NamedTuple):
 
 
 def call_site(frames: Iterable[FrameType] | None = None) -> CallSite:
-    """Return the place in the script that has led to this call, or that of `frames`."""
+    """Return the current call stack's lines in the user's script, or the lines of `frames` if given."""
     frames = script_frames() if frames is None else frames
     return tuple(Line(frame.f_code.co_filename, frame.f_code.co_qualname, frame.f_lineno) for frame in frames)
 
 
 @cache
 def checksum_of(site: CallSite) -> int:
-    """Return a number that is the same for a call that both branches of an `if` make."""
+    """Return a checksum that identifies a call site of the script across processes.
+
+    If both branches of an `if` make the same call, the two sites get the same checksum, because processes may
+    take different branches, as with `if is_chief()`.
+    """
     return _checksum([(line.function.rpartition(".")[2], _common_line(line)) for line in site])
 
 
 def loop_counters() -> tuple[int, ...]:
-    """Return the integer variables of the loops around this call, such as `epoch`, the outermost first."""
+    """Return the integer variables of the script's running loops, such as `epoch`, the outermost first."""
     counters = []
     for frame, loop in reversed(_loops(script_frames())):
         values = _values(frame, loop.variables)
@@ -71,7 +82,11 @@ def loop_counters() -> tuple[int, ...]:
 
 
 def position_of_pass(loader: int) -> Position | None:
-    """Return the position of the `for` statement that asks for a batch; None if the script calls `next`."""
+    """Identify the script's `for` loop that is asking the loader for a batch, and its epoch or phase.
+
+    `loader` is the checksum of the call that passed the DataLoader to `prepare`. Returns None if the script
+    calls `next` itself.
+    """
     frames = _frames()
     site = call_site(frames)
     if not site or not any(site[0].number in loop.header for loop in source_of(site[0].file).loops):
@@ -81,7 +96,12 @@ def position_of_pass(loader: int) -> Position | None:
 
 
 def position_of_step(loader: int) -> tuple[Position, int | None]:
-    """Return the position of the innermost loop around this call, and its counter if it has one."""
+    """Identify the innermost loop that the user's script is in, and return its position and its counter.
+
+    Copies of the script compare positions to tell whether they are at the same place. The counter is the
+    variable of a loop over `range` or `enumerate`, and None for other loops. `loader` is the checksum of the
+    call that passed the script's DataLoader to `prepare`, or 0.
+    """
     frames = _frames()
     loops = _loops(frames)
     if not loops:
@@ -108,7 +128,10 @@ def are_alternatives(first: CallSite, second: CallSite) -> bool:
 
 @cache
 def decides_exit(site: CallSite) -> bool:
-    """Return whether a call is in, or just before, the condition of an `if` that leaves a loop."""
+    """Return whether a call may decide an `if` whose body ends with `break` or `return`.
+
+    That is so if the call is in the condition, or on the line above the `if`.
+    """
     if not site:
         return False
     line = site[0]
@@ -122,7 +145,10 @@ def decides_exit(site: CallSite) -> bool:
 
 @cache
 def _common_line(line: Line) -> int:
-    """Return one line for a call that both branches of an `if` make, such as with and without a profiler."""
+    """Return a call's line number, or that of the same call in the first branch of an enclosing `if`.
+
+    A call that both branches make, such as with and without a profiler, thus gets one number.
+    """
     for node, branch in source_of(line.file).alternatives(line.number):
         tests_role = TESTS_ROLE.search(ast.unparse(node.test)) is not None
         calls_in_body = _calls(line.file, lines_of(*node.body), arguments=not tests_role)
@@ -133,7 +159,11 @@ def _common_line(line: Line) -> int:
 
 
 def _calls(file: str, branch: range, *, arguments: bool) -> dict[str, list[int]]:
-    """Return the lines of each call that is a statement, or whose result is assigned or returned."""
+    """Map the source text of each call within the lines `branch` of a file to its line numbers.
+
+    Only calls that are a statement, or whose result is assigned or returned, count. The text includes the
+    call's arguments only if `arguments` is true.
+    """
     lines = defaultdict(list)
     for node in source_of(file).nodes:
         call = node.value if isinstance(node, ast.Expr | ast.Assign | ast.Return) else None
@@ -143,9 +173,10 @@ def _calls(file: str, branch: range, *, arguments: bool) -> dict[str, list[int]]
 
 
 def _frames() -> list[FrameType]:
-    """Return the script's frames without those of generators.
+    """Return the frames of the user's code on the current call stack, except those of generators.
 
-    A generator only passes batches on, and the chief may be alone in using one, for example to show progress.
+    A generator only passes batches on, and only one copy of the script may use it, as for a progress bar. The
+    stacks of the copies must still match.
     """
     return [frame for frame in script_frames() if not frame.f_code.co_flags & inspect.CO_GENERATOR]
 

@@ -22,46 +22,64 @@ _log = logging.getLogger(__name__)
 
 
 class ChiefModel(ModelLayout):
-    """A model whose optimizer runs in this process."""
+    """Converts between the chief's model and the flat byte buffers that it exchanges with the aggregator.
+
+    The chief is the copy of the user's script that runs the optimizer. This class writes its parameters for
+    the workers, and puts their mean gradient into `.grad`.
+    """
 
     def __init__(self, model: nn.Module, wire_dtype: str, local: Collection[str] = ()) -> None:
         super().__init__(model, local)
         self._local = LocalParameters(self.local)
         self._mean_dtype = np.dtype(np.float64 if wire_dtype == "float64" else np.float32)
         self._frozen_checksums: dict[str, int] = {}
-        """The checksum of each frozen tensor as it was sent."""
+        """The checksum of each frozen tensor when it was sent to the aggregator, by name, to detect later
+        writes."""
         self._detector = WriteDetector({})
 
     @property
     def mean_bytes(self) -> int:
-        """The size of a flat mean."""
+        """The size in bytes of the workers' mean gradient, as one flat buffer."""
         return self.schema.gradient_elements * self._mean_dtype.itemsize
 
     @property
     def local_digest(self) -> bytes | UnsetType:
-        """The digest of the frozen parameters that every process loads itself, if there are any."""
+        """The hash of the frozen parameters that are never sent, as every process loads its own copy.
+
+        It is UNSET if there are none.
+        """
         return self._local.digest if self.local else UNSET
 
     def write(self, slots: tuple[Slot, ...], section: Tensor) -> Tensor:
-        """Copy tensors into `section` (1-D bytes), and return it."""
+        """Copy some of the model's tensors into the flat byte tensor `section`, and return `section`.
+
+        Each of the `slots` names a tensor and gives its byte offset.
+        """
         regions = [Region(self.tensors(slot)[0], slot.offset, DTYPES[slot.entry.dtype]) for slot in slots]
         is_frozen = slots is self.schema.frozen
         download(regions, section, small_buffer_bytes(len(section)) if is_frozen else BUFFER_BYTES)
         return section
 
     def section(self, slots: tuple[Slot, ...]) -> memoryview:
-        """Return a copy of a section."""
+        """Return a new flat byte buffer with the values of the model's tensors that `slots` lists."""
         section = torch.zeros(self.schema.section_bytes(slots), dtype=torch.uint8)
         return self.write(slots, section).numpy().data
 
     def watch_frozen(self) -> None:
-        """Notice later writes to the frozen tensors, whose current values the workers receive."""
+        """Record checksums of the frozen tensors, to detect if the script later writes to them.
+
+        Call this when they are sent to the aggregator, which does not happen with every update.
+        """
         tensors = {slot.entry.name: self.tensors(slot)[0] for slot in self.schema.frozen}
         self._frozen_checksums = fingerprints(tensors)
         self._detector = WriteDetector(tensors)
 
     def update_roles(self) -> bool:
-        """Follow what the script has unfrozen, written or reshaped; return whether the schema changed."""
+        """Update the schema for tensors that the script has unfrozen, overwritten or reshaped.
+
+        The schema lists each tensor's shape and role (trainable, frozen, buffer and so on), which decides
+        whether it is sent with every update. Returns whether the schema changed.
+        """
         self._local.check(thorough=False)
         if len(self.trainable) == len(self.schema.entries):
             return False
@@ -83,7 +101,10 @@ class ChiefModel(ModelLayout):
         return True
 
     def adopt(self, schema: Schema) -> None:
-        """Switch to `schema`. Frozen tensors are not watched until they have been sent again."""
+        """Switch to another schema, the list of the model's tensors with their shapes and roles.
+
+        Writes to frozen tensors are not detected until those have been sent to the aggregator again.
+        """
         super().adopt(schema)
         self._frozen_checksums = {}
         self._detector = WriteDetector({})
@@ -105,7 +126,11 @@ class ChiefModel(ModelLayout):
 
     @torch.no_grad()
     def add_mean(self, mean: Bytes, absent: Collection[int]) -> None:
-        """Add a flat mean to the gradients, like `backward()`. Where it can, `.grad` is a view of `mean`."""
+        """Add the workers' mean gradient, a flat buffer, to the parameters' `.grad`, like `backward()`.
+
+        `absent` has the indices, among the trainable tensors, of those that got no gradient. Where it can,
+        `.grad` is a view of `mean`.
+        """
         values = mean.view(self._mean_dtype)
         skipped = set(absent)
         copied: list[Region] = []
@@ -124,7 +149,10 @@ class ChiefModel(ModelLayout):
 
     @torch.no_grad()
     def set_buffers(self, section: Bytes) -> None:
-        """Take over what the workers' forward passes wrote (layout `buffer_section`)."""
+        """Copy into the model what the workers' forward passes wrote, such as BatchNorm's statistics.
+
+        `section` is a flat byte buffer with the layout `schema.buffer_section`.
+        """
         flat = torch.from_numpy(section)
         for slot in self.schema.buffer_section:
             for tensor in self.tensors(slot):

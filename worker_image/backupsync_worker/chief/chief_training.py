@@ -44,9 +44,10 @@ from backupsync_worker.tensors.device import Bytes
 from backupsync_worker.tensors.model_layout import local_parameter_names, warn_of_rounding
 
 _MAPPINGS_KEPT: Final = 6
-"""The aggregator reuses its regions of shared memory, so the most recently used ones stay mapped."""
+"""How many regions of the aggregator's shared memory stay mapped in the process that runs the script's
+optimizer. It keeps the most recently used ones, because the aggregator reuses them."""
 _LONGEST_NAME: Final = 512
-"""The wire protocol's limit on the name of a metric."""
+"""The most characters that the wire protocol allows in the name of a metric."""
 _HOW_TO_RESUME: Final = (
     "save checkpoints in the script, load the newest one when it starts, and pass its number of completed "
     "steps to backupsync.backward(step=...)"
@@ -56,7 +57,13 @@ _log = logging.getLogger(__name__)
 
 
 class ChiefTraining(Training):
-    """Training in the chief, which computes no gradient and never calls `forward`."""
+    """The training step in the chief, the copy of the script that runs the optimizer for the workers.
+
+    It receives the workers' mean in place of computing a gradient, and never calls `forward`. `start.py`
+    creates one in the chief's process, and the script calls it on its training thread, directly or through an
+    integration. The script's own optimizer steps, and the workers cannot begin the next iteration until the
+    new parameters are published.
+    """
 
     def __init__(
         self,
@@ -80,25 +87,31 @@ class ChiefTraining(Training):
             spec.aggregation.workers, spec.worker.process_count, accumulate, torch.initial_seed()
         )
         self.loop: LoopStep | None = None
-        """What a plain loop has done before the next step."""
+        """Where the script's own training loop is, and which batches it took before the next step, so that
+        the workers can bring their copies of the script to the same point. None unless the script uses
+        `prepare` and `backward`."""
         self._loss: float | None = None
         self._restart_at: int | None = None
         self._last_mean: chief.Mean | None = None
-        """The newest mean on this connection, which says how to publish the next parameters."""
+        """The aggregator's latest message with a mean gradient on this connection. It also says whether the
+        next parameters go into shared memory, and whether the whole model must be sent again."""
         self._received: tuple[chief.Mean, Bytes, Bytes | None] | None = None
-        """The current step's mean, gradient and buffers, until its last micro-batch."""
+        """What the aggregator sent for the current step: its message, the flat mean gradient, and the model's
+        buffers if any. It is kept until the step's last micro-batch, which puts it into the model."""
         self._shared_gradient: weakref.ref[Bytes] | None = None
-        """The last mean in shared memory, which must not be reused while the script references it."""
+        """A weak reference to the last mean gradient, if that is in the aggregator's shared memory. The
+        aggregator must not reuse the memory while a `.grad` of the script still refers to it."""
         self._frozen_digest = b""
         self._mappings: dict[int, mmap.mmap] = {}
         self._report = chief.ChiefReport(0)
-        """What a new aggregator must be told again."""
+        """The script's latest progress (step, total steps, last checkpoint), which is sent again after a
+        reconnection, because a new aggregator does not know it."""
         self._unsent: list[chief.ChiefReport] = []
         keep_freed_memory()
 
     @property
     def exit_code(self) -> Exit | None:
-        """The code with which the chief must exit, although its script has not finished."""
+        """The exit code once the aggregator or SIGTERM has told this process to exit early; else None."""
         return self._exit_code
 
     def report(
@@ -109,7 +122,12 @@ class ChiefTraining(Training):
         evaluation: Mapping[str, Any] | None = None,
         metrics: Mapping[str, Any] | None = None,
     ) -> None:
-        """Send values to the aggregator now, or on the next connection."""
+        """Send the script's progress and metrics to the aggregator, for the job's status.
+
+        `checkpoint` is the step of its latest checkpoint. `evaluation` has its validation metrics, and
+        `metrics` its training metrics. Before the first step, or without a connection, they are queued and
+        sent later.
+        """
         progress = {"total_steps": total_steps, "checkpoint": checkpoint}
         given_progress = {name: max(0, int(value)) for name, value in progress.items() if value is not None}
         self._report = msgspec.structs.replace(self._report, iteration=self.steps_done, **given_progress)
@@ -120,12 +138,18 @@ class ChiefTraining(Training):
                 self._send_reports()
 
     def start_epoch(self, epoch: int | None = None, steps_done: int | None = None) -> None:
-        """Start a pass with the next step."""
+        """Make the next step begin a new pass over the DataLoader.
+
+        `epoch` is the number of the pass, and `steps_done` how many of its steps were done before a resume.
+        """
         self.passes.begin(epoch)
         self.passes.skip(steps_done)
 
     def finish(self) -> None:
-        """Tell the aggregator that the script has ended."""
+        """Tell the aggregator that the script has ended in this process, the one that runs the optimizer.
+
+        Raises ProgramError instead if its optimizer has only ever stepped without gradients.
+        """
         HOOKS.on_end()
         if self.stepped:
             report_end(self._connection, self._spec, self.steps_done, self._position_now(), self._unsent)
@@ -165,7 +189,12 @@ class ChiefTraining(Training):
         return StepResult(mean.loss, mean.examples, outputs, mean.logged)
 
     def _record_step(self) -> None:
-        """Choose the step's tickets, and tell the workers where the script is."""
+        """Choose where in the data the next step starts, and record the step for the workers.
+
+        The record says where the script is in this process, which runs the optimizer, and which Python
+        attributes it has changed. It is sent with the parameters, so that the workers' copies of the script
+        can match it.
+        """
         data = self.data
         passes = self.passes
         self._restart_at = passes.next_step(data, self.steps_done, self._position)
@@ -176,7 +205,11 @@ class ChiefTraining(Training):
             self.published[KEY] = chief_state().publish(self.steps_done)
 
     def _exchange(self) -> tuple[chief.Mean, Bytes, Bytes | None]:
-        """Publish the parameters and wait for their mean gradient. Repeat that if the aggregator is lost."""
+        """Send the parameters to the aggregator, and wait for the workers' mean gradient for them.
+
+        Returns the aggregator's message, the flat gradient, and the model's buffers if any were sent. If the
+        connection is lost, this reconnects and starts again.
+        """
         connection = self._connection
         while True:
             try:
@@ -198,7 +231,11 @@ class ChiefTraining(Training):
                 connection.lose(error)
 
     def _exit_if_asked(self) -> None:
-        """Raise SaveAndExit or SystemExit if the chief must leave."""
+        """Raise SaveAndExit if the aggregator or SIGTERM has told this process to exit.
+
+        This process runs the copy of the script that saves checkpoints. If it has been replaced, this raises
+        SystemExit instead, because its successor may already write them.
+        """
         leave = self._connection.leave
         if leave is None and not STOP.requested:
             return
@@ -296,7 +333,10 @@ class ChiefTraining(Training):
         return mean, gradient, flat.get("buffers")
 
     def _map(self, region: Region) -> mmap.mmap:
-        """Map the aggregator's memory. Raises ConnectionLost if the aggregator is gone."""
+        """Map a region of the aggregator's shared memory into this process, or reuse an earlier mapping.
+
+        Raises ConnectionLost if the aggregator is gone.
+        """
         try:
             mapping = self._mappings.pop(region.number, None) or map_writable(region)
         except OSError as error:
@@ -312,7 +352,10 @@ class ChiefTraining(Training):
         return batch_size * self.accumulate * self._spec.worker.process_count
 
     def _position_now(self) -> chief.DataPosition:
-        """Return the aggregator's last position, or an estimate from the script's step."""
+        """Return how far the job is in its training data, as the aggregator last reported.
+
+        Before the first report, that is estimated from the script's step.
+        """
         examples = self.steps_done * self._spec.aggregation.workers * self._ticket_size()
         return self._position or chief.DataPosition(examples, self.passes.first_ticket, estimated=True)
 
@@ -324,7 +367,12 @@ def report_end(
     position: chief.DataPosition | None = None,
     reports: list[chief.ChiefReport] | None = None,
 ) -> None:
-    """Tell the aggregator that the script has ended. The job succeeds even if none can be reached."""
+    """Tell the aggregator that the copy of the script that runs the optimizer has ended; await its answer.
+
+    `steps` and `position` say how far it got in training and in the data; None if it took no step. `reports`
+    are its unsent progress reports, which go first. If no aggregator can be reached in time, this only logs a
+    warning, and the job still succeeds.
+    """
     deadline = time.monotonic() + spec.aggregation.wire.timeout_seconds
 
     def check() -> None:
@@ -347,7 +395,10 @@ def report_end(
 
 
 def _numbers(values: Mapping[str, Any] | None) -> dict[str, float] | None:
-    """Keep the values that are single numbers."""
+    """Return those of the metrics in `values` that are single numbers, as floats; None if there are none.
+
+    Their number and the length of their names are cut to what the aggregator accepts.
+    """
     numbers = {}
     for name, value in (values or {}).items():
         if not isinstance(value, str | bytes):

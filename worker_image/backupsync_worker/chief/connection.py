@@ -27,7 +27,10 @@ _log = logging.getLogger(__name__)
 
 
 class ChiefConnection:
-    """Connects, sends heartbeats while the script runs, and collects the aggregator's messages."""
+    """The connection to the aggregator from the chief, the copy of the script that runs the optimizer.
+
+    It sends heartbeats from a thread while the script runs, and `poll` collects the aggregator's messages.
+    """
 
     def __init__(self, launch: WorkerLaunch, spec: JobSpec) -> None:
         self._launch = launch
@@ -39,18 +42,23 @@ class ChiefConnection:
             self._context, launch.endpoint, key, self._wire, chief.TO_CHIEF, spec.security.encryption
         )
         self.protocol: int | None = None
-        """The version of the latest connection; None before the first."""
+        """The wire protocol version of the latest connection to the aggregator; None before the first."""
         self.values: dict[str, bytes] = {}
-        """The contents of the key-value store."""
+        """The key-value store that this process, the script's rank 0, writes and the aggregator serves to the
+        workers. This copy is sent again on every new connection."""
         self.maps = False
-        """Whether this process can map the aggregator's memory."""
+        """Whether this process can map the aggregator's shared memory, as on the same host, and exchange
+        tensors through it."""
         self.chunks: list[tuple[chief.MeanChunk, Buffer]] = []
         self.mean: chief.Mean | None = None
         self.leave: Leave | None = None
         self.polls = 0
-        """Increases with every step, and while the chief waits for the workers."""
+        """The number of `poll` calls, from which the stall monitor sees that this process, which runs the
+        script's optimizer, is making progress. It rises with every step, and while waiting for the
+        workers."""
         self.busy_at = ""
-        """The script's line, if it has not polled for some seconds."""
+        """The file and line at which the script is busy in this process, which runs its optimizer, if it has
+        taken no step for some seconds; else empty. Heartbeats carry it to the job's status."""
         self._script_connects = False
         self._connecting = threading.Lock()
         self._closed = threading.Event()
@@ -58,20 +66,24 @@ class ChiefConnection:
 
     @property
     def connected(self) -> bool:
-        """Whether the chief is connected, as far as it knows."""
+        """Whether this process is connected to the aggregator, as far as it knows."""
         return self._link is not None
 
     def connect(self, check: Callable[[], None]) -> None:
-        """Retry until an aggregator admits the chief, and fill its key-value store.
+        """Retry until an aggregator admits this process, then send it everything stored with `set_value`.
 
-        `check` may raise to cancel. Raises ConnectionLost, errors.Refused.
+        The aggregator serves these values to the workers. `check` is called while this waits, and may raise
+        to cancel. Raises ConnectionLost, errors.Refused.
         """
         self._script_connects = True
         with self._connecting:
             self._connect(check)
 
     def connect_early(self, cancelled: threading.Event) -> None:
-        """Connect from another thread, so that heartbeats begin, unless the script does so itself."""
+        """Connect to the aggregator from a background thread, so that heartbeats begin before the first step.
+
+        This gives up silently if the script's own thread starts to connect, or `cancelled` is set.
+        """
 
         def check() -> None:
             if self._script_connects or cancelled.is_set():
@@ -84,7 +96,10 @@ class ChiefConnection:
                 self._connect(check)
 
     def set_value(self, key: str, value: bytes | None) -> None:
-        """Set a value in the key-value store, or delete it with None, now or on the next connection."""
+        """Set a key in the store that the workers read, or delete it if `value` is None.
+
+        The change goes to the aggregator now or, without a connection, on the next one.
+        """
         if value is None:
             del self.values[key]
         else:
@@ -93,7 +108,10 @@ class ChiefConnection:
             self._send_value(key)
 
     def send(self, message: Message, payload: Buffer | None = None) -> None:
-        """Send a message, without what the aggregator is too old to read. Raises ConnectionLost."""
+        """Send a message to the aggregator. Raises ConnectionLost.
+
+        Fields and messages that an older aggregator cannot read are left out.
+        """
         if self.protocol is not None and self.protocol < CHIEF_STATE:
             if isinstance(message, chief.SetValue | chief.DeleteValue):
                 return
@@ -102,7 +120,11 @@ class ChiefConnection:
         self._connected().send(message, payload)
 
     def poll(self, seconds: float = 0.0) -> None:
-        """Wait for up to `seconds`, and collect the messages. Raises ConnectionLost, errors.Refused."""
+        """Wait up to `seconds` for the aggregator's messages, and store them in this object.
+
+        The mean gradient goes into `chunks` and `mean`, and an order to exit into `leave`. Raises
+        ConnectionLost, errors.Refused.
+        """
         self.polls += 1
         self.busy_at = ""
         link = self._connected()
@@ -128,7 +150,11 @@ class ChiefConnection:
                     pass
 
     def lose(self, why: ConnectionLost) -> None:
-        """Close a connection that has failed, after looking for a LEAVE that came before the failure."""
+        """Close the failed connection to the aggregator, so that the next training step reconnects.
+
+        It first reads the remaining messages, in case the aggregator told this process to exit before the
+        failure. If it did not, the error `why` is logged.
+        """
         with suppress(ConnectionLost):
             self.poll()
         link = self._link
@@ -141,7 +167,7 @@ class ChiefConnection:
                 _log.warning("the chief lost its connection and will reconnect: %s", why)
 
     def close(self) -> None:
-        """Release all resources."""
+        """Stop the heartbeats, and close the connection to the aggregator."""
         self._closed.set()
         if self._heartbeats.is_alive():
             self._heartbeats.join()

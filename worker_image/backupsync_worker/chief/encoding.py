@@ -26,12 +26,18 @@ _Codec = tuple[Callable[[Any], Any], Callable[[Any], Any]]
 
 
 def encode(value: Any) -> bytes:
-    """Return `value` compressed. An object that is neither plain data nor a tensor becomes None."""
+    """Serialize a value with msgpack, tensors and arrays included, and compress it.
+
+    Any other object that is not plain data becomes None, with a warning.
+    """
     return zlib.compress(msgspec.msgpack.encode(value, enc_hook=_encode_object), 1)
 
 
 def decode(data: bytes, device: torch.device, kind: Any = Any) -> Any:
-    """Return the value of type `kind` with which `data` begins, with its tensors on `device`."""
+    """Deserialize the compressed msgpack bytes from `encode` as type `kind`, with tensors on `device`.
+
+    Any bytes after the encoded value are ignored.
+    """
 
     def decode_tensor(code: int, content: memoryview) -> Any:
         tensor = safetensors.torch.load(bytes(content))[""]
@@ -60,7 +66,10 @@ def _extension(code: int, tensor: Tensor) -> msgspec.msgpack.Ext:
 
 
 def encode_exactly(value: Any) -> bytes:
-    """Encode plain data, paths, tensors and arrays with their types. Raises TypeError for other objects."""
+    """Serialize plain data, paths, tensors and arrays so that `decode_exactly` restores their types.
+
+    For example, a tuple does not become a list. Raises TypeError for other objects.
+    """
     return msgspec.msgpack.encode(_tag(value))
 
 
@@ -70,7 +79,11 @@ def decode_exactly(data: bytes) -> Any:
 
 
 def _tag(value: Any) -> Any:
-    """Return the value if msgpack keeps its type, and else a list of the type's name and the contents."""
+    """Convert a value into a form from which its exact type can be restored after msgpack.
+
+    Simple scalars stay as they are, and anything else becomes `[type name, contents]`. Raises TypeError for
+    an unsupported type.
+    """
     kind = type(value)
     if value is None or kind in (bool, float, str, bytes) or (kind is int and abs(value) < 1 << 63):
         return value

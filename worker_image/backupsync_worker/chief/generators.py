@@ -36,7 +36,9 @@ from backupsync_worker.tensors.seeding import Stream, save_rng_state, seed_every
 _KEY: Final = "random"
 _AFTER_TRAINING: Final = "end"
 _STATES_KEPT: Final = 2000
-"""How many of the chief's states stay in the store. Each has about 11 KB."""
+"""How many snapshots of the global random generators stay in the job's key-value store, for workers that are
+catching up. The chief, which runs the script's optimizer, stores them so that workers can shuffle and split
+data as it did. Each has about 11 KB."""
 _SHUFFLES: Final = (
     (torch, "randperm"),
     (random, "shuffle"),
@@ -46,13 +48,21 @@ _SHUFFLES: Final = (
 
 
 def starting_seed(launch: WorkerLaunch, spec: JobSpec) -> int:
-    """Return the seed that applies until the script sets its own. A job keeps its UID when it resumes."""
+    """Return the seed that all processes of the job use until the script sets its own.
+
+    A job that asks for a random seed derives it from its UID, which stays the same when the job resumes.
+    """
     is_random = value_at(launch.manifest, "metadata", "labels", RANDOM_SEED_LABEL) == "true"
     return spec.training.seed or (stream_seed(0, launch.uid) if is_random else 0)
 
 
 class Generators:
-    """The global generators of torch, NumPy and `random` in this process."""
+    """Manages this process's global random generators of torch, NumPy and `random`.
+
+    The user's script runs in every worker, which computes gradients, and in the chief, which runs the
+    optimizer. Outside training, all have the same random state, so that they split and shuffle data alike.
+    While it trains, each worker uses a state of its own.
+    """
 
     def __init__(self) -> None:
         self.training: Training | None = None
@@ -62,19 +72,28 @@ class Generators:
         self._stream: tuple[Stream, ...] = ()
         self._is_separate = False
         self._restore_other: Callable[[], None] | None = None
-        """On a worker, restores the state that is not in use: the shared one or its own."""
+        """On a worker, a function that restores the random state that is not in use. A worker has two: its
+        own for training, and one that is the same in all copies of the script, for shuffling and splitting
+        data. None before the first switch between them."""
         self._pass: object = None
-        """The pass whose batch the script holds."""
+        """An object that identifies the script's running loop over the training loader (one epoch); None
+        outside such a loop."""
         self._shuffles: list[tuple[Any, str, Function]] = []
         self._patches = ExitStack()
         self._last_steps: dict[int | str, int] = {}
-        """The step after which the state was last synchronized, for each place in the script."""
+        """The optimizer step after which the random state was last synchronized at each place in the script,
+        so that this happens only once per step and place. A place is a call that shuffles or splits data, or
+        the end of an epoch. There, the process that runs the optimizer (the chief) records its random state,
+        and the workers load it."""
         self._last_state = b""
         self._unsent: dict[str, bytes] = {}
         self._stored: deque[str] = deque()
 
     def install(self, launch: WorkerLaunch, spec: JobSpec) -> None:
-        """Seed all processes alike, so that they split their data in the same way."""
+        """Seed the global generators alike in all processes, so that they split their data in the same way.
+
+        This also patches `random_split` and DataLoader, to keep them alike later.
+        """
         seed_everything(starting_seed(launch, spec), "init")
         process = 0 if SUPERVISOR.group is None else SUPERVISOR.group.local_rank.process
         self._pid = os.getpid()
@@ -89,13 +108,21 @@ class Generators:
             Patch.SEEDING.wrap(DataLoader, "__iter__", around(self._iterate))
 
     def separate(self) -> None:
-        """Let each worker draw different numbers from now on."""
+        """Give a worker's global random generators a state of their own, for training.
+
+        Outside training, all copies of the script have the same state. After this call, each worker draws
+        different random numbers, as for dropout.
+        """
         if not self._is_separate:
             self._patches.close()
             self._switch()
 
     def separate_during(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """Yield the batches of a pass, and share the generators again when it ends or is left."""
+        """Yield one epoch of a loader's batches, during which each worker draws its own random numbers.
+
+        When the epoch ends or the script leaves it, workers return to the random state that all copies of the
+        script have in common.
+        """
         this_pass = object()
         outer_pass = self._pass
         is_nested = self._is_separate
@@ -115,7 +142,11 @@ class Generators:
                     self._share(trained=trained)
 
     def publish(self, training: Training) -> None:
-        """Send the states that the chief has recorded since its last step."""
+        """Put the random states that this process has recorded since its last step into the key-value store.
+
+        The chief, the copy of the script that runs the optimizer, calls this. Workers load the states, to
+        shuffle and split data as it did.
+        """
         while self._unsent:
             key, state = self._unsent.popitem()
             with suppress(StoreUnavailableError):
@@ -126,11 +157,15 @@ class Generators:
                 STORE.delete(self._stored.popleft())
 
     def is_between_passes(self) -> bool:
-        """Return whether this is code that all processes run alike, and that holds no batch of a loader."""
+        """Return whether the script's main thread is calling from outside any loop over the training loader.
+
+        All copies of the script run such code alike. A call from a forward pass or a loader process gives
+        False.
+        """
         return self._pass is None and self._in_script()
 
     def steps(self) -> int:
-        """Return the number of steps that the script has completed."""
+        """Return how many optimizer steps the script has completed; 0 before it has joined the job."""
         return 0 if self.training is None else self.training.steps_done
 
     def _in_script(self) -> bool:
@@ -151,7 +186,7 @@ class Generators:
             self._synchronize(_AFTER_TRAINING)
 
     def _switch(self) -> None:
-        """Switch a worker between the shared state and its own."""
+        """Swap a worker's random state between its own for training and the one that all processes share."""
         self._is_separate = not self._is_separate
         if is_chief():
             return
@@ -164,7 +199,11 @@ class Generators:
             restore()
 
     def _synchronize(self, place: int | str) -> None:
-        """Record the chief's state, or load it on a worker, at the first call from a place after a step."""
+        """Give the workers the random state of the chief, the copy of the script that runs the optimizer.
+
+        On the chief, this records the state, and on a worker it loads the recorded one. `place` identifies
+        the call site in the script. Only its first call after each step has an effect.
+        """
         training = self.training
         step = self.steps()
         if training is None or not training.stepped or self._last_steps.get(place) == step:
@@ -188,7 +227,10 @@ class Generators:
         return original(*arguments, **keywords)
 
     def _split(self, original: Function, *arguments: Any, **keywords: Any) -> Any:
-        """Share the state for `random_split` even during training: all processes need the same split."""
+        """Run the `randperm` of `random_split` with the random state that all copies of the script share.
+
+        They all need the same split, even during training, when each worker otherwise has a state of its own.
+        """
         with ExitStack() as stack:
             if self._in_script() and keywords.get("generator") in (None, torch.default_generator):
                 if self._is_separate and (is_chief() or self._can_switch()):
@@ -198,11 +240,19 @@ class Generators:
             return original(*arguments, **keywords)
 
     def _can_switch(self) -> bool:
-        """Return False if the script has set a seed before its first step, because that seed must hold."""
+        """Return whether a worker may swap its own random state for the one that all processes share.
+
+        It may not if the script has just set a seed before its first step, because that seed must hold.
+        """
         return self.steps() > 0 or torch.initial_seed() == self._own_seed
 
     def _iterate(self, original: Function, loader: DataLoader[Any]) -> Any:
-        """Draw the seeds that the chief's DataLoader draws. A worker's gets a generator of its own."""
+        """Wrap `DataLoader.__iter__` on a worker, to keep the global random state equal in all processes.
+
+        In the chief, the copy of the script that runs the optimizer, a DataLoader draws its seeds from
+        torch's global generator. A worker's gets a generator of its own, so this draws as many numbers from
+        the global one and discards them.
+        """
         was_unseeded = loader.generator is None
         iterator = original(loader)
         if was_unseeded and loader.generator is not None:

@@ -27,14 +27,17 @@ _log = logging.getLogger(__name__)
 
 
 class Job(NamedTuple):
-    """What a process knows about its job."""
+    """The launch configuration of this process, and the spec of its job."""
 
     launch: WorkerLaunch
     spec: JobSpec
 
 
 def current_job() -> Job | None:
-    """Return this process's job, or None outside one. Raises ProgramError in a job without a chief."""
+    """Return the launch configuration and spec of this process's job, or None outside a job.
+
+    Raises ProgramError if the job has no chief, the extra copy of the script that runs its own optimizer.
+    """
     return _read_job() if WORKER_VARIABLE in os.environ else None
 
 
@@ -51,7 +54,10 @@ def _read_job() -> Job:
 
 
 def role() -> Literal["chief", "worker"] | None:
-    """Return this process's role, or None outside a job. Raises ProgramError in a job without a chief."""
+    """Return "chief" in the copy of the script that runs the optimizer, and "worker" in the others.
+
+    Returns None outside a job. Raises ProgramError in a job that has no such copy.
+    """
     if (job := current_job()) is None:
         return None
     return "chief" if job.launch.chief else "worker"
@@ -61,10 +67,11 @@ def is_chief() -> bool:
     """Tell whether this process should evaluate, log and save, like `rank == 0` under DDP.
 
     Returns:
-        True in the chief, and in a script that runs without BackupSync. False in a worker.
+        True in the chief, the copy of the script that runs the optimizer, and in a script that runs without
+        BackupSync. False in a worker.
 
     Raises:
-        ProgramError: The job has no chief.
+        ProgramError: The job does not let the script run its own optimizer (`spec.program.chief`).
     """
     return role() != "worker"
 
@@ -76,7 +83,7 @@ def world_size() -> int:
         N × `worker.processes`, or 1 in a script that runs without BackupSync.
 
     Raises:
-        ProgramError: The job has no chief.
+        ProgramError: The job does not let the script run its own optimizer (`spec.program.chief`).
     """
     job = current_job()
     return 1 if job is None else job.spec.aggregation.workers * job.spec.worker.process_count
@@ -90,27 +97,39 @@ def job_uid() -> str:
         script that runs without BackupSync.
 
     Raises:
-        ProgramError: The job has no chief.
+        ProgramError: The job does not let the script run its own optimizer (`spec.program.chief`).
     """
     job = current_job()
     return "" if job is None else job.launch.uid
 
 
 def run_directory() -> Path:
-    """Return a directory that this machine's or pod's processes share, and that is removed when they end."""
+    """Return a directory that this machine's or pod's processes share, and that is removed when they end.
+
+    Outside a job, or if the job has none, it is the system's temporary directory, which is not removed.
+    """
     job = current_job()
     directory = None if job is None else job.launch.run_directory
     return Path(directory or tempfile.gettempdir())
 
 
 def must_resume() -> bool:
-    """Return whether this process is a chief whose predecessor has trained."""
+    """Return whether this process's script must load a checkpoint, because it has been restarted.
+
+    That is so only in the chief, the copy of the script that runs the optimizer and saves, and only if the
+    job had already trained before the restart.
+    """
     job = current_job()
     return job is not None and bool(job.launch.resume)
 
 
 def starts_over_error(remedy: str, cause: str = "has not resumed from a checkpoint") -> ProgramError:
-    """Build the error with which a restarted chief that has no checkpoint fails its job as NoCheckpoint."""
+    """Build the error for a restarted script that has loaded no checkpoint, and so would train from step 0.
+
+    It is for the chief, the copy of the script that runs the optimizer and saves. Raising it fails the job
+    with the reason NoCheckpoint. In the message, `cause` follows "the restarted chief", and `remedy` is the
+    advice at the end.
+    """
     return ProgramError(f"the restarted chief {cause}, so it {CHIEF_STARTS_OVER}; {remedy}")
 
 
@@ -149,7 +168,10 @@ def script_line_in(stack: Stack) -> str:
 
 
 def notice(reason: reasons.Reason, fact: str, remedy: str) -> None:
-    """Report a warning about the script in the log and the job's status, once per CamelCase `reason`."""
+    """Warn about the script in the log and the job's status, at most once per process for each `reason`.
+
+    `fact` says what has happened, and `remedy` what the user should do about it.
+    """
     if reason not in _warned:
         _warned.add(reason)
         _log.warning("%s: %s; %s", reason, fact, remedy)

@@ -20,27 +20,27 @@ TESTS_ROLE: Final = re.compile(r"chief|main_process|master|rank|_zero")
 
 
 def name_of(node: ast.AST) -> str:
-    """Return the last name of a variable, an attribute or a called function; otherwise an empty string."""
+    """Return the last name in a variable, attribute or call, such as `c` for `a.b.c()`; else ""."""
     node = node.func if isinstance(node, ast.Call) else node
     return str(getattr(node, "id", None) or getattr(node, "attr", ""))
 
 
 def lines_of(*nodes: ast.stmt | ast.expr) -> range:
-    """Return the lines from the first node to the end of the last one."""
+    """Return the source line numbers from the start of the first AST node to the end of the last."""
     return range(nodes[0].lineno, (nodes[-1].end_lineno or 0) + 1)
 
 
 class Loop(NamedTuple):
-    """A `for` or `while` statement."""
+    """The lines and variables of a `for` or `while` statement in the user's script."""
 
     header: range
     body: range
     variables: list[str]
-    """Its targets, or the names in its condition."""
+    """The names of a `for` loop's target variables, or of the variables in a `while` loop's condition."""
     items: list[str]
-    """Those that only the `for` statement assigns."""
+    """The target variables of a `for` loop that its body never reassigns; empty for a `while` loop."""
     counts: bool
-    """Whether its first variable only rises."""
+    """Whether the loop's first variable is a counter that only rises, as with `range` or `enumerate`."""
 
 
 def _describe(loop: ast.For | ast.While) -> Loop:
@@ -62,7 +62,7 @@ def _variables(context: type, *nodes: ast.AST) -> list[str]:
 
 
 class Source:
-    """One file of the script. It is empty if the file cannot be read."""
+    """The parsed source of one of the user's Python files; empty if the file cannot be read or parsed."""
 
     def __init__(self, text: str) -> None:
         try:
@@ -71,9 +71,10 @@ class Source:
             self.tree = ast.parse("")
         self.nodes = list(ast.walk(self.tree))
         self.loops = [_describe(node) for node in self.nodes[::-1] if isinstance(node, ast.For | ast.While)]
-        """Inner ones come before outer ones."""
+        """The file's `for` and `while` loops, inner ones before outer ones."""
         self.values: defaultdict[str, list[ast.AST]] = defaultdict(list)
-        """What is assigned to each name."""
+        """For each variable, attribute or function name in the file, the expressions that are assigned to it,
+        or its function definitions."""
         for node in self.nodes:
             if isinstance(node, ast.FunctionDef):
                 self.values[node.name].append(node)
@@ -83,7 +84,10 @@ class Source:
 
     @cached_property
     def code(self) -> str:
-        """The text in a standard format, without comments, docstrings and messages."""
+        """The file's code as `ast.unparse` formats it, for searches with regular expressions.
+
+        Comments are removed, and strings that contain a space, such as docstrings and messages, are emptied.
+        """
         copy = ast.parse(ast.unparse(self.tree))
         for part in ast.walk(copy):
             if isinstance(part, ast.Constant) and isinstance(part.value, str) and " " in part.value:
@@ -91,7 +95,7 @@ class Source:
         return ast.unparse(copy)
 
     def around(self, line: int) -> list[ast.AST]:
-        """Return the module and the statements that contain a line, the innermost first."""
+        """Return the AST statements that contain a line, the innermost first, and then the module."""
         statements = (node for node in self.nodes[::-1] if isinstance(node, ast.stmt))
         return [*(statement for statement in statements if line in lines_of(statement)), self.tree]
 
@@ -100,7 +104,10 @@ class Source:
         return next(node for node in self.around(line) if isinstance(node, ast.FunctionDef | ast.Module))
 
     def alternatives(self, line: int) -> Iterator[tuple[ast.If, range]]:
-        """Yield each `if` whose body runs instead of a later line, with the lines of that line's branch."""
+        """Yield each `if` whose body is an alternative to the code at `line`, with the lines of that code.
+
+        `line` is then in the `else` branch, or comes after an `if` whose body ends with `return`.
+        """
         scope = self.scope(line)
         for node in (node for node in ast.walk(scope) if isinstance(node, ast.If)):
             if node.orelse and line in lines_of(*node.orelse):
@@ -111,7 +118,10 @@ class Source:
                     yield node, rest
 
     def inputs(self, expression: ast.AST) -> Iterator[ast.AST]:
-        """Yield the parts of an expression, and of the values of all variables that it depends on."""
+        """Yield the AST nodes of an expression, and of the values assigned to the variables it uses.
+
+        It does not descend into the object of an attribute, or the argument of `len`.
+        """
         pending = [expression]
         seen = set()
         while pending:
@@ -133,24 +143,24 @@ class Source:
 
 @cache
 def source_of(filename: str) -> Source:
-    """Parse a file, once."""
+    """Return the parsed source of one of the user's files. The result is cached."""
     return Source("".join(linecache.getlines(filename)))
 
 
 def running_sources() -> set[Source]:
-    """Return the script's files that have led to this call."""
+    """Return the parsed sources of the user's files that are on the current call stack."""
     return {source_of(frame.f_code.co_filename) for frame in script_frames()}
 
 
 def all_sources() -> set[Source]:
-    """Return the running files, and the user's modules that have been imported."""
+    """Return the parsed sources of the user's files that are on the call stack or have been imported."""
     folders = {Path(frame.f_code.co_filename).absolute().parent for frame in script_frames()}
     imported = (path for folder in folders | {Path.cwd()} for path in imported_user_files(folder))
     return running_sources() | {source_of(str(path)) for path in imported}
 
 
 def script_contains(pattern: str) -> bool:
-    """Return whether one of the running files matches a regular expression, ignoring case."""
+    """Return whether a user's file on the current call stack matches a regex, ignoring case."""
     return any(_contains(source, pattern) for source in running_sources())
 
 
@@ -160,7 +170,10 @@ def _contains(source: Source, pattern: str) -> bool:
 
 
 def catches_errors(frame: FrameType, *, directly: bool = False) -> bool:
-    """Return whether a frame's current statement is inside a `try` with an `except`, or a `suppress`."""
+    """Return whether a frame's current statement is inside a `try` with an `except`, or a `suppress`.
+
+    With `directly`, only the statement that immediately encloses it counts.
+    """
     depth = 2 if directly else None  # the statement itself, and the one around it
     return _catches_errors(frame.f_code.co_filename, frame.f_lineno, depth)
 
@@ -175,7 +188,13 @@ def _catches_errors(filename: str, line: int, depth: int | None) -> bool:
 
 
 def guarded_calls(frame: FrameType, conditions: frozenset[str]) -> frozenset[str]:
-    """Name the calls and assignments that depend on one of the `conditions`, which the frame is calling."""
+    """Return what the script does depending on a test such as `if dist.is_initialized():`.
+
+    `frame` is calling one of the functions named in `conditions`. The result comes from the innermost
+    conditional expression or statement around that call that also calls other functions. It has their names,
+    and the text of the assignments there that may set a flag, such as `distributed = True`. If the function
+    with the test has neither, its caller is examined instead.
+    """
     caller: FrameType | None = frame
     while caller is not None:
         if calls := _nearest_calls(caller.f_code.co_filename, caller.f_lineno, conditions):

@@ -19,7 +19,11 @@ _log = logging.getLogger(__name__)
 
 @contextmanager
 def monitoring_stalls(connection: ChiefConnection, wire: WireSpec) -> Iterator[None]:
-    """Watch the calling thread while it runs the script."""
+    """Within the block, report the script's current line whenever it takes no training step for a while.
+
+    This is for the chief, the copy of the script that runs the optimizer and evaluates. A background thread
+    watches the calling thread. It only reports, and never stops the script.
+    """
     ended = threading.Event()
     arguments = (connection, wire, threading.get_ident(), ended)
     thread = threading.Thread(target=_monitor, args=arguments, name="stall-monitor", daemon=True)
@@ -32,7 +36,11 @@ def monitoring_stalls(connection: ChiefConnection, wire: WireSpec) -> Iterator[N
 
 
 def _monitor(connection: ChiefConnection, wire: WireSpec, script_thread: int, ended: threading.Event) -> None:
-    """Update the line for the status. Log the stacks after `stallSeconds`, and whenever that time doubles."""
+    """Until `ended` is set, report the script's current line whenever it takes no training steps.
+
+    This runs in the chief, the copy of the script that runs the optimizer. The line goes into the job's
+    status. The stacks are logged after `wire.stallSeconds`, and again whenever that time has doubled.
+    """
     period_seconds = min(_LONGEST_PERIOD_SECONDS, wire.stall_seconds / 2)
     polls = 0
     stalled_seconds = 0.0
@@ -57,7 +65,7 @@ def _monitor(connection: ChiefConnection, wire: WireSpec, script_thread: int, en
 
 
 def _format_user_stacks(stacks: dict[int, Stack], script_thread: int) -> str:
-    """Format the stacks of the threads that run the user's code."""
+    """Format the stacks, keyed by thread ID, of `script_thread` and other threads in the user's code."""
     shown = {
         thread: stack for thread, stack in stacks.items() if thread == script_thread or script_line_in(stack)
     }

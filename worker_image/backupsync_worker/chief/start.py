@@ -27,7 +27,7 @@ _trainings: list[Training] = []
 
 
 def current_training() -> Training | None:
-    """Return this process's training, or None before `start_training`."""
+    """Return the object that runs the script's training steps in the job; None before `start_training`."""
     return _trainings[0] if _trainings else None
 
 
@@ -44,7 +44,8 @@ def start_training(
         loss_scaling: Whether the forward pass runs in float16. An enabled GradScaler implies it.
 
     Raises:
-        ProgramError: The process is not part of a job with a chief, or model or loader cannot be used.
+        ProgramError: The process is not part of a job whose script runs its own optimizer
+            (`spec.program.chief`), or model or loader cannot be used.
     """
     if (job := current_job()) is None:
         raise ProgramError(
@@ -80,7 +81,10 @@ def start_training(
 
 
 def check_model(model: nn.Module) -> None:
-    """Raise ProgramError unless every process has the whole model, without a wrapper."""
+    """Raise ProgramError unless the model is an `nn.Module` without DDP, FSDP or a similar wrapper.
+
+    Every process needs the whole model. This also warns that SyncBatchNorm does not synchronize.
+    """
     if not isinstance(model, nn.Module):
         raise ProgramError(f"the model is a {type(model).__name__}, but must be a torch.nn.Module")
     for module in model.modules():
@@ -101,7 +105,7 @@ def check_model(model: nn.Module) -> None:
 
 
 def check_accumulate(accumulate: int) -> None:
-    """Raise ProgramError unless `accumulate` is a number of batches."""
+    """Raise ProgramError unless `accumulate`, the batches per optimizer step, is a positive integer."""
     if isinstance(accumulate, bool) or not isinstance(accumulate, int) or accumulate < 1:
         raise ProgramError(f"accumulate={accumulate!r}: must be a whole number, 1 or more")
 
@@ -119,7 +123,7 @@ def _check_data(data: TrainingData | None, accumulate: int) -> None:
 
 
 def check_same_model(first: nn.Module, model: nn.Module) -> None:
-    """Raise ProgramError if `model` is not the `first` one that the script has trained."""
+    """Raise ProgramError unless `model` is the script's `first` model, because a job trains only one."""
     if model is not first:
         raise ProgramError(
             "the script trains a second model, but a job trains only one; put models that train together "

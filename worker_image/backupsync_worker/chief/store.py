@@ -32,16 +32,19 @@ from backupsync_worker.runtime.signals_and_restart import STOP
 _FIRST_PAUSE_SECONDS: Final = 0.01
 _PAUSE_GROWTH: Final = 1.2
 _LONGEST_PAUSE_SECONDS: Final = 0.5
-"""A worker polls for a pending value with pauses that grow from the first to the longest."""
+"""The longest pause between a worker's polls for a value that is not yet in the job's key-value store. The
+pauses start short and grow."""
 _CONNECT_SECONDS: Final = 2.0
-"""How long the chief's start-up code waits for a late aggregator, at most once in `_RETRY_SECONDS`."""
+"""How long the chief (the process that runs the script's optimizer) waits for the aggregator if it sets a
+value in the key-value store before it has ever connected. It waits at most once in `_RETRY_SECONDS`."""
 _RETRY_SECONDS: Final = 30.0
 _LEADER_SECONDS: Final = 30.0
-"""How long a worker's other processes wait for process 0 to end them, before they exit by themselves."""
+"""In a worker with several processes, how long one that must exit waits for process 0 to end the whole
+worker, before it exits by itself."""
 
 
 class StoreUnavailableError(BackupSyncError):
-    """The aggregator or the chief is too old to have a key-value store."""
+    """The script cannot send values to its workers, as a process of the job runs too old a BackupSync."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -51,7 +54,10 @@ class StoreUnavailableError(BackupSyncError):
 
 
 class StoreReader:
-    """One process's connection to the store. While it waits it calls `check`, which may raise to cancel."""
+    """A worker process's connection for reading the job's key-value store, which the aggregator serves.
+
+    While it waits it calls `check`, which may raise to cancel.
+    """
 
     def __init__(self, launch: WorkerLaunch, spec: JobSpec, check: Callable[[], None]) -> None:
         self._uid = launch.uid
@@ -67,7 +73,10 @@ class StoreReader:
         self._lock = threading.Lock()
 
     def ask(self, key: str) -> tuple[store.Value, bytes]:
-        """Return the answer of the first aggregator that gives one. Raises errors.Refused."""
+        """Look up `key` in the job's key-value store; return the status (such as found or pending) and value.
+
+        This reconnects until an aggregator answers. Raises errors.Refused.
+        """
         try:
             if self._supported:
                 with self._lock:
@@ -79,7 +88,7 @@ class StoreReader:
         return store.Value("unsupported"), b""
 
     def close(self) -> None:
-        """Release all resources."""
+        """Close this connection to the aggregator's key-value store."""
         if self._link is not None:
             self._link.close()
         self._context.term()
@@ -105,55 +114,87 @@ class StoreReader:
 
 
 class Store:
-    """One process's access to the store."""
+    """A process's access to the job's key-value store, which is like torch's TCPStore.
+
+    Only the chief, the copy of the script that runs the optimizer, writes to it. The workers read it, and the
+    aggregator serves it.
+    """
 
     def __init__(self) -> None:
         self.on_wait: Callable[[], None] = lambda: None
-        """Called while a worker waits, so that it does not count as hung."""
+        """Called repeatedly while a worker waits for a value in the job's key-value store, so that it does
+        not count as hung."""
         self.exit_code: Exit | None = None
-        """The code with which a worker must exit, because it was stopped while it waited."""
+        """The code with which the worker must exit, if the job ended or SIGTERM arrived while it waited for a
+        value in the key-value store; else None."""
         self.chief: int | None = None
-        """The attempt of the chief that this worker follows."""
+        """Which run of the chief (the copy of the script that runs the optimizer) this worker has received
+        values from, as a number that each restart raises; None before the first value. If it changes, the
+        worker must restart too."""
         self._tried_at = -math.inf
         self._writers: dict[int, ChiefConnection] = {}
         self._readers: dict[int, StoreReader] = {}
-        """Like `_writers`, by process ID, because a forked child cannot use its parent's sockets."""
+        """The connections for reading the key-value store, by process ID, because a forked child cannot use
+        its parent's sockets."""
 
     @property
     def connection(self) -> ChiefConnection:
-        """The chief's connection. Its steps use it too, so a value arrives before the step that follows."""
+        """The connection to the aggregator over which this process writes to the key-value store.
+
+        Only the chief, which runs the optimizer, has one. Its training steps use it too, so a value arrives
+        before the step that follows it.
+        """
         return self._writers[os.getpid()]
 
     @property
     def writable(self) -> bool:
-        """Whether this is the chief's own process, and not one of its children."""
+        """Whether this process may write to the job's key-value store.
+
+        Only the chief, the copy of the script that runs the optimizer, may. Its child processes may not.
+        """
         return os.getpid() in self._writers
 
     @property
     def available(self) -> bool:
-        """Whether the chief's values and published state reach the workers. Waits for the aggregator."""
+        """Whether this process can send values to the workers through the job's key-value store.
+
+        It must be the chief, which runs the optimizer, and its aggregator must be new enough. This blocks
+        until the chief has first connected.
+        """
         return self.writable and self._protocol(math.inf) >= CHIEF_STATE
 
     def write_to(self, connection: ChiefConnection) -> None:
-        """Make this process the one that sets values."""
+        """Make this process the writer of the job's key-value store, over `connection` to the aggregator.
+
+        The chief, the copy of the script that runs the optimizer, calls this.
+        """
         self._writers[os.getpid()] = connection
 
     def set(self, key: str, value: bytes) -> None:
-        """Set a value on the chief, and send it in the background. Raises StoreUnavailableError."""
+        """Set `key` in the job's key-value store, for the workers to read. It is sent in the background.
+
+        Only the chief, the copy of the script that runs the optimizer, may call this. Raises
+        StoreUnavailableError if the aggregator is too old.
+        """
         may_wait = time.monotonic() - self._tried_at > _RETRY_SECONDS
         if self._protocol(_CONNECT_SECONDS if may_wait else 0) < CHIEF_STATE:
             raise StoreUnavailableError
         self.connection.set_value(key, value)
 
     def delete(self, key: str) -> None:
-        """Delete a value on the chief, if it is set."""
+        """Delete `key`, if it is set, from the job's key-value store that the workers read.
+
+        Only the chief, the copy of the script that runs the optimizer, may call this.
+        """
         if key in self.connection.values:
             self.connection.set_value(key, None)
 
     def get(self, key: str) -> bytes | None:
-        """Wait for a value on a worker. Return None if the chief trains and does not have it.
+        """On a worker, wait until `key` is set in the job's key-value store, and return its value.
 
-        From its first step on, the chief is ahead of every worker, so such a value would never come.
+        Keys are set by the chief, the copy of the script that runs the optimizer. Returns None if it has
+        begun to train without setting this one. From its first step on, the chief is ahead of every worker,
+        so the value would never come.
 
         Raises:
             StoreUnavailableError: The aggregator or the chief is too old.
@@ -175,14 +216,22 @@ class Store:
         return value if answer.status == "found" else None
 
     def follow(self, chief: int) -> None:
-        """Record the chief's attempt. Raises RestartRequired if this process has followed another one."""
+        """On a worker, record which run of the chief a value or mini-batch came from, to detect its restart.
+
+        The chief is the copy of the script that runs the optimizer, and `chief` is a number that each of its
+        restarts raises. Raises RestartRequired if that number has changed, because this worker must then
+        restart too.
+        """
         if self.chief not in (None, chief):
             _wait_for_leader()
             raise RestartRequired("the chief has restarted its script, so this worker restarts too")
         self.chief = chief
 
     def _protocol(self, seconds: float) -> int:
-        """Return the aggregator's version, or the newest if the chief's first connection takes too long."""
+        """Return the aggregator's protocol version, waiting up to `seconds` if it was never connected.
+
+        Without a connection, assume a version that has the key-value store.
+        """
 
         def check() -> None:
             if STOP.requested or time.monotonic() - self._tried_at > seconds:
@@ -213,7 +262,11 @@ class Store:
 
 
 def _wait_for_leader() -> None:
-    """Let process 0 end the worker for the same reason. It would report another's exit as a failure."""
+    """In a worker's processes other than process 0, sleep before exiting, so that process 0 exits first.
+
+    Process 0 will notice the same cause, such as the job's end, and end the whole worker. It would report an
+    earlier exit of another process as a failure.
+    """
     if SUPERVISOR.group is not None and SUPERVISOR.group.local_rank.process:
         time.sleep(_LEADER_SECONDS)
 

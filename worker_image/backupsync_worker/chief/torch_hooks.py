@@ -27,24 +27,33 @@ _REEVALUATES: Final = (
 
 
 class TorchHooks:
-    """The hooks of this process. They change nothing but GradScalers until `attach` is called."""
+    """Patches torch's optimizers and GradScaler, so that only one copy of the script updates the model.
+
+    That copy is the chief; the others are workers, which compute gradients. Once `attach` is called, `step()`
+    of the model's optimizers does nothing on a worker, and is checked for mistakes on the chief. GradScalers
+    are disabled everywhere.
+    """
 
     def __init__(self) -> None:
         self.scales_loss = False
         """Whether the script has created a GradScaler that would have been enabled."""
         self.join: Callable[[], None] | None = None
-        """Joins the job, for a plain loop whose first training step is inside an optimizer's closure."""
+        """A function that connects this process to the job unless it has already joined; set by the script's
+        call of `prepare`. It is called before `optimizer.step(closure)`, because the script's first training
+        step may be inside that closure."""
         self._training: Training | None = None
         self._on_worker = False
         self._unused: UnusedGradientCheck | None = None
         self._parameters: set[int] = set()
         self._optimizers: list[weakref.ref[Optimizer]] = []
         self._stepping: tuple[Optimizer, int] | None = None
-        """The optimizer whose `step` is running, and the number of training steps that it has asked for."""
+        """While the script's `optimizer.step()` runs: that optimizer, and how many of the workers' mean
+        gradients its closure has asked for. More than one is an error. Always None on a worker, whose
+        optimizer never steps."""
         self._measured: weakref.WeakValueDictionary[int, BatchSampler] = weakref.WeakValueDictionary()
 
     def install(self) -> None:
-        """Patch torch. Call this before the script starts."""
+        """Patch torch's optimizers, GradScaler and BatchSampler. Call this before the script starts."""
         Patch.OWN_OPTIMIZER.wrap(Optimizer, "__init__", around(self._init_optimizer))
         Patch.OWN_OPTIMIZER.wrap(torch.amp.GradScaler, "__init__", around(self._init_scaler))
         Patch.LOOP_CHECKS.wrap(BatchSampler, "__len__", around(self._measure))
@@ -59,16 +68,20 @@ class TorchHooks:
         return self._training is not None and self._training.in_forward
 
     def was_measured(self, loader: DataLoader[Any]) -> bool:
-        """Return whether the script has called `len()` on this loader, or on the one that it wraps."""
+        """Return whether the script has called `len()` on this loader, or on one with its batch sampler."""
         return id(loader.batch_sampler) in self._measured
 
     def has_scheduler(self) -> bool:
-        """Return whether the script has created a scheduler that counts steps or epochs."""
+        """Return whether the script has created a learning rate scheduler that counts steps or epochs."""
         optimizers = filter(None, (reference() for reference in self._optimizers))
         return any("initial_lr" in group for optimizer in optimizers for group in optimizer.param_groups)
 
     def attach(self, training: Training, *, on_worker: bool) -> None:
-        """Apply the hooks to the optimizers of this model. Raises ProgramError for one that cannot work."""
+        """From now on, make `step()` of the model's optimizers update nothing if this process is a worker.
+
+        In the chief, the one copy of the script that does update the model, the steps are checked for
+        mistakes instead. Raises ProgramError for an optimizer that cannot work in a job, such as LBFGS.
+        """
         self._training = training
         self._on_worker = on_worker
         self._unused = None if on_worker else UnusedGradientCheck(training.model)
@@ -77,7 +90,11 @@ class TorchHooks:
             _refuse_line_search(optimizer)
 
     def on_step(self) -> None:
-        """Raise ProgramError if an optimizer asks for a second gradient within its step, or none steps."""
+        """Check the script's use of its optimizer, before it asks for the workers' next mean gradient.
+
+        Raises ProgramError if one `optimizer.step()` asks for a second gradient, or if nothing has used the
+        earlier gradients.
+        """
         if self._unused is not None:
             self._unused.before_step(has_optimizer=self._has_optimizer())
         if self._stepping is not None:
@@ -87,14 +104,18 @@ class TorchHooks:
             self._stepping = optimizer, steps + 1
 
     def on_mean(self, *, skipped: bool) -> None:
-        """Called when the chief has received a step's gradients, or none because all were `skipped`."""
+        """Note that the workers' mean gradient has arrived, to check that the script's optimizer uses it.
+
+        `skipped` means that the workers skipped all micro-batches. The optimizer is then kept from changing
+        the model.
+        """
         if skipped:
             self._prevent_update()
         if self._unused is not None:
             self._unused.after_step(skipped=skipped)
 
     def on_end(self) -> None:
-        """Raise ProgramError if the chief's optimizer has only stepped without gradients."""
+        """At the script's end, raise ProgramError if its optimizer has only stepped without gradients."""
         if self._unused is not None:
             self._unused.at_end()
 
@@ -102,9 +123,10 @@ class TorchHooks:
         return any(reference() for reference in self._optimizers)
 
     def _prevent_update(self) -> None:
-        """Keep a skipped step from changing the model.
+        """Keep the script's update from changing the model, in a step for which no worker gave a gradient.
 
-        An optimizer applies momentum and decay unless `.grad` is None, but a manual update needs a tensor.
+        If the script has an optimizer, all-zero gradients become None, or it would still apply momentum and
+        weight decay. A script that updates the parameters by hand needs tensors, and gets zeros.
         """
         assert self._training is not None
         has_optimizer = self._has_optimizer()
@@ -113,7 +135,10 @@ class TorchHooks:
                 parameter.grad = None if has_optimizer else torch.zeros_like(parameter)
 
     def learning_rate(self) -> float | None:
-        """Return the rate of the first parameter group of the model's newest optimizer, if it has one."""
+        """Return the learning rate of the first parameter group of the model's newest optimizer.
+
+        Returns None if there is no optimizer, or it has no learning rate.
+        """
         for reference in reversed(self._optimizers):
             optimizer = reference()
             if optimizer and self._trains_model(optimizer):
@@ -175,7 +200,11 @@ class TorchHooks:
         return result
 
     def _checking(self, optimizer: Optimizer, closure: Any) -> AbstractContextManager[None]:
-        """Check a step, unless it asks for its gradients itself, or the check would break its graph."""
+        """Return a context manager for `optimizer.step()` that checks that the optimizer has gradients.
+
+        The check is turned off for good by a step with a closure, whose gradients only arrive during the
+        step, and under torch.compile, whose graph it would break.
+        """
         if callable(closure) or torch.compiler.is_compiling():
             self._unused = None
         return nullcontext() if self._unused is None else self._unused.stepping(optimizer)

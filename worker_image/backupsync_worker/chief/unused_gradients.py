@@ -21,9 +21,11 @@ from backupsync_worker.chief.script_source import all_sources, name_of, running_
 from backupsync_worker.tensors.tensor_memory import fingerprints
 
 _FEW_STEPS: Final = 5
-"""After this many steps whose gradients were lost, the script is taken to lose them all."""
+"""After this many steps whose gradients never reached an optimizer, the script is taken to have a bug, such
+as a misplaced `zero_grad()`, unless it seems to discard or use them on purpose."""
 _MANY_STEPS: Final = 100
-"""The same limit for a script that may discard or accumulate its gradients on purpose."""
+"""How many steps may pass without the gradients reaching an optimizer before the job fails or warns, in a
+script that may discard or accumulate them on purpose."""
 _USES_GRADIENTS: Final = re.compile(r"\bgrad\b|(?<!scheduler)(?<!sched)\.(step\b|\w+step\()")
 _CLEARED: Final = "after the gradients have been cleared", "move zero_grad() above backupsync.backward()"
 _OTHER_PARAMETERS: Final = (
@@ -34,26 +36,39 @@ _CALL_STEP: Final = "call optimizer.step() after backupsync.backward(), inside t
 
 
 class UnusedGradientCheck:
-    """Follows each mean gradient to the optimizer. Its methods raise ProgramError."""
+    """Checks that the user's script really applies the workers' mean gradients with its optimizer.
+
+    It runs in the chief, the copy of the script that receives those gradients. Its methods raise ProgramError
+    if the script trains nothing, for example because it calls `zero_grad()` just before `step()`.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self._parameters = dict(model.named_parameters())
         self._enabled = True
         self._received: list[Tensor] = []
-        """While a call is unchecked, the parameters that had a nonzero gradient after the last step."""
+        """The parameters whose `.grad` was set to a nonzero mean of the workers' gradients in the last step,
+        and that the script's optimizer should therefore update. Empty once every `optimizer.step()` call in
+        the script has been seen with a gradient."""
         self._checksums: dict[str, int] | None = None
         self._steps = 0
-        """The steps with a gradient that have been watched."""
+        """The number of training steps in which the model has received a nonzero gradient from the workers,
+        counted for as long as it is in doubt whether the script's optimizer applies them."""
         self._discarded = 0
-        """Those of them whose gradients were cleared."""
+        """The number of steps whose gradients the script cleared without calling any optimizer's `step()`."""
         self._empty_calls: Counter[str] = Counter()
-        """How often each unchecked call of `step()` has had no gradient."""
+        """For each `optimizer.step()` call in the script that has never had a gradient, by file and line, how
+        often it has run without one."""
         self._checked_calls: set[str] = set()
         self._suspicion: str | None = None
         self._trained = False
 
     def before_step(self, *, has_optimizer: bool) -> None:
-        """Check that a script that has never stepped an optimizer can use its gradients."""
+        """Raise ProgramError or warn if several steps have passed, and nothing has used their gradients.
+
+        This covers a script that has never called `optimizer.step()`, and whose parameters have not changed.
+        It raises only if the script has an optimizer (`has_optimizer`), and its source shows no use of
+        gradients.
+        """
         if not (self._enabled and self._received) or self._trained or self._empty_calls.total():
             return
         if not any(map(_has_gradient, self._received)):
@@ -71,7 +86,10 @@ class UnusedGradientCheck:
                 notice(reasons.GRADIENTS_UNUSED, fact, _CALL_STEP)
 
     def after_step(self, *, skipped: bool) -> None:
-        """Record which parameters have received a gradient."""
+        """Record which parameters have just received a gradient from the workers, to check that it gets used.
+
+        `skipped` means that the workers skipped the whole step, so that none has.
+        """
         watches = self._enabled and not skipped and (self._empty_calls or not self._trained)
         self._received = list(filter(_has_gradient, self._parameters.values())) if watches else []
         if self._received:
@@ -81,7 +99,7 @@ class UnusedGradientCheck:
 
     @contextmanager
     def stepping(self, optimizer: Optimizer) -> Iterator[None]:
-        """Surround an optimizer's step."""
+        """Wrap one `optimizer.step()`, and check that the optimizer's parameters have gradients."""
         call = f"{script_line()}: {type(optimizer).__name__}.step()"
         if self._enabled:
             self._check(call, optimizer)

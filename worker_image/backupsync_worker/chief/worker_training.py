@@ -37,16 +37,25 @@ from backupsync_worker.training.ticket_setup import DeferredSetup
 from backupsync_worker.training.worker_loop import WorkerLoop
 
 _MAX_OUTPUT_BYTES: Final = 1 << 16
-"""Per micro-batch. The outputs of a whole step must fit into one message header."""
+"""The largest encoded size of the values (`Loss.output`) that a worker sends with one micro-batch to the
+chief, the copy of the script that runs the optimizer. Those of a whole step must fit into one message
+header."""
 _LONGEST_CAUSE: Final = 400
-"""Characters. The cause of a skip must fit into `Commit.skipped`."""
+"""The most characters of the text that says why a micro-batch was skipped. It must fit into the field
+`Commit.skipped` of the message to the aggregator."""
 
 
 class _ScriptSession(Session):
-    """A session whose batch size, accumulation and loader come from the script and not from the manifest."""
+    """A worker's connection to a job whose script runs its own optimizer.
+
+    Its batch size, gradient accumulation and loader come from that script, and not from the manifest.
+    """
 
     def connect(self, model: nn.Module, settings: dict[str, Any]) -> WorkerLoop:
-        """Join the job."""
+        """Join the job with the model, and return the worker's loop.
+
+        `settings` replace fields of `spec.training`, such as the batch size, with the script's own values.
+        """
         training = self._spec.training.model_copy(update=settings)
         self._spec = self._spec.model_copy(update={"training": training})
         self.custom_loop = False  # the chief's parameters replace whatever the script writes between steps
@@ -61,7 +70,7 @@ class _ScriptSession(Session):
         return self.setup
 
     def set_step(self, step: int) -> None:
-        """Record the script's step, and that it has made progress."""
+        """Record the script's current step, and count that as progress, so the worker does not seem hung."""
         self.setup.script_step = step
         self._record_progress()
 
@@ -70,7 +79,13 @@ class _ScriptSession(Session):
 
 
 class WorkerTraining(Training):
-    """Training in a worker, whose optimizer never steps."""
+    """The training step on a worker, in a job whose script runs its own optimizer in another process.
+
+    `start.py` creates one in each worker's process, and the script calls it on its training thread, directly
+    or through an integration. It computes only the step for which the aggregator has assigned it a
+    mini-batch, and skips those that the job has passed. The script's optimizer never steps, because the
+    parameters come from that other process, the chief.
+    """
 
     def __init__(
         self,
@@ -106,11 +121,14 @@ class WorkerTraining(Training):
 
     @property
     def exit_code(self) -> Exit | None:
-        """The code with which the worker must exit, because the job has ended or replaced it."""
+        """The code with which the worker must exit, once the job has ended or replaced it; else None."""
         return self._session.exit_code
 
     def chief_step(self) -> int:
-        """Wait for the next ticket, and return its step."""
+        """Wait until this worker is assigned a mini-batch, and return the training step that it is for.
+
+        That is the step of the chief, the copy of the script that runs the optimizer.
+        """
         return self._ticket().assign.iteration
 
     def script_record(self) -> Step | None:
@@ -140,7 +158,10 @@ class WorkerTraining(Training):
                 return True
 
     def ticket_batch(self, micro_batch: int) -> Any:
-        """Wait for the next ticket, and return one of its micro-batches; the last if it has too few."""
+        """Wait until the aggregator assigns a mini-batch, and return its micro-batch with this index.
+
+        If the mini-batch has too few micro-batches, the last one is returned.
+        """
         while not self._read(self._ticket()):
             pass
         batches = self._session.steps.batches()
@@ -152,7 +173,11 @@ class WorkerTraining(Training):
             return super().example_batch(number)
 
     def start_epoch(self, epoch: int | None = None, steps_done: int | None = None) -> None:  # noqa: ARG002
-        """Read the current or next ticket from the dataset as it is then. The chief chooses the batches."""
+        """Read the next mini-batch with new loader processes, which see changes to the dataset.
+
+        The arguments are ignored, because the batches of each epoch are chosen by the chief, the copy of the
+        script that runs the optimizer.
+        """
         self._reader.outdated = True
         if self.data is not None and self.data.wrapper is not None and not self.script_holds_batch:
             self.data.wrapper.end_pass()
@@ -162,7 +187,11 @@ class WorkerTraining(Training):
         return not self.chief_step() or self.stepped or not self.history.may_resume
 
     def _apply_attributes(self, step: int) -> None:
-        """Apply the chief's attributes. Loader processes see a changed dataset only in the next pass."""
+        """Update this worker's Python attributes, such as the model's, to their values at step `step`.
+
+        They come from the chief, the copy of the script that runs the optimizer. DataLoader worker processes
+        see a changed dataset only in the next pass over the loader.
+        """
         changed = worker_state().apply(self.published.get(KEY, b""), step, only_data=step != self.steps_done)
         self._reader.outdated |= changed and self.data is not None and not self.data.workers
 
@@ -215,7 +244,10 @@ class WorkerTraining(Training):
         return task
 
     def _begin(self) -> bool:
-        """Load the parameters if the worker gets a ticket for the script's step; return whether it does."""
+        """Wait for a mini-batch, and load it and the parameters if it is for the step that the script is at.
+
+        Returns False if the job is at another step, so that the script's step computes nothing.
+        """
         while True:
             task = self._ticket()
             if task.assign.iteration != self.steps_done:
@@ -289,7 +321,11 @@ class WorkerTraining(Training):
 
     @contextmanager
     def _allowing_skip(self, task: GradientTask) -> Iterator[None]:
-        """Keep the ticket after an error that a plain loop may catch, but not the error and its tensors."""
+        """Let the script's loop catch an error from the enclosed code, and skip or retry the micro-batch.
+
+        The worker keeps its mini-batch, and records only the error's text, so that the error's tensors can be
+        freed.
+        """
         try:
             yield
         except Exception as error:
@@ -315,7 +351,10 @@ class WorkerTraining(Training):
 
 
 def script_seed(job_seed: int, torch_seed: int) -> int:
-    """Return the seed of the tickets' data order and random numbers, which follows `torch.manual_seed`."""
+    """Return the seed for the data order and each mini-batch's random numbers.
+
+    It combines the job's seed with the one that the script gave to `torch.manual_seed`.
+    """
     return stream_seed(job_seed, "chief", torch_seed)
 
 

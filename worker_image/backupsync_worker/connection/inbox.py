@@ -37,36 +37,43 @@ _LAYOUTS: Final[dict[SectionName, Literal["moving", "frozen"]]] = {
 
 
 class Inbox:
-    """The state built from the messages of one connection."""
+    """Holds what the aggregator has sent on one connection: parameters, the next assignment, requests."""
 
     def __init__(self, epoch: int, moving_bytes: int, frozen_bytes: int) -> None:
         self._epoch = epoch
         self._expect(moving_bytes, frozen_bytes)
         self.schema: Schema | None = None
-        """The job's tensor layout, if it has changed since the model was built."""
+        """The job's tensor layout, if it has changed since the model was built; otherwise None."""
         self._begun_ticket: tuple[int, int] | None = None
-        """The iteration and ticket that the worker began last."""
+        """The iteration and mini-batch index of the assignment that the worker began last, so that a repeat
+        of it is ignored. None if any assignment is accepted."""
         self._has_begun_share = False
         self._stale_iteration = -1
-        """The newest iteration that needs no more gradients."""
+        """The newest iteration for which the aggregator has said that it needs no more gradients, or -1."""
         self.assign: Assign | None = None
-        """The ticket to compute next."""
+        """The aggregator's latest assignment of a mini-batch and an iteration to compute a gradient for. None
+        if there is none that the worker has yet to begin."""
         self.overlaps: int | None = None
-        """The iteration whose forward pass has begun, until all its parameters have arrived."""
+        """The iteration whose forward pass has begun while its parameters are still arriving; None at other
+        times."""
         self.evaluate: Evaluate | None = None
         self.aborted = -1
-        """The newest iteration whose evaluation was cancelled."""
+        """The newest iteration whose evaluation the aggregator has cancelled; -1 if it has cancelled none
+        since its last request to evaluate."""
         self.leave: Leave | None = None
         self.refused: Refused | None = None
         self.verdicts: list[Verdict] = []
         self._committed: tuple[int, int] | None = None
-        """The iteration and ticket of the gradient whose outcome is not known yet."""
+        """The iteration and mini-batch index of the sent gradient that the aggregator has yet to accept, drop
+        or refuse; None if there is none."""
         self.last_commit_failed = False
-        """Whether the last complete gradient of this worker was dropped or refused."""
+        """Whether the aggregator has dropped or refused the last gradient that this worker sent; False while
+        that is unknown."""
 
     def _expect(self, moving_bytes: int, frozen_bytes: int) -> None:
         self.ordered = False
-        """Whether the senders know the order in which the worker wants these parameters."""
+        """Whether the aggregator or the shards were told to send the parameters in the order in which the
+        forward pass uses them."""
         self._sections = {
             "moving": Section(moving_bytes),
             "frozen": Section(frozen_bytes),
@@ -75,31 +82,37 @@ class Inbox:
 
     @property
     def holds(self) -> int:
-        """The iteration of the complete parameters, or -1 if there are none."""
+        """The iteration of the newest received parameters, or -1 unless they have arrived completely."""
         return self._sections["moving"].iteration
 
     def section(self, name: SectionName, iteration: int) -> Sequence[Buffer] | None:
-        """Return the chunks of section `name` for `iteration`, or None if they are incomplete."""
+        """Return the chunks of one group of tensors for `iteration`, or None if they are incomplete.
+
+        "moving" has those sent with every update, "frozen" those sent once, and "ema" those to evaluate.
+        """
         return self._sections[name].parts_of(iteration)
 
     def arriving(self, iteration: int) -> ArrivingSection | None:
-        """Return the parameters of `iteration`, once their first chunk has come from every sender."""
+        """Return the possibly incomplete parameters of `iteration`; None until their first chunk has come."""
         version = self._sections["moving"].version
         if version.iteration != iteration:
             return None
         return ArrivingSection({AGGREGATOR: version}, [Piece(AGGREGATOR, 0, version.total)])
 
     def forget(self, name: SectionName) -> None:
-        """Release a section that is no longer needed."""
+        """Discard the received chunks of the tensors `name`, to free their memory.
+
+        "moving" means those sent with every update, "frozen" those sent once, and "ema" those to evaluate.
+        """
         self._sections[name].forget()
 
     def frozen(self) -> Sequence[Buffer] | None:
-        """Return the frozen section from any iteration, or None."""
+        """Return the chunks of the frozen parameters, from any iteration; None if they are incomplete."""
         section = self._sections["frozen"]
         return section.parts_of(section.iteration)
 
     def take(self, message: FromAggregator, payload: Buffer | None) -> None:
-        """Update the state with one message."""
+        """Record one message from the aggregator, such as an assignment or a chunk of parameters."""
         match message:
             case Parameters() if message.epoch == self._epoch:
                 self._sections[message.section].take(message, payload if payload is not None else b"")
@@ -138,7 +151,7 @@ class Inbox:
             self.allow_reassignment()
 
     def begin(self) -> Assign:
-        """Take the pending assignment, and ignore repeats of the same ticket from now on."""
+        """Take the pending assignment of a mini-batch, and from now on ignore it if it is sent again."""
         assign = self.assign
         self.assign = None
         assert assign is not None
@@ -147,54 +160,71 @@ class Inbox:
         return assign
 
     def is_tried_again(self, verdict: Verdict) -> bool:
-        """Whether the job may still want a gradient's examples. A refused share has good ones too."""
+        """Whether the examples of a gradient with this outcome may have to be read again.
+
+        That is so if it was dropped as late. It is also so if it was refused as invalid while this worker was
+        accumulating the mini-batches of missing workers too, since some of those mini-batches are good.
+        """
         return verdict.outcome is Outcome.DROPPED or (
             verdict.outcome is Outcome.REFUSED and self._has_begun_share
         )
 
     def committed(self, assign: Assign) -> None:
-        """Start tracking the outcome of the gradient for `assign`."""
+        """Record that the gradient for `assign` is being sent, to track whether it is accepted."""
         self._committed = (assign.iteration, assign.ticket)
         self.last_commit_failed = False
 
     def allow_reassignment(self) -> None:
-        """Allow the last ticket to be assigned again, because this worker returned it unfinished."""
+        """Accept the mini-batch that was begun last if it is assigned again, instead of ignoring the repeat.
+
+        That is needed once the worker has abandoned it, or the aggregator has not accepted its gradient.
+        """
         self._begun_ticket = None
 
     def is_stale(self, assign: Assign) -> bool:
-        """Return whether the gradient for `assign` would be late and can be abandoned."""
+        """Return whether to abandon the gradient for `assign`, because its iteration needs no more gradients.
+
+        It is False if the aggregator has asked the worker to finish anyway, to measure its compute time.
+        """
         return assign.iteration <= self._stale_iteration and not assign.to_the_end
 
 
 class ShardedInbox(Inbox):
-    """An inbox whose parameters come from shards; the aggregator sends only the buffers.
+    """An inbox for a job whose parameters come from shards; the aggregator sends only the model's buffers.
 
-    A section is complete when all of them have sent the same iteration, so versions never mix.
+    A group of tensors is complete when all senders have sent the same iteration, so versions never mix.
     """
 
     def __init__(self, epoch: int, schema: Schema) -> None:
         super().__init__(epoch, 0, 0)
         self._first_schema = schema
         self.new_shards: Shards | None = None
-        """Shards that the worker has not connected to yet."""
+        """The aggregator's latest list of shards, until the worker has opened connections to them; otherwise
+        None."""
         self.moves: list[tuple[ShardMoved, bool]] = []
-        """Moves that the worker has not followed yet, and whether it still awaited that part's parameters."""
+        """Notices that another shard has taken over a part of the parameters, to which the worker has yet to
+        connect. Each comes with whether the worker was still waiting for that part."""
         self.partition: Partition | None = None
         self._parts: dict[SectionName, dict[int, Section]] = {}
-        """Each section of each shard that holds any of it."""
+        """For each group of tensors ("moving", "frozen" or "ema"), what has arrived from each shard that
+        holds any of it, by shard index."""
         self._search_order: dict[SectionName, deque[Section]] = {}
-        """The same sections, beginning with the one that failed the last search."""
+        """For each group of tensors, what has arrived from each shard, in the order in which `_all_sources`
+        tests these. The one that failed the last test comes first, which makes a repeated test cheap."""
         self._pieces: dict[SectionName, list[Piece]] = {}
         self._has_buffers = False
 
     @property
     def holds(self) -> int:
-        """The iteration of the complete parameters, or -1 if there are none."""
+        """The iteration whose parameters have fully arrived from the shards and the aggregator, or -1."""
         iterations = {section.iteration for section in self._sources("moving")}
         return iterations.pop() if len(iterations) == 1 else -1
 
     def section(self, name: SectionName, iteration: int) -> Sequence[Buffer] | None:
-        """Return the chunks of section `name` for `iteration`, or None if they are incomplete."""
+        """Return one group of tensors for `iteration`, as chunks from all shards; None if incomplete.
+
+        "moving" has those sent with every update, "frozen" those sent once, and "ema" those to evaluate.
+        """
         if iteration < 0 or not self._all_sources(name, lambda part: part.iteration == iteration):
             return None
         # A shard that holds only frozen tensors is not among the sources, and may be slower than they are.
@@ -215,7 +245,10 @@ class ShardedInbox(Inbox):
         return chunks
 
     def arriving(self, iteration: int) -> ArrivingSection | None:
-        """Return the parameters of `iteration`, once their first chunk has come from every sender."""
+        """Return the parameters of `iteration` as far as they have arrived.
+
+        The result is None until the aggregator and every shard that holds some have begun to send them.
+        """
         if not self._all_sources("moving", lambda part: part.version.iteration == iteration):
             return None
         versions = {index: section.version for index, section in self._parts["moving"].items()}
@@ -224,16 +257,27 @@ class ShardedInbox(Inbox):
         return ArrivingSection(versions | {AGGREGATOR: buffers}, pieces)
 
     def forget(self, name: SectionName) -> None:
-        """Release a section that is no longer needed."""
+        """Discard what the shards and the aggregator have sent of the tensors `name`, to free its memory.
+
+        "moving" means those sent with every update, "frozen" those sent once, and "ema" those to evaluate.
+        Frozen tensors that did not come from the shards are kept.
+        """
         for section in self._sources(name):
             section.forget()
 
     def frozen(self) -> Sequence[Buffer] | None:
-        """Return the worker's own frozen section if it is the job's, or else the shards'."""
+        """Return the chunks of the frozen parameters, or None if they are incomplete.
+
+        They come from the shards, unless the aggregator has said that the values already in this worker's
+        model equal the job's.
+        """
         return super().frozen() or self.section("frozen", 0)
 
     def take(self, message: FromAggregator, payload: Buffer | None) -> None:
-        """Update the state with one message from the aggregator."""
+        """Record one message from the aggregator, such as an assignment or a list of the shards.
+
+        A new list discards what the shards have sent so far. `payload` has the bytes of a chunk of tensors.
+        """
         if isinstance(message, ShardMoved) and self._parts:
             self.moves.append((message, self._awaits(message.shard)))
             self.ordered = False
@@ -255,13 +299,16 @@ class ShardedInbox(Inbox):
             self._pieces[name] = self.partition.pieces(layout)
 
     def take_from_shard(self, index: int, message: Parameters, payload: Buffer) -> None:
-        """Add a chunk of a shard's part."""
+        """Add a chunk of parameters that shard `index` has sent."""
         section = self._parts.get(message.section, {}).get(index)
         if section is not None and message.epoch == self._epoch:
             section.take(message, payload)
 
     def blocking_shards(self) -> list[int]:
-        """Return shards that must each send more before the worker can do anything; none if it is unknown."""
+        """Return the shards whose parameters the pending assignment is waiting for.
+
+        The list is empty if there are none, or if the worker may have other work, such as an evaluation.
+        """
         if self.assign is None or self.evaluate is not None or self.overlaps is not None:
             return []
         iteration = self.assign.iteration
@@ -272,7 +319,10 @@ class ShardedInbox(Inbox):
         return [index for index, part in parts.items() if not part.version.complete]
 
     def detach(self) -> None:
-        """Forget the shards' parameters and the work that needs them, which the aggregator takes back."""
+        """Discard what the shards have sent, because the worker's connections to them are being replaced.
+
+        The pending mini-batch and evaluation are dropped too, as the aggregator takes them back.
+        """
         self._parts = {}
         self._search_order = {}
         self.moves = []
@@ -281,9 +331,10 @@ class ShardedInbox(Inbox):
         self.allow_reassignment()
 
     def _all_sources(self, name: SectionName, holds: Callable[[Section], bool]) -> bool:
-        """Whether the shards are known, and a condition holds for each sender's part of a section.
+        """Whether `holds` is true of what each shard and the aggregator have sent of the tensors `name`.
 
-        The worker asks after every message, so the search continues where it has stopped before.
+        It is False until the shards are known, or if none holds such tensors. The worker asks after every
+        message, so the shard that failed the previous test is tested first.
         """
         parts = self._search_order.get(name)
         if not parts:
@@ -295,7 +346,7 @@ class ShardedInbox(Inbox):
         return all(map(holds, self._sources(name)))
 
     def _awaits(self, index: int) -> bool:
-        """Whether parameters that a shard was told to send have yet to arrive."""
+        """Whether the worker still waits for parameters that shard `index` was told to send it."""
         requested: dict[SectionName, int | None] = {
             "moving": self.assign.iteration if self.assign else self.overlaps,
             "ema": self.evaluate.iteration if self.evaluate else None,
@@ -307,7 +358,11 @@ class ShardedInbox(Inbox):
         )
 
     def _sources(self, name: SectionName) -> list[Section]:
-        """Return each sender's part of a section; none before the shards are known."""
+        """Return what has arrived of the tensors `name` (such as "frozen") from each shard that holds any.
+
+        Except for "frozen", the model's buffers from the aggregator follow, if it has any. The list is empty
+        until the shards are known, or if none holds such tensors.
+        """
         parts = self._parts.get(name)
         if not parts:
             return []

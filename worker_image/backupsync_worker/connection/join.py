@@ -53,11 +53,12 @@ class FetchedWeights(NamedTuple):
 
     header: WeightsHeader
     data: list[bytearray]
-    """The bytes of each tensor in the header."""
+    """The raw bytes of each tensor of the job's starting weights, in the order in which `header` lists
+    them."""
 
 
 class Joiner:
-    """Connects to the aggregator, and retries with backoff until it is refused."""
+    """Connects a worker to the aggregator, retrying with backoff until it succeeds or is refused for good."""
 
     def __init__(self, launch: WorkerLaunch, spec: JobSpec) -> None:
         self._launch = launch
@@ -68,9 +69,11 @@ class Joiner:
         self._backoff_seconds = _FIRST_PAUSE_SECONDS
         self._has_joined = False
         self.protocol = SUPPORTED_PROTOCOLS[-1]
-        """The protocol version of the newest connection: the highest that its aggregator supports."""
+        """The protocol version of the newest connection: the highest that both this worker and the aggregator
+        support."""
         self.device = ""
-        """The devices that hold the model, which the job's status shows."""
+        """A description of the devices that hold the model, such as `cuda:0 (NVIDIA L4)`, for the job's
+        status."""
         key = launch.key()  # may raise, so before there is a context to close
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._connector = Connector(
@@ -87,13 +90,19 @@ class Joiner:
         self._context.term()
 
     def join(self, schema: Schema, max_payload: int, check: Callable[[], None]) -> JoinedConnection:
-        """Join the job. `check` is called often and may raise to cancel. Raises errors.Refused."""
+        """Connect and authenticate to the aggregator, with retries, and return the connection.
+
+        `schema` describes the model's tensors, and `max_payload` limits the payload bytes of a received
+        message. `check` is called often and may raise to cancel. Raises errors.Refused if the aggregator
+        refuses this worker for good.
+        """
         return self._until_done(lambda: self._attempt(schema, max_payload, check), check)
 
     def fetch_weights(self, check: Callable[[], None]) -> FetchedWeights | None:
-        """Fetch the starting weights, or return None if the aggregator has none. Raises errors.Refused.
+        """Fetch the job's starting weights from the aggregator; None if it has none. Raises errors.Refused.
 
-        This happens before joining, because loading them may change the model's shapes.
+        This happens before the worker joins the job, because loading them may change the model's shapes.
+        `check` is called often, and may raise to cancel.
         """
         return self._until_done(lambda: self._fetch(check), check)
 
@@ -113,7 +122,11 @@ class Joiner:
         return self._connector.retry(try_once, check, pause=lambda: self._pause(check))
 
     def hello(self, schema: Schema) -> Hello:
-        """Build the HELLO message. On an established connection it serves as a liveness probe."""
+        """Build the HELLO message, which identifies this worker and, by the hash of `schema`, its model.
+
+        It opens the handshake with the aggregator. On an established connection it serves as a liveness
+        probe.
+        """
         launch = self._launch
         return Hello(
             job=launch.uid,
@@ -140,7 +153,11 @@ class Joiner:
         return error.code == RefusalCode.NOT_A_MEMBER and may_be_early
 
     def connect_to_shard(self, index: int, endpoint: str, max_payload: int) -> Link[ShardToWorker]:
-        """Open a connection to a shard, which the caller must authenticate and close."""
+        """Open a connection to a parameter server shard, which the caller must authenticate and close.
+
+        `max_payload` limits the payload bytes of a received message. `index` only names the shard in
+        messages.
+        """
         address = Address(endpoint, self._connector.server_key, f"shard {index} at {endpoint}")
         return Link(self._context, address, self._wire, max_payload, SHARD_TO_WORKER)
 

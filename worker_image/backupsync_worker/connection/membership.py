@@ -78,26 +78,28 @@ from backupsync_worker.telemetry.metrics import Phase, WorkerMetrics
 
 GOODBYE_SECONDS = 1.0
 _WAITS_FOR_LEAVE = 10
-"""The number of short waits for a LEAVE after parameters that cannot be mapped."""
+"""How many waits, of up to 1 s each, a worker makes for the aggregator's LEAVE message after it has failed to
+map shared parameters. The cause may be that the aggregator has ended the job and exited."""
 
 _log = logging.getLogger(__name__)
 
 
 class RestartRequired(Exception):  # noqa: N818 -- a request, not a fault
-    """The worker needs a fresh process to continue, and exits with Exit.RESTART."""
+    """Raised when the worker needs a fresh process to continue. It then exits with Exit.RESTART."""
 
 
 class GradientMessage(NamedTuple):
-    """One message of a gradient, before its payload is encoded."""
+    """One of the messages in which a worker sends its gradient, before the payload is encoded."""
 
     ranges: Sequence[tuple[int, int]]
-    """Its elements in the flat gradient. With Int8, each range has its own blocks."""
+    """The (start, stop) ranges of the flat gradient's elements that this message carries. With Int8, each
+    range is quantized in its own blocks."""
     seed: tuple[int, ...]
     send: Callable[[Buffer], None]
 
 
 class ModelInfo:
-    """What a join needs to know about the model: its schema, its initial values and the dataset length."""
+    """What a worker needs to join the job: the model's tensor list and weights, and the dataset's size."""
 
     def __init__(
         self,
@@ -109,19 +111,25 @@ class ModelInfo:
         mobility: Callable[[], Mobility | None] = lambda: None,
     ) -> None:
         self.frozen = frozen
-        """The program's own frozen section, kept until the aggregator sends a different one."""
+        """The bytes of the frozen parameters as this worker's program has built them. They are kept until the
+        aggregator sends different ones."""
         self.frozen_digest: bytes | UnsetType = hashlib.sha256(frozen).digest() if len(frozen) else UNSET
         self.schema = schema
         self.initial = initial
         self.batches_per_epoch = batches_per_epoch
         self.dataset_length = dataset_length
         self.mobility = mobility
-        """Says whether the worker can read the data shards of others; None unless its stream is sharded."""
+        """A function that tells whether the worker can take over other workers' data shards: "movable", or
+        the reason why not. It returns None unless the data is a sharded stream."""
         self.moving_bytes = schema.section_bytes(schema.moving)
         self.frozen_bytes = schema.section_bytes(schema.frozen)
 
     def frozen_by(self, message: Parameters, payload: Buffer | None) -> Buffer | None:
-        """Return the frozen section that a message refers to."""
+        """Return the frozen parameters' bytes that the aggregator's `message` stands for.
+
+        They are this worker's own copy if the message says that it equals the job's. Otherwise they are
+        `payload`, and the worker's own copy is released.
+        """
         if message.form == "own":
             return self.frozen
         self.frozen = b""
@@ -130,7 +138,12 @@ class ModelInfo:
 
 
 class Membership:
-    """A worker's membership in its job, which lasts across reconnections."""
+    """A worker's connection to the aggregator, which lasts across reconnections and aggregator restarts.
+
+    `Session` creates it. The training thread makes all calls, and receives messages only within `poll` and
+    `wait`. A second thread only sends heartbeats. After ConnectionLost, the current assignment is void, and
+    the caller must `lose` the connection and join again.
+    """
 
     def __init__(
         self, launch: WorkerLaunch, spec: JobSpec, metrics: WorkerMetrics, stop: StopRequest
@@ -143,33 +156,41 @@ class Membership:
         self._link: Link[FromAggregator] | None = None
         self._model: ModelInfo | None = None
         self._trained = False
-        """The model may no longer have its initial weights."""
+        """Whether the model may no longer have its initial weights."""
         self._has_starting_weights = False
-        """The job's starting weights were fetched."""
+        """Whether this worker has fetched from the aggregator the saved weights that the job starts from. It
+        reports that when it joins."""
         self._files_reported = 0
-        """The number of program file digests sent on this connection."""
+        """How many hashes of the program's files were sent on this connection, for comparison between
+        workers."""
         self._silence = SilenceTimer()
         """How long the worker has waited since the aggregator's last message."""
         self._probing = False
-        """A HELLO probe is unanswered, so nothing more is sent: with 64 unread messages, an older aggregator
-        stops answering heartbeats.
-        """
+        """Whether the worker awaits the answer to a HELLO that tests if the aggregator is alive. It sends no
+        heartbeat or periodic READY meanwhile, because an older aggregator stops answering heartbeats once it
+        has 64 unread messages."""
         self._last_heartbeat = 0.0
         self._last_ready = 0.0
         self._pending_warnings: list[Noticed] = []
-        """Warnings that have not been sent yet."""
+        """Warnings about the user's program that have yet to be sent to the aggregator."""
         self.outside_loop = False
-        """The script has left its loop and has not requested another mini-batch."""
+        """Whether the user's script has left its training loop, and has not requested another mini-batch
+        since."""
         self.progress = 0
-        """Incremented whenever the training thread makes progress."""
+        """A counter that rises whenever the training thread makes progress. Heartbeats carry it, so that a
+        hang shows."""
         self.connections = 0
-        """The number of joins so far. State from an earlier connection is invalid."""
+        """How many times this worker has joined the aggregator. It identifies the current connection, since
+        state from an earlier one is invalid."""
         self._counted_bytes = (0, 0)
-        """The sent and received bytes of this connection that the metrics already include."""
+        """The bytes (sent, received) on this connection that were already added to the Prometheus
+        counters."""
         self.began_at = (0, 0)
-        """The epoch and iteration in the latest welcome message."""
+        """The aggregator's incarnation (a number that each of its replacements raises) and the job's
+        iteration, both as of when this worker last joined."""
         self.unapplied: deque[int] = deque(maxlen=8)
-        """Recent tickets whose gradient was abandoned or dropped."""
+        """The indices of recent mini-batches whose gradients were abandoned, dropped or otherwise not
+        applied, so that their examples may have to be read again."""
         self.inbox = Inbox(0, 0, 0)
         self._mappings = SharedMemoryMappings(None)
         self._can_map = True
@@ -185,7 +206,7 @@ class Membership:
 
     @property
     def protocol(self) -> int:
-        """The protocol version of the current aggregator."""
+        """The version of the wire protocol that was agreed with the current aggregator."""
         return self._joiner.protocol
 
     @property
@@ -194,13 +215,16 @@ class Membership:
         return self._mappings.gradient
 
     def enter(self, phase: Phase) -> None:
-        """Record the training thread's current phase."""
+        """Record what the training thread does now, such as "data" or "compute". This counts as progress."""
         self._metrics.phase = phase
         self.outside_loop = False
         self.progress += 1
 
     def fetch_weights(self) -> FetchedWeights | None:
-        """Fetch the starting weights for the caller to load. Raises errors.Refused or Stopped."""
+        """Fetch the job's starting weights for the caller to load; None if the aggregator has none.
+
+        Raises errors.Refused or Stopped.
+        """
 
         def check() -> None:
             self.progress += 1  # waiting for the aggregator is not a hang
@@ -211,7 +235,7 @@ class Membership:
         return fetched
 
     def set_device(self, description: str) -> None:
-        """Set the device that the aggregator is told about at each join."""
+        """Set the description of the worker's GPUs or CPU, which is sent to the aggregator at each join."""
         self._joiner.device = description
 
     def join(self, model: ModelInfo) -> None:
@@ -250,12 +274,15 @@ class Membership:
         return Inbox(epoch, model.moving_bytes, model.frozen_bytes)
 
     def join_again(self) -> None:
-        """Join again with the same model."""
+        """Rejoin the job after a lost connection, with the model that was passed to `join`."""
         assert self._model is not None, "cannot reconnect, because join() was never called"
         self.join(self._model)
 
     def fetch_result_again(self) -> bool:
-        """Ask for final parameters that a shard did not send; return whether the aggregator has answered."""
+        """Ask again for the job's final parameters if they did not arrive; return whether that worked.
+
+        Only the subclass for jobs with shards does so. This default returns False.
+        """
         return False
 
     def lose(self, why: ConnectionLost) -> None:
@@ -284,12 +311,20 @@ class Membership:
         self._connected().send(message, payload)
 
     def request_order(self, orders: Mapping[int, ParameterOrder]) -> None:
-        """Tell each sender in which order to send the parameters from now on. Raises ConnectionLost."""
+        """Ask the aggregator to send the parameters in the order in which the forward pass uses them.
+
+        `orders` has the request for each sender of parameters, by its shard index or `AGGREGATOR`. Raises
+        ConnectionLost.
+        """
         self.inbox.ordered = True
         self.send(orders[AGGREGATOR])
 
     def send_gradient(self, assign: Assign, schema: Schema, offset: int, data: memoryview) -> None:
-        """Send a chunk of a gradient that is laid out as `schema`. Raises ConnectionLost."""
+        """Send a chunk of the gradient for the mini-batch that the message `assign` gave this worker.
+
+        `data` starts at byte `offset` of the flat gradient, whose tensors `schema` lists. Raises
+        ConnectionLost.
+        """
         if self._wire.packs and not self.quantizes(assign):
             self._send_linear_int8(assign, schema, offset, data)
             return
@@ -311,14 +346,17 @@ class Membership:
             message.send(encode_gradient(self._wire, values, sizes, message.seed))
 
     def quantizes(self, assign: Assign) -> bool:
-        """Whether the gradient for `assign` is sent in the Int8 encoding of the current wire version."""
+        """Whether an assigned mini-batch's gradient is sent in the current wire version's Int8 encoding."""
         is_current_encoding = self.protocol >= TENSOR_BLOCKS and assign.companded and not assign.shared_blocks
         return self._wire.packs and bool(is_current_encoding)
 
     def gradient_messages(
         self, assign: Assign, schema: Schema, begin: int, end: int
     ) -> list[GradientMessage]:
-        """Return the messages for the elements [begin, end) of a gradient. Raises ConnectionLost."""
+        """Return the unsent messages for the elements [begin, end) of an assigned mini-batch's flat gradient.
+
+        Each has a `send` function, which takes the encoded values. Raises ConnectionLost.
+        """
         offset = begin * ITEM_BYTES[self._wire.gradient_dtype]
         sizes = _piece_sizes(schema, begin, end) if self._wire.packs else UNSET
         chunk = Chunk(assign.iteration, assign.ticket, 0, offset, sizes, assign.companded)
@@ -326,7 +364,7 @@ class Membership:
         return [GradientMessage(ranges, (self._seed, assign.ticket, offset), partial(self.send, chunk))]
 
     def _send_linear_int8(self, assign: Assign, schema: Schema, offset: int, data: memoryview) -> None:
-        """Send a chunk in the Int8 encoding of an older wire version."""
+        """Send a chunk of a gradient, quantized to Int8 in the way of an older protocol version."""
         values = np.frombuffer(data, np.float32)
         seed = (self._seed, assign.ticket, offset)
         chunk = Chunk(assign.iteration, assign.ticket, 0, offset, UNSET, assign.companded)
@@ -337,7 +375,10 @@ class Membership:
             self.send(structs.replace(chunk, pieces=sizes), pack_pieces(values, sizes, seed))
 
     def ready(self, *, at_once: bool = False) -> None:
-        """Send READY, at most once per heartbeat interval unless `at_once`. Raises ConnectionLost."""
+        """Ask the aggregator for work (READY), at most once per heartbeat interval unless `at_once`.
+
+        Raises ConnectionLost.
+        """
         now = time.monotonic()
         self._send_notices()
         if at_once or (not self._probing and now - self._last_ready >= self._wire.heartbeat_seconds):
@@ -362,7 +403,10 @@ class Membership:
             self._last_ready = now
 
     def notice(self, reason: reasons.Reason, fact: str, remedy: str) -> None:
-        """Log a warning about the program, and queue it for the job's status."""
+        """Log a warning about the user's program, and queue it for the job's status.
+
+        `reason` is the warning's identifier, `fact` says what was observed, and `remedy` suggests a fix.
+        """
         _log.warning("%s: %s; %s", reason, fact, remedy)
         self._pending_warnings.append(Noticed(reason, fact, remedy))
 
@@ -372,7 +416,10 @@ class Membership:
             del self._pending_warnings[0]
 
     def commit(self, commit: Commit, buffers: Buffer | None) -> None:
-        """Send the COMMIT message that completes a gradient. Raises ConnectionLost."""
+        """Send the COMMIT message, which tells the aggregator that a gradient is complete.
+
+        `buffers` are the packed bytes of the model's buffers, which go with it. Raises ConnectionLost.
+        """
         self._report_files()  # the program may have imported more
         if buffers is not None and self._send_buffers_separately(commit, buffers):
             commit = structs.replace(commit, apart=True)
@@ -388,7 +435,10 @@ class Membership:
             self._files_reported += len(new_digests)
 
     def _send_buffers_separately(self, commit: Commit, buffers: Buffer) -> bool:
-        """Pass the buffers through shared memory, or in chunks if they are large; return whether it did."""
+        """Send the model's buffers apart from the COMMIT message if that helps; return whether it did.
+
+        They go through shared memory if the gradient did, or in chunks if they are large.
+        """
         if commit.written and self._mappings.take_buffers(buffers):
             return True
         if len(buffers) <= self._wire.chunk_bytes or self.protocol < BUFFERS_APART:
@@ -399,12 +449,19 @@ class Membership:
         return True
 
     def report_roles(self, assign: Assign, schema: Schema) -> None:
-        """Report that the model's tensors have new roles from this ticket on. Raises ConnectionLost."""
+        """Send the aggregator the model's new tensor list, after the program unfroze, wrote or reshaped some.
+
+        `schema` applies from the gradient of the assigned mini-batch (`assign`) on. Raises ConnectionLost.
+        """
         self._mappings.disable_buffers()
         self.send(Roles(assign.iteration, assign.ticket, schema.entries))
 
     def ready_after_abandon(self, *, custom_loop: bool) -> None:
-        """Send READY now, unless the program may still read shared parameters. Raises ConnectionLost."""
+        """After a gradient was given up, ask the aggregator for new work with a READY message.
+
+        That is put off if the script's own training loop (`custom_loop`) may still read the parameters in
+        shared memory. Raises ConnectionLost.
+        """
         self._last_ready = 0.0
         if not custom_loop or self._mappings.gradient is None:
             self.ready()
@@ -478,13 +535,16 @@ class Membership:
             self.send(self._joiner.hello(self._model.schema))
 
     def leave_loop(self) -> None:
-        """Disconnect, and make the job wait for the rest of the script without requiring progress."""
+        """Disconnect after training has succeeded, and tell the job to wait for the script to end.
+
+        The rest of the script is not checked for hangs, and SIGTERM now kills the process at once.
+        """
         self.outside_loop = True
         self._stop.fatal = True
         self.close("the training loop has ended")
 
     def close(self, reason: str) -> None:
-        """Send GOODBYE if connected, and release all resources."""
+        """Send the aggregator GOODBYE with the `reason` for leaving, if connected; release all resources."""
         self._ended.set()
         self._heartbeat_thread.join()
         if self._link is not None:
@@ -522,7 +582,10 @@ class Membership:
         self.send(InitialDone(digest.digest(), model.batches_per_epoch(), loaded))
 
     def _sent_initial(self, size: int) -> None:
-        """Called after each chunk of the initial state. An aggregator without shards needs no pause."""
+        """A hook that runs after the worker has sent `size` bytes of its initial weights to the aggregator.
+
+        It does nothing here. In a job with shards, a subclass waits so that the chunks do not pile up.
+        """
 
     def _handle_refusal(self, refused: Refused) -> None:
         self.inbox.refused = None
@@ -549,7 +612,10 @@ class Membership:
         WATCHDOG.end()
 
     def _send_heartbeat(self) -> None:
-        """Send a heartbeat if one is due. Called from both threads."""
+        """Send the aggregator a heartbeat if one is due.
+
+        Both the training thread and the heartbeat thread call this.
+        """
         link = self._link
         now = time.monotonic()
         if link is None or self._probing or now - self._last_heartbeat < self._wire.heartbeat_seconds:
@@ -570,7 +636,10 @@ def _piece_sizes(schema: Schema, begin: int, end: int) -> tuple[int, ...]:
 
 
 def exit_code(refused: RefusedError) -> Exit:
-    """Return the exit code for a refusal, which tells the backend whether a restart can help."""
+    """Return the code with which a worker exits after the aggregator has refused to let it join.
+
+    The code tells the operator or `backupsync run` whether a restart can help.
+    """
     match refused.code:
         case RefusalCode.NOT_A_MEMBER | RefusalCode.DUPLICATE:
             return Exit.FENCED

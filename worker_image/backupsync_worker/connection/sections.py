@@ -16,29 +16,33 @@ from backupsync.wire.quantization import apply_delta
 from backupsync.wire.schema import ALIGNMENT, Slot
 
 AGGREGATOR: Final = -1
-"""Stands for the aggregator among the numbers of the shards."""
+"""The index that stands for the aggregator where senders of parameters are identified by their shard's
+index."""
 _Bytes = np.ndarray[tuple[int], np.dtype[np.uint8]]
 
 
 class Version:
-    """The chunks of one iteration from one sender. Each takes the place of the previous iteration's."""
+    """The chunks of one iteration's parameters that a worker has received from the aggregator or one shard.
+
+    To save memory, each new chunk frees the matching chunk of the `previous` iteration.
+    """
 
     def __init__(self, iteration: int, total: int, previous: "Version | None" = None) -> None:
         self.iteration = iteration
         self.total = total
         self.previous = previous
         self.chunks: dict[int, Buffer] = {}
-        """By offset."""
+        """The chunks of this iteration's parameters that the worker has received, by byte offset."""
         self.offsets: list[int] = []
         self.filled = 0
 
     @property
     def complete(self) -> bool:
-        """Whether all chunks have arrived."""
+        """Whether the worker has received all chunks of this iteration's parameters from their sender."""
         return self.filled == self.total
 
     def add(self, offset: int, chunk: Buffer) -> None:
-        """Add a chunk that overlaps no other."""
+        """Add a received chunk of parameters at byte `offset`. It must overlap no other."""
         insort(self.offsets, offset)
         self.chunks[offset] = chunk
         self.filled += len(chunk)
@@ -48,14 +52,17 @@ class Version:
             self.previous.chunks.pop(offset, None)
 
     def copy(self) -> "Version":
-        """Return a version with the same chunks, from which some may be removed."""
+        """Return a shallow copy of these received parameters, to serve as the next iteration's `previous`.
+
+        The copy's chunks are removed one by one as those of the next iteration arrive.
+        """
         other = Version(self.iteration, self.total)
         other.chunks = dict(self.chunks)
         other.offsets = self.offsets
         return other
 
     def has(self, begin: int, end: int) -> bool:
-        """Whether all of these bytes have arrived."""
+        """Whether all bytes of the parameters from offset `begin` to `end` have arrived."""
         while begin < end:
             if not (view := self._rest_of_chunk(begin)):
                 return False
@@ -63,7 +70,10 @@ class Version:
         return True
 
     def read(self, begin: int, end: int, *, or_previous: bool = False) -> Iterator[memoryview]:
-        """Yield these bytes. In place of missing ones, yield zeros or those of the previous version."""
+        """Yield the received parameters' bytes from offset `begin` to `end`, in pieces.
+
+        Bytes that have not arrived are zeros or, with `or_previous`, those of the previous iteration.
+        """
         while begin < end:
             if view := self._rest_of_chunk(begin):
                 yield view[: end - begin]
@@ -78,7 +88,10 @@ class Version:
             begin = gap_end
 
     def _rest_of_chunk(self, begin: int) -> memoryview | None:
-        """Return the bytes from `begin` to the end of their chunk; nothing if they have not arrived."""
+        """Return the received parameters' bytes from offset `begin` to the end of the chunk that holds it.
+
+        The result is None or empty if that chunk has not arrived.
+        """
         index = bisect_right(self.offsets, begin)
         if index == 0:
             return None
@@ -87,19 +100,22 @@ class Version:
 
 
 class Section:
-    """Reassembles one flat section from chunks that are numbered, or else arrive in the order of offsets."""
+    """Reassembles the newest parameters from the chunks that the aggregator or one shard sends a worker.
+
+    The chunks are numbered, or else arrive in the order of their offsets.
+    """
 
     def __init__(self, expected: int) -> None:
         self.version = Version(-1, expected)
-        """The newest one, which may be incomplete."""
+        """The chunks of the newest iteration's parameters, which may not all have arrived."""
 
     @property
     def iteration(self) -> int:
-        """The iteration of the complete section, or -1 if there is none."""
+        """The iteration whose parameters have arrived completely, or -1 if the newest are incomplete."""
         return self.version.iteration if self.version.complete else -1
 
     def take(self, message: Parameters, payload: Buffer) -> None:
-        """Add a chunk, or ignore it if it does not continue the incoming section."""
+        """Add a received chunk of parameters, or ignore it if it is not the one that is expected next."""
         delta = message.form if message.form in ("change", "bfloat16") else None
         size = 0 if delta else len(payload)
         numbered = message.index is not UNSET
@@ -124,37 +140,43 @@ class Section:
         version.add(message.offset, payload)
 
     def parts_of(self, iteration: int) -> Sequence[Buffer] | None:
-        """Return the chunks of `iteration` in order, or None if they are incomplete."""
+        """Return the received chunks of the parameters of `iteration` in order, or None if any is missing."""
         if self.iteration != iteration or iteration < 0:
             return None
         return [self.version.chunks[offset] for offset in self.version.offsets]
 
     def forget(self) -> None:
-        """Release the chunks."""
+        """Discard the received chunks of parameters, to free their memory."""
         self.version = Version(-1, self.version.total)
 
 
 class ArrivingSection(ChunkedArray[_Bytes]):
-    """One iteration's `moving` section, made of these pieces. Bytes that have not arrived read as zeros."""
+    """One iteration's parameters as a flat byte array, which can be read while they still arrive.
+
+    `pieces` say which sender has each range. Bytes that have not arrived read as zeros.
+    """
 
     def __init__(self, versions: Mapping[int, Version], pieces: Sequence[Piece]) -> None:
         super().__init__(())
         self._versions = versions
         self._pieces = pieces
         self._cuts = list(accumulate((piece.size for piece in pieces), initial=0))
-        """Where each piece starts. It replaces the base class's list, from which the length is read."""
+        """The offset in the flat array at which each sender's piece starts, and then the total length. It
+        replaces the base class's list, from which the length is read."""
         self._arrived: set[Piece] = set()
-        """The ranges that `has` need not look up again, as it is called after every message."""
+        """The byte ranges that are known to have arrived. They are cached, as `has` is called after every
+        message."""
         self.or_previous = False
-        """Whether missing bytes read as those that the worker received before."""
+        """Whether reading parameters that have not arrived yet gives their bytes from the previous iteration,
+        instead of zeros."""
 
     @property
     def complete(self) -> bool:
-        """Whether everything has arrived."""
+        """Whether all of this iteration's parameters have arrived from every sender."""
         return all(version.complete for version in self._versions.values())
 
     def has(self, ranges: Iterable[Piece]) -> bool:
-        """Whether these ranges of the senders' sections have arrived."""
+        """Whether these byte ranges, each within what one shard or the aggregator sends, have arrived."""
         for piece in filterfalse(self._arrived.__contains__, ranges):
             shard, offset, size = piece
             if shard is None or not self._versions[shard].has(offset, offset + size):
@@ -163,7 +185,7 @@ class ArrivingSection(ChunkedArray[_Bytes]):
         return True
 
     def ranges_of(self, slots: Iterable[Slot]) -> list[Piece]:
-        """Return where these tensors are in the senders' sections, with neighbours joined."""
+        """Return the sender and byte range of each part of these tensors, with adjacent ranges joined."""
         pieces: list[Piece] = []
         for slot in slots:
             pieces += self._locate(slot.offset, slot.offset + slot.size)
@@ -177,7 +199,7 @@ class ArrivingSection(ChunkedArray[_Bytes]):
         return joined
 
     def orders(self, ranges: Sequence[Piece]) -> dict[int, ParameterOrder]:
-        """Return the message that asks each sender to send its ranges in this order."""
+        """Return for each sender the message that asks it to send its byte `ranges` in this order."""
         orders = {}
         for sender, version in self._versions.items():
             offsets = tuple(piece.offset for piece in ranges if piece.shard == sender)
@@ -185,7 +207,7 @@ class ArrivingSection(ChunkedArray[_Bytes]):
         return orders
 
     def between(self, begin: int, end: int) -> Sequence[tuple[int, int, _Bytes]]:
-        """Return (start, stop, view) for each piece of the range [begin, end)."""
+        """Return the parameters' bytes from offset `begin` to `end`, as (start, stop, view) per chunk."""
         views = []
         for piece in self._locate(begin, end):
             for view in self._read(piece):

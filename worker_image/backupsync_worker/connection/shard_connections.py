@@ -13,8 +13,9 @@ from backupsync.wire.messages import Leave, Parameters, Refused
 from backupsync.zmq_client import ConnectionLost, Link
 
 _POLL_SECONDS: Final = 0.05
-"""The least time between two polls while a gradient is being sent. The worker checks for messages after each
-chunk, and a poll of 100 links would stop backward for half a millisecond each time."""
+"""The least time between two polls of the shards' sockets while a gradient is being sent. The worker checks
+for messages after each chunk, and a poll of 100 links would stop backward for half a millisecond each
+time."""
 
 
 class ShardConnectionLost(ConnectionLost):
@@ -26,19 +27,26 @@ class ShardConnectionLost(ConnectionLost):
 
 
 class ShardConnections:
-    """One link to each shard, under one of the aggregator's connection numbers."""
+    """A worker's connections to the parameter server shards, one to each.
+
+    `number` is the ID that the aggregator has given to this set of connections.
+    """
 
     def __init__(self, number: int, key: bytes, patience: float) -> None:
-        """A failed link is reported only after `patience` seconds, in which its part may move."""
+        """Start with no connections to the parameter server shards.
+
+        `number` is the aggregator's ID for this set of connections, and `key` the job's shared secret. A
+        failed connection is reported only after `patience` seconds, as another shard may take over meanwhile.
+        """
         self.number = number
         self.links: dict[int, Link[shard.ShardToWorker]] = {}
         self.opened_at = 0.0
         self.unproven: dict[int, bytes] = {}
-        """The MAC that each shard must send first."""
+        """For each shard that has not authenticated itself yet, the MAC that its first message must have."""
         self.unconfirmed: set[int] = set()
-        """The shards that have not said that they have sent everything."""
+        """The shards that may still send parameters, because they have not sent their final LEAVE message."""
         self.sockets: dict[zmq.Socket[bytes], int] = {}
-        """The sockets to wait for, each with its shard."""
+        """The ZeroMQ sockets that are polled for messages, each with its shard's index."""
         self._key = key
         self._patience_seconds = patience
         self._poller = zmq.Poller()
@@ -46,10 +54,14 @@ class ShardConnections:
         self._has_sent_chunk = False
         """Whether a chunk of a gradient was sent since the last `receive`."""
         self._failures: dict[int, tuple[float, str]] = {}
-        """For each failed link: when to report it, and its error."""
+        """For each shard whose connection has failed: the monotonic time at which `receive` reports that, and
+        the error."""
 
     def attach(self, index: int, link: Link[shard.ShardToWorker], shard_nonce: bytes) -> None:
-        """Use a new link for a part, in place of any earlier one."""
+        """Use `link` as the connection to shard `index`, in place of any earlier one, and authenticate.
+
+        `shard_nonce` is the shard's random challenge, which the worker signs with the job's key.
+        """
         if (old := self.links.get(index)) is not None:
             link.sent_bytes = old.sent_bytes
             link.received_bytes = old.received_bytes
@@ -68,7 +80,7 @@ class ShardConnections:
             self.sockets[socket] = index
 
     def send(self, index: int, message: shard.WorkerToShard, payload: Buffer | None = None) -> None:
-        """Send a message. `receive` reports a failure."""
+        """Send a message to shard `index`. A lost connection is raised later, by `receive`."""
         self._has_sent_chunk = isinstance(message, shard.GradientChunk)
         try:
             if index not in self._failures:
@@ -107,12 +119,12 @@ class ShardConnections:
         return {self.sockets[socket] for socket, _ in self._poller.poll(round(seconds * 1000))}
 
     def fail(self, index: int, why: str) -> None:
-        """Stop using a link."""
+        """Stop using the connection to shard `index`; `receive` raises `why` after a grace period."""
         self._failures[index] = time.monotonic() + self._patience_seconds, why
         self._stop_polling(index)
 
     def stop_waiting(self) -> None:
-        """Make the next `receive` report a failed link, without waiting for its part to move."""
+        """Make the next `receive` raise for a failed connection, without waiting for a shard to take over."""
         self._failures = {index: (0.0, why) for index, (_, why) in self._failures.items()}
 
     def _stop_polling(self, index: int) -> None:
@@ -121,7 +133,10 @@ class ShardConnections:
                 self._poller.unregister(socket)
 
     def _check(self, index: int, message: shard.ShardToWorker) -> None:
-        """Handle a shard's proof or LEAVE. Raises ConnectionLost if it refuses, or lacks the proof."""
+        """Verify that a shard's first message proves the job's key, and stop polling it after LEAVE.
+
+        Raises ConnectionLost if the proof is missing, or if the shard refuses this worker.
+        """
         if isinstance(message, Refused):
             raise ConnectionLost(f"shard {index} refused this worker: {message.detail}")
         expected = self.unproven.pop(index, None)

@@ -49,19 +49,25 @@ from backupsync_worker.connection.shard_connections import ShardConnectionLost, 
 from backupsync_worker.runtime.signals_and_restart import Stopped
 
 _UNREACHABLE_TIMEOUTS: Final = 6
-"""Timeouts for which a worker tries to reach a shard before it exits, so that it is replaced."""
+"""How long a worker tries to reach a shard before it exits to be replaced, in multiples of
+`wire.timeoutSeconds`."""
 _RETRY_SECONDS: Final = 1.0
 _MOVE_HEARTBEATS: Final = 3
-"""With failover, the heartbeat intervals that a worker waits to hear that a lost shard's part has moved."""
+"""In a job that survives the loss of a shard without going back to a checkpoint, how many heartbeat intervals
+a worker that has lost a shard waits to hear that another shard has taken over."""
 _MOVE_SECONDS: Final = 0.1
-"""The same wait without failover."""
+"""In a job that goes back to a checkpoint if a shard is lost, how long a worker that has lost a shard waits
+to hear that another shard has taken over."""
 _SLOW_RESULT_SECONDS: Final = 2.0
-"""If the final parameters take longer, the worker makes the job wait for the rest of its script."""
+"""If receiving the final parameters from the shards takes longer than this, the worker tells the aggregator
+that its script has left the training loop. The job then waits for the script to end."""
 _UPLOAD_WINDOW_BYTES: Final = 8 * 1024 * 1024
-"""Bytes of the initial parameters that may be on their way to the aggregator."""
+"""How many bytes of the model's initial weights a worker sends before it waits for the aggregator to catch
+up."""
 _WATCHED_SHARDS: Final = 8
-"""A worker that needs the parameters of many shards waits for only this many at a time. Waking up for every
-message would poll all links each time, which takes over a millisecond with 100 of them."""
+"""In a job with more shards than this, a worker that waits for parameters wakes up for messages from only
+this many. Waking up for every message would poll all links each time, which takes over a millisecond with 100
+of them."""
 _NO_SHARDS: Final = "the worker is not connected to the parameter server shards"
 
 _log = logging.getLogger(__name__)
@@ -72,7 +78,14 @@ class ShardsUnreachable(BackupSyncError):  # noqa: N818 -- a state, not a fault
 
 
 class ShardedMembership(Membership):
-    """A membership whose tensors go to and come from the shards."""
+    """A worker's connections in a job whose parameter server is split into several processes, the shards.
+
+    The worker sends gradients to the shards, and gets parameters from them. The aggregator still assigns the
+    mini-batches, and is told when a gradient is complete (COMMIT). The worker asks for no work until it is
+    connected to the shards.
+
+    `Session` creates it, and only the training thread uses the connections to the shards.
+    """
 
     inbox: ShardedInbox
 
@@ -82,16 +95,18 @@ class ShardedMembership(Membership):
         self._waits_for: dict[zmq.Socket[bytes], int] = {}
         self._fails_over = spec.shards_fail_over
         self._sent_chunks: list[tuple[int, shard.GradientChunk, Buffer]] = []
-        """The chunks of the newest gradient, each with its shard."""
+        """The chunks of the newest gradient, as (shard index, message, payload). They are kept to be sent
+        again if another shard takes over."""
         self._detached = False
-        """The worker has lost a shard, and waits for new connections."""
+        """Whether the worker has lost a shard, and waits for new connections."""
         self._failing_since: float | None = None
         self._gradient_layout: Partition | None = None
         self._chunk_parts: dict[tuple[int, int], dict[int, GradientPart]] = {}
         self._counted_shard_bytes = (0, 0)
         self._unconfirmed_bytes = 0
         self._deadline = math.inf
-        """When the worker stops waiting for the aggregator of a job that has ended."""
+        """The monotonic time at which the worker stops trying to fetch the final parameters again from a job
+        that has ended; infinity at other times."""
         raise_open_file_limit()
         super().__init__(launch, spec, *arguments)
 
@@ -101,7 +116,11 @@ class ShardedMembership(Membership):
         return ShardedInbox(epoch, model.schema)
 
     def _sent_initial(self, size: int) -> None:
-        """Wait for the aggregator now and then, or chunks would queue in its memory before it spools them."""
+        """Count `size` sent bytes of the initial weights, and wait for the aggregator after every 8 MiB.
+
+        Without these waits, the chunks would pile up in the aggregator's memory before it writes them to
+        disk.
+        """
         self._unconfirmed_bytes += size
         if self._unconfirmed_bytes < _UPLOAD_WINDOW_BYTES:
             return
@@ -115,27 +134,39 @@ class ShardedMembership(Membership):
             self.poll()
 
     def ready(self, *, at_once: bool = False) -> None:
-        """Send READY, unless the worker is still attaching to the shards."""
+        """Ask the aggregator for work (READY), unless the worker is still connecting to the shards.
+
+        It asks at most once per heartbeat interval unless `at_once`. Raises ConnectionLost.
+        """
         if self._detached or (self._shards is not None and self._shards.unproven):
             self._last_ready = 0.0
         else:
             super().ready(at_once=at_once)
 
     def request_order(self, orders: Mapping[int, ParameterOrder]) -> None:
-        """Tell the shards. The aggregator sends only buffers, which are all needed first."""
+        """Tell the shards in which order to send the parameters; `orders` is keyed by shard index.
+
+        The aggregator needs no order, as it sends only the model's buffers.
+        """
         if self._shards is not None:
             self.inbox.ordered = True
             for index in orders.keys() & self._shards.links.keys():
                 self._shards.send(index, orders[index])
 
     def quantizes(self, assign: Assign) -> bool:  # noqa: ARG002
-        """Whether gradients are sent in Int8; shards know only its current encoding."""
+        """Whether the job quantizes its gradients to Int8.
+
+        `assign` does not matter, because shards support only the newest version of that encoding.
+        """
         return self._wire.packs
 
     def gradient_messages(
         self, assign: Assign, schema: Schema, begin: int, end: int
     ) -> list[GradientMessage]:
-        """Return a message for each shard that holds any of the elements. Raises ConnectionLost."""
+        """Return a message for each shard that holds any of the gradient's elements [begin, end).
+
+        Raises ConnectionLost.
+        """
         if self._shards is None or isinstance(assign.serial, UnsetType):
             raise ConnectionLost(_NO_SHARDS)
         offset = begin * ITEM_BYTES[self._wire.gradient_dtype]
@@ -158,7 +189,12 @@ class ShardedMembership(Membership):
         self._shards.send(index, chunk, payload)
 
     def _split(self, schema: Schema, begin: int, end: int) -> tuple[Partition, dict[int, GradientPart]]:
-        """Divide a chunk. The model's `schema` is ahead of the job's while it reports new roles."""
+        """Divide the flat gradient's elements [begin, end) among the shards.
+
+        Returns how the model's tensors, which `schema` describes, are partitioned among the shards, and each
+        shard's part of the elements by its index. `schema` may be newer than the job's, just after the
+        program has unfrozen or written a tensor.
+        """
         partition = self._gradient_layout
         job_partition = self.inbox.partition
         assert job_partition is not None, (
@@ -186,12 +222,19 @@ class ShardedMembership(Membership):
             self._report_unreachable(shards.number, why)
 
     def close(self, reason: str) -> None:
-        """Send GOODBYE if connected, and release all resources. The last gradient may still be on its way."""
+        """Send the aggregator GOODBYE with the `reason` for leaving, if connected; release all resources.
+
+        The sockets to the shards then linger briefly, as they may still be sending the last gradient.
+        """
         self._close_shards(GOODBYE_SECONDS if self.joined else 0.0)
         super().close(reason)
 
     def _report_unreachable(self, connection: int, why: ShardConnectionLost) -> None:
-        """Ask the aggregator for new connections, after a pause if the previous ones failed too."""
+        """Tell the aggregator that a shard is unreachable, so that it arranges new connections.
+
+        `connection` is the number that the aggregator gave to the failed set of connections. It pauses first
+        if the previous connections failed too, and raises ShardsUnreachable if they have failed for too long.
+        """
         self._detached = True
         self.inbox.detach()
         if self._failing_since is None:
@@ -243,7 +286,7 @@ class ShardedMembership(Membership):
         shards.attach(index, self._joiner.connect_to_shard(index, endpoint, limit), nonce)
 
     def _follow_moves(self, shards: ShardConnections) -> None:
-        """Attach to each part's new primary, and send it the chunks that the old one had."""
+        """Connect to each shard that has taken over from another, and resend its part of the gradient."""
         moves = self.inbox.moves
         self.inbox.moves = []
         for move, _ in moves:
@@ -268,7 +311,11 @@ class ShardedMembership(Membership):
         super().wait(seconds)
 
     def _watched_sockets(self, shards: ShardConnections) -> "dict[zmq.Socket[bytes], int]":
-        """Return the sockets that end a wait. The others are read after it, at least once per SLICE."""
+        """Return the shards' sockets on which a message should wake the worker, each with its shard.
+
+        With many shards, these are a few that it is waiting for. The others are read after the wait, which is
+        short (at most `SLICE` seconds).
+        """
         if len(shards.links) <= _WATCHED_SHARDS:
             return shards.sockets
         blocking = self.inbox.blocking_shards()[:_WATCHED_SHARDS]
@@ -292,7 +339,10 @@ class ShardedMembership(Membership):
             self.inbox.take_from_shard(index, message, payload)
 
     def _receive_result(self, shards: ShardConnections, leave: Leave) -> None:
-        """Wait for the final parameters, which the shards send after the aggregator has sent LEAVE."""
+        """Wait for the final parameters from the shards, once the aggregator has told the worker to leave.
+
+        There is no wait unless its message, `leave`, announces a result.
+        """
         last_received_at = time.monotonic()
         report_at = last_received_at + _SLOW_RESULT_SECONDS
         with suppress(ConnectionLost):
@@ -311,7 +361,10 @@ class ShardedMembership(Membership):
         self._close_shards()
 
     def fetch_result_again(self) -> bool:
-        """Join once more, because a job that has succeeded sends its result to every worker that joins."""
+        """Rejoin the finished job to get its final parameters; return whether the aggregator has answered.
+
+        A job that has succeeded sends them to every worker that joins.
+        """
         self.lose(ConnectionLost("a shard did not send its part of the final parameters"))
         self._deadline = time.monotonic() + 2 * self._wire.timeout_seconds
         try:
@@ -327,7 +380,7 @@ class ShardedMembership(Membership):
         return True
 
     def check_stop(self) -> None:
-        """Raise Stopped after SIGTERM, or if the aggregator of a job that has ended does not answer."""
+        """Raise Stopped after SIGTERM, or once `fetch_result_again` has timed out."""
         super().check_stop()
         if time.monotonic() > self._deadline:
             raise Stopped

@@ -10,7 +10,8 @@ from backupsync.wire.messages import Region
 from backupsync.wire.shared_memory import ReadOnlyMapping, map_readable, map_writable
 
 _KEPT_VERSIONS: Final = 8
-"""An unused region stays mapped for this many parameter versions, because regions are reused in turn."""
+"""For how many parameter updates a shared memory region stays mapped after its last use. The aggregator
+reuses its regions in turn."""
 
 _log = logging.getLogger(__name__)
 
@@ -19,12 +20,17 @@ class SharedMemoryMappings:
     """Shared memory of an aggregator on this host, for writing gradients and reading parameters."""
 
     def __init__(self, gradient: Region | None, buffers: tuple[int, int] = (0, 0)) -> None:
-        """Map the gradient region if possible. `buffers` is the byte range for the model's buffers in it."""
+        """Map `gradient`, the aggregator's shared memory for this worker's gradients, if possible.
+
+        With None, gradients go over the socket. `buffers` has the start and end offset, in bytes, of the
+        model's buffers in that memory.
+        """
         self._buffers = buffers
         self.gradient: mmap.mmap | None = None
-        """The memory that gradients are written to, or None if they must be sent."""
+        """The shared memory that gradients are written to, or None if they must be sent over the socket."""
         self._parameters: dict[int, tuple[int, ReadOnlyMapping]] = {}
-        """For each region number: the last parameter version in it, and its mapping."""
+        """The aggregator's shared memory regions with parameters that this worker has mapped, by region
+        number. Each value is (the count of parameter updates when the region was last used, its mapping)."""
         self._versions = 0
         if gradient is not None:
             try:
@@ -36,7 +42,10 @@ class SharedMemoryMappings:
                 )
 
     def take_buffers(self, buffers: Buffer) -> bool:
-        """Write the buffers after the gradient; return False if the region has no space for them."""
+        """Write the model's buffers into the gradient's shared memory, and return whether that was possible.
+
+        It is not if that memory is not mapped, or has no room for them after the gradient.
+        """
         begin, end = self._buffers
         if self.gradient is None or len(self.gradient) < end:
             return False
@@ -44,11 +53,14 @@ class SharedMemoryMappings:
         return True
 
     def disable_buffers(self) -> None:
-        """Record that the buffers no longer fit after the gradient."""
+        """Stop passing the model's buffers through shared memory, as they may no longer fit there."""
         self._buffers = 0, sys.maxsize
 
     def parameters(self, region: Region) -> ReadOnlyMapping:
-        """Map and return the parameters in `region`. Raises OSError."""
+        """Return a read-only mapping of the aggregator's shared memory `region`, which holds parameters.
+
+        Raises OSError.
+        """
         if region.number in self._parameters:
             _, mapping = self._parameters[region.number]
         else:

@@ -23,7 +23,7 @@ from backupsync.zmq_client import Address, ConnectionLost, Link, curve_key, reso
 
 _RETRY_SECONDS: Final = 1.0
 _FLUSH_SECONDS: Final = 3.0
-"""How long a process that exits waits for its last notes to be sent."""
+"""How long an exiting process waits for its queued warnings to be sent to the aggregator."""
 _UNSIGNED: Final = bytes(32)
 _MAX_TEXT_LENGTH: Final = 4096
 
@@ -31,7 +31,9 @@ _log = logging.getLogger(__name__)
 
 
 class NoteSender:
-    """Sends warnings without a membership: before joining, after the loop, or from a follower process.
+    """Sends warnings to the aggregator from a process that has no connection to it.
+
+    That is so before joining, after the training loop, and in all but the first of a worker's processes.
 
     A background thread sends each one in order, over a short authenticated connection, so the program never
     waits for the aggregator. Nothing is sent until `configure` is called.
@@ -45,12 +47,12 @@ class NoteSender:
         self._thread: threading.Thread | None = None
 
     def configure(self, launch: WorkerLaunch, spec: JobSpec, process: int) -> None:
-        """Set the job to send to, and this process's number."""
+        """Set the job whose aggregator gets the warnings, and this process's index within its worker."""
         self._job = (launch, spec)
         self._process = process
 
     def disable(self) -> None:
-        """Stop sending, because the aggregator is too old to understand notes."""
+        """Stop sending warnings, because the aggregator is too old to understand their `Note` messages."""
         self._job = None
 
     def send(
@@ -62,7 +64,13 @@ class NoteSender:
         until_joined: bool = False,
         fingerprint: bytes = b"",
     ) -> None:
-        """Queue a note. `backupsync.wire.messages.Note` explains the keywords."""
+        """Queue a warning for the aggregator, which a background thread sends.
+
+        `reason` is the warning's short name, `fact` says what is wrong, and `remedy` how to fix it. With
+        `until_joined`, the job reports it only while no worker has joined. With a `fingerprint`, a hash of
+        something that should differ between processes, the job reports it only if another rank or process
+        sends the same hash.
+        """
         if self._job is None:
             return
         fact = fact[:_MAX_TEXT_LENGTH]
@@ -76,7 +84,7 @@ class NoteSender:
                 self._thread.start()
 
     def flush(self) -> None:
-        """Wait briefly until the queued notes are sent."""
+        """Wait up to a few seconds for the queued warnings to be sent."""
         if (thread := self._thread) is not None:
             thread.join(_FLUSH_SECONDS)
 
@@ -98,7 +106,11 @@ class NoteSender:
 
 
 def _deliver(note: Note, launch: WorkerLaunch, spec: JobSpec, turn: int) -> None:
-    """Send one note, unless the aggregator refuses this worker. Raises ConnectionLost."""
+    """Send one warning over a new connection, unless the aggregator refuses this worker.
+
+    `turn`, the number of failed tries, selects one of the addresses that the aggregator's host name resolves
+    to. Raises ConnectionLost.
+    """
     key = launch.key()
     wire = spec.aggregation.wire
     server_key = curve_key(key) if spec.security.encryption == "Curve" else None

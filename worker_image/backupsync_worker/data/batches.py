@@ -54,16 +54,20 @@ from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import fork_rng
 
 _FATAL: Final = (ProgramError, MemoryError, torch.OutOfMemoryError, LoaderDied)
-"""Errors that any other mini-batch would raise too."""
+"""The errors for which a mini-batch is never skipped, because any other mini-batch would raise them too."""
 _MAX_UNREADABLE: Final = 4
-"""How many different mini-batches in a row may fail before the dataset as a whole is in doubt."""
+"""How many different mini-batches in a row may be skipped as unreadable before the worker tests whether any
+example of the dataset can be read."""
 _PROBES: Final = 8
-"""The random examples of which one must then be readable. Even with a fifth of the examples bad, all eight
-fail once in 400,000 times."""
+"""How many random examples are tried after mini-batches have failed, to tell bad examples from an unreadable
+dataset. One must be readable. Even with a fifth of the examples bad, all eight fail only once in 400,000
+times."""
 _TRIAL_EXAMPLES: Final = 32
-"""The examples that show whether `__getitems__` treats each by itself. They cost one read at the start."""
+"""The most examples that a worker reads at the start, to test whether a dataset's `__getitems__` treats each
+example independently of the others. The test costs one read."""
 _TRIALS: Final = 3
-"""How many samples are tried for that, since one may have an unreadable example."""
+"""How many groups of examples a worker may try, to test whether a dataset's `__getitems__` treats each
+example independently. There are several, since a group may have an unreadable example."""
 
 _Key = int | DataShardBatch
 """Identifies a mini-batch: its number in the data, or in one of a stream's data shards."""
@@ -77,22 +81,29 @@ class EndOfData(Exception):  # noqa: N818 -- a state, not a fault
 
 @dataclass(frozen=True)
 class MicroBatch:
-    """Part of a mini-batch, on the device."""
+    """One micro-batch: the part of a mini-batch for one forward pass, collated and on the device."""
 
     data: Any
     examples: int
     weight: float
-    """Its share of the mini-batch's examples."""
+    """The micro-batch's fraction of the mini-batch's examples."""
     epoch: int = 0
 
 
 class Batches:
     """Reads mini-batches of `batch_size` examples, each split as evenly as possible into `micro_batches`.
 
-    `collate` defaults to torch's `default_collate`. `passes`, `rank`, `total` and `reading` apply only to
-    streams, and `progress` is called while a stream is read up to a ticket. `notice` receives each warning
-    once. With loader processes and a GPU in `pin_for`, a thread collates and pins prefetched mini-batches.
-    Raises ProgramError for an unsupported or empty dataset.
+    A worker has one for its dataset, and calls it on the training thread. It asks for a mini-batch by its
+    ticket, which is its index. Loader processes and prefetching must never change what a ticket reads,
+    because any worker may be asked to compute it again.
+
+    A stream is read `passes` times. If it is sharded, this worker's data shard is number `rank` of `total`.
+    `reading` says whether the worker reads that "first" or "again" (as a replacement), or reads "all" of the
+    stream. `progress` is called while a stream is read up to a ticket.
+
+    `collate` defaults to torch's `default_collate`. `notice` receives each warning once. With loader
+    processes and a GPU in `pin_for`, a thread collates and pins prefetched mini-batches. Raises ProgramError
+    for an unsupported or empty dataset.
     """
 
     def __init__(
@@ -135,7 +146,8 @@ class Batches:
         self._balanced = balanced
         self._step_size = batch_size
         self._batch_size = batch_size * steps
-        """The examples of a ticket, over all its local steps."""
+        """The examples of one ticket, the unit of work that a worker is assigned: `batch_size` times the
+        number of local optimizer steps."""
         self._micro_batch_size = max(1, batch_size // (micro_batches * local_rank.processes))
         self._progress = progress
         self._notice = notice
@@ -164,7 +176,8 @@ class Batches:
         else:
             self._read = MapReader(dataset, seed)
         self._loaders_collate = custom is not None or self._length is None
-        """Whether loader processes collate; `default_collate` is fast and runs in the worker."""
+        """Whether the loader processes also collate, as they do for a stream or a custom collate function.
+        Otherwise the worker collates, since `default_collate` is fast."""
         # Start now: it takes seconds, and an unpicklable dataset should be reported early.
         self._pool = self._start_pool() if self._loader.workers else None
         self._pin_for = pin_for if pin_for and pin_for.type == "cuda" and self._loader.pin_memory else None
@@ -172,11 +185,13 @@ class Batches:
         self._pending: dict[_Key, list[Future[Any]]] = {}
         self._ranges: Mapping[int, ExampleRanges] = {}
         self._epoch = 0
-        """The latest epoch that was started."""
+        """The latest pass over the dataset for which a mini-batch was requested, counted from 0."""
         self._latest: _Key = 0
         """The mini-batch that was requested last."""
         self._checks_examples = reading == "first" and not legacy and create_pool is LoaderPool
-        """Whether `_check_examples` has yet to run. A chief's script has its own pool and its own checks."""
+        """Whether the one-time check that reads a few examples twice has yet to run. It never runs in a job
+        with a chief (where the user's script runs its own optimizer), which has its own loader processes and
+        checks."""
         self._compares_workers = total * local_rank.processes > 1
         self._has_begun = False
         self._has_read = False
@@ -217,14 +232,17 @@ class Batches:
 
     @property
     def batches_per_epoch(self) -> int | None:
-        """Tickets per epoch; None for a stream."""
+        """The mini-batches per epoch; None for a stream.
+
+        If a worker takes several local optimizer steps for each gradient, their mini-batches count as one.
+        """
         if self._length is None:
             return None
         return -(-self._used_examples(self._length) // self._batch_size)
 
     @property
     def length(self) -> int | None:
-        """The examples in the dataset; None for a stream."""
+        """The number of examples in the dataset; None for a stream."""
         return self._length
 
     @property
@@ -234,19 +252,23 @@ class Batches:
 
     @property
     def mobility(self) -> Mobility | None:
-        """For a sharded stream, whether this worker can continue the data shards of others, or why not."""
+        """Whether this worker can take over other workers' data shards: "movable", or the reason why not.
+
+        None unless the data is a sharded stream.
+        """
         return self.stream.mobility if isinstance(self.stream, ShardedStream) else None
 
     @property
     def is_keyed(self) -> bool:
-        """Whether the keyed permutation chooses the examples."""
+        """Whether shuffling computes indices on demand (`KeyedPermutation`), without a full list."""
         return self._order.is_keyed
 
     def begin(self, *, job_has_trained: bool, may_have_changed: bool = False) -> None:
-        """Prepare for the first ticket; later calls do nothing.
+        """Start the checks of the dataset before the first mini-batch is read; later calls do nothing.
 
-        `may_have_changed` is for a script, which can change its data after it has attached it.
-        Raises ProgramError for a stream that was split for other workers, unless the job is under way.
+        `may_have_changed` means that the user's script may have modified the dataset since it handed it over,
+        so the loader processes need a new copy. Raises ProgramError for a stream that was split for another
+        rank or world size, unless the job is under way.
         """
         if self._has_begun:
             return
@@ -287,7 +309,7 @@ class Batches:
         return length - length % self._step_size if self._loader.drop_last else length
 
     def indices(self, ticket: int) -> list[int]:
-        """Return the example indices of `ticket`, in order (map-style datasets only)."""
+        """Return the dataset indices of the mini-batch with index `ticket` (map-style datasets only)."""
         assert self._length is not None
         if ticket in self._ranges:
             return self._order.indices_in(self._ranges[ticket])
@@ -295,7 +317,7 @@ class Batches:
         return self._order.indices(epoch, places.start, places.stop)
 
     def _epoch_of(self, ticket: int) -> int:
-        """Return the epoch of a ticket's first example."""
+        """Return the epoch of the first example in the mini-batch with index `ticket`."""
         assert self._length is not None
         if ranges := self._ranges.get(ticket):
             start, _ = ranges[0]
@@ -304,7 +326,7 @@ class Batches:
         return epoch
 
     def _locate(self, ticket: int) -> tuple[int, slice]:
-        """Return a ticket's epoch, and its examples' places in that epoch's order."""
+        """Return the epoch of the mini-batch with index `ticket`, and its slice of that epoch's shuffle."""
         assert self.batches_per_epoch is not None
         assert self._length is not None
         full_size = self._batch_size
@@ -316,10 +338,11 @@ class Batches:
         return epoch, slice(first, min(first + size, used))
 
     def get(self, ticket: int, next_ticket: int | None = None, first: int | None = None) -> list[MicroBatch]:
-        """Return the mini-batch of `ticket` on the device, and prefetch that of `next_ticket`.
+        """Return the micro-batches of the mini-batch with index `ticket`, on the device.
 
-        If it continues a gradient of several mini-batches, `first` is the ticket of that gradient.
-        Raises EndOfData at the end of a stream, and whatever the dataset raises.
+        Loader processes, if there are any, prefetch mini-batch `next_ticket`. If one gradient covers several
+        mini-batches and this is a later one, `first` is the index of the first. Raises EndOfData at the end
+        of a stream, and whatever the dataset raises.
         """
         key: _Key = ticket
         next_key: _Key | None = next_ticket
@@ -349,7 +372,11 @@ class Batches:
         return batches
 
     def _check_examples(self, ticket: int) -> None:
-        """Only a worker's first process does this, so that an example cannot crash its replacements too."""
+        """Once, check that a map-style dataset gives the same few examples in two reads and in all processes.
+
+        `ticket` is the index of the mini-batch that was just read. A replacement of the worker skips the
+        check, so that an example that crashes a worker cannot crash its replacements too.
+        """
         if self._checks is None or not self._checks_examples or not isinstance(self._read, MapReader):
             return
         self._checks_examples = False
@@ -375,7 +402,11 @@ class Batches:
         return answer
 
     def read_again_if_short(self) -> ShortBatch | None:
-        """Return the examples of the last `get`, if they are readable and end with a short mini-batch."""
+        """Read the last `get`'s mini-batch again to diagnose an error, if it is an epoch's short last one.
+
+        Returns its examples and a function to collate them, for testing whether its size caused the error.
+        Returns None if it has the full size, was made smaller on purpose, or cannot be read.
+        """
         number = _number_of(self._latest)
         is_reduced = self._balanced and BatchRange.of(number, self._batch_size).size < self._batch_size
         is_full = self._length is not None and len(self.indices(number)) % self._step_size == 0
@@ -400,7 +431,11 @@ class Batches:
         )
 
     def _read_for_collate(self, key: _Key) -> list[Any]:
-        """Return what `_collate_part` takes: the examples, or their indices if it has to read them itself."""
+        """Return the uncollated examples of the mini-batch `key`, so that parts of it can be collated again.
+
+        If the dataset's `__getitems__` must get whole micro-batches, it returns the examples' indices
+        instead.
+        """
         if not self._in_blocks:
             return self.indices(_number_of(key))
         return [example for task in self._tasks(key) for example in self._read_block(task)]
@@ -434,7 +469,10 @@ class Batches:
         return (has_worked or is_from_example) and self._has_usable_example(ticket)
 
     def _has_usable_example(self, ticket: int) -> bool:
-        """Whether any of a few random examples can be read, collated and moved to the device."""
+        """Whether any of a few random examples can be read, collated and moved to the device.
+
+        `ticket`, the index of the mini-batch that has failed, seeds their choice.
+        """
         for index in self._sample(ticket, _PROBES):
             with suppress(Exception), fork_rng():
                 examples = self._read_block(Task(ticket, 0, (index,))) if self._in_blocks else [index]
@@ -443,7 +481,10 @@ class Batches:
         return False
 
     def lost(self, tickets: Iterable[int]) -> None:
-        """Record tickets whose gradients were not applied, so that a sharded stream repeats them."""
+        """Record which mini-batches' gradients were not applied, so that a sharded stream repeats them.
+
+        `tickets` are the indices of these mini-batches.
+        """
         if isinstance(self.stream, ShardedStream):
             self.stream.lost(tickets)
 
@@ -461,7 +502,12 @@ class Batches:
         self.close()
 
     def _collated(self, key: _Key, next_key: _Key | None) -> list[Collated] | None:
-        """Return a mini-batch's micro-batches: [] at the end of a stream, None if it is not reached yet."""
+        """Read and collate the mini-batch `key`, and return its micro-batches.
+
+        Loader processes, if there are any, prefetch `next_key`. The result is [] if a stream has ended. None
+        means that the call must be repeated: a stream has not been read up to the mini-batch yet, or the
+        loader processes could not pickle their result.
+        """
         number = _number_of(key)
         if self.batches_per_epoch is not None:
             epoch, _ = self._locate(batch_index(number) if number in self._ranges else number)
@@ -483,7 +529,7 @@ class Batches:
         return BlocksQuestion(ticket, samples, is_parallel=self._loader.workers > 1)
 
     def _sample(self, number: int, count: int) -> list[int]:
-        """Return the indices of up to `count` examples, which are the same in every worker."""
+        """Return up to `count` random dataset indices. `number` is the seed, so all workers get the same."""
         assert self._length is not None
         return random.Random(number).sample(range(self._length), min(self._length, count))
 
@@ -533,7 +579,10 @@ class Batches:
         return tasks
 
     def _start_epoch(self, number: int) -> None:
-        """Pick up changes that the program made to its dataset since the last epoch, as DataLoader does."""
+        """Pick up changes that the program made to its dataset since the last epoch, as DataLoader does.
+
+        `number` is the epoch about to be read. Nothing happens unless it is later than all before.
+        """
         if number <= self._epoch:
             return
         self._epoch = number
@@ -571,7 +620,10 @@ class Batches:
             self._notice(reason, fact, remedy)
 
     def _renew(self, pool: LoaderPool) -> bool:
-        """Send the current dataset to the loader processes. Raises ProgramError if it cannot be pickled."""
+        """Send the loader processes the dataset if it may have changed, and return whether it was sent.
+
+        Raises ProgramError if it cannot be pickled.
+        """
         if self._loaders_collate:
             try:
                 return pool.renew(self._read, self._collator)
@@ -600,14 +652,18 @@ class Batches:
 
     @property
     def _pins(self) -> bool:
-        """Whether a thread pins the mini-batches.
+        """Whether a background thread copies the prefetched mini-batches to pinned memory.
 
         A program's own collate function cannot run in that thread, since it may draw random numbers.
         """
         return self._pin_for is not None and (self._loaders_collate or self._collator.collate is None)
 
     def _pin(self, number: int, futures: list["Future[Any]"], whole: bool) -> list[Collated] | None:
-        """Wait for the loader processes, collate unless they return the `whole` mini-batch, and pin it."""
+        """Wait until the loader processes have read mini-batch `number`; return its pinned micro-batches.
+
+        `futures` are their tasks for it. With `whole`, they collate it too; otherwise that is done here.
+        Returns None if a stream has not been read up to the mini-batch yet.
+        """
         assert self._pin_for is not None
         parts: list[Collated] | None
         if whole:

@@ -17,7 +17,8 @@ from backupsync_worker.tensors.seeding import seed_everything
 
 Collate = Callable[[list[Any]], Any]
 Sizes = Callable[[int, int], list[int] | None]
-"""Takes a ticket and its number of examples. Returns the micro-batches' sizes, or None to split evenly."""
+"""A function of a mini-batch's ticket (its index) and its number of examples. It returns the sizes of the
+micro-batches, or None to split evenly."""
 
 
 class Collated(NamedTuple):
@@ -26,7 +27,7 @@ class Collated(NamedTuple):
     data: Any
     examples: int
     share: float = 1.0
-    """Its fraction of the mini-batch's examples."""
+    """The micro-batch's fraction of the mini-batch's examples."""
     stream_epoch: int = 0
     findings: StreamFindings | None = None
 
@@ -39,15 +40,20 @@ class Collator:
     seed: int
     parts: int
     step_size: int | None = None
-    """Examples per local step, each split into `parts`; None if a ticket is one mini-batch."""
+    """The number of examples in one mini-batch. A worker that takes several optimizer steps of its own
+    between updates passes the examples of all of them at once, and each step's are split into micro-batches.
+    None means that all examples form one mini-batch."""
     local_rank: LocalRank = SINGLE_PROCESS
-    """Each of a worker's processes collates only its own `parts` micro-batches."""
+    """This process's index among its worker's processes, and their number. Each of them collates only its own
+    micro-batches."""
     sizes: Sizes | None = None
 
     def __call__(self, ticket: int, blocks: Sequence[Any]) -> list[Collated] | None:
-        """Return the micro-batches of a ticket from its blocks of examples, or None if some are missing.
+        """Split the examples of the mini-batch with index `ticket` into micro-batches, and collate each.
 
-        In place of blocks, it may get `Fetched` micro-batches. Raises ProgramError if torch cannot collate.
+        `blocks` are the lists of examples as they were read, or micro-batches from the dataset's
+        `__getitems__` (`Fetched`). Returns None if a block is None, which means that a streamed dataset has
+        not been read that far yet. Raises ProgramError if torch cannot collate.
         """
         if any(block is None for block in blocks):
             return None
@@ -63,13 +69,20 @@ class Collator:
         ]
 
     def seeded(self, ticket: int) -> Collate:
-        """Seed the random generators for collating this ticket, and return the collate function."""
+        """Return the collate function, after seeding the random generators for mini-batch number `ticket`.
+
+        Nothing is seeded for torch's default one, which draws no random numbers.
+        """
         if self.collate is not None:  # default_collate uses no random numbers
             seed_everything(self.seed, "collate", ticket, *self.local_rank.stream)
         return self.collate or _default
 
     def own_parts(self, examples: list[Any], ticket: int) -> list[tuple[list[Any], int, int]]:
-        """Return each micro-batch of this process, the examples it counts for, and its mini-batch's size."""
+        """Split the examples of mini-batch number `ticket` into micro-batches, and return this process's.
+
+        Each is a tuple of its examples, how many of them count (0 if it is only padding), and the size of its
+        mini-batch.
+        """
         if self.sizes is not None and (sizes := self.sizes(ticket, len(examples))):
             parts = [examples[start:end] for start, end in pairwise(accumulate(sizes, initial=0))]
             own = self.local_rank.share_of(parts)
@@ -87,7 +100,7 @@ class Collator:
 
 
 def split(examples: list[Any], parts: int) -> list[list[Any]]:
-    """Split in order and as evenly as possible; a short mini-batch may yield fewer parts."""
+    """Split `examples` in order into `parts` nearly equal lists, or into fewer if some would be empty."""
     base, remainder = divmod(len(examples), parts)
     ends = [base * n + min(n, remainder) for n in range(parts + 1)]
     return [examples[start:end] for start, end in pairwise(ends) if end > start]
@@ -112,7 +125,10 @@ def _default(examples: Any) -> Any:
 
 
 def _difference(examples: Sequence[Any], where: str = "") -> str:
-    """Describe why the examples cannot be collated; empty if the cause is not apparent."""
+    """Describe why the examples cannot be collated; empty if the cause is not apparent.
+
+    If `examples` are one field of the real examples, `where` names it for the message, as in `['image'][0]`.
+    """
     first = examples[0]
     place = f"the examples' item {where}" if where else "they"
     if isinstance(first, Tensor | np.ndarray):
@@ -134,7 +150,10 @@ def _difference(examples: Sequence[Any], where: str = "") -> str:
 
 
 def _first_difference(examples: Sequence[Any], keys: Iterable[Any], where: str) -> str:
-    """Describe the first of the examples' items that cannot be collated; empty if none is apparent."""
+    """Describe why the first faulty one of the examples' fields `keys` cannot be collated; "" if none is.
+
+    `where` names the enclosing field for the message, as in `['image']`, and is empty at the top level.
+    """
     for key in keys:
         if difference := _difference([example[key] for example in examples], f"{where}[{key!r}]"):
             return difference

@@ -1,4 +1,7 @@
-"""Checks what a job still has to assume about a program's data. docs/advanced/data-checks.md explains it."""
+"""Checks that a program's data behaves as a job assumes, such as being the same in every worker.
+
+docs/advanced/data-checks.md explains the checks.
+"""
 
 import time
 from collections.abc import Callable
@@ -23,24 +26,30 @@ from backupsync_worker.tensors.generator_search import find_generators
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 
 FIRST_BATCHES: Final = MIN_REPEATS + 1
-"""The batches that a worker hashes at its start, which is enough for a warning."""
+"""How many of its first batches a worker hashes to detect a dataset that keeps yielding the same batch. That
+is just enough to trigger the warning."""
 LATER_BATCHES: Final = 2
 BATCH_INTERVAL_SECONDS: Final = 10.0
-"""Later it hashes this many in a row this often, which shows a dataset that has got stuck."""
+"""The shortest time between two checks for a dataset that has got stuck and repeats one batch. Each check
+hashes `LATER_BATCHES` consecutive batches."""
 _NUMBERS: Final = 2**62
-"""The wire's limit. A ticket of `minBatchSize` also encodes its size, and may be nearly as large."""
+"""The exclusive limit for a batch's number in a message to the aggregator; larger numbers wrap around. With
+`minBatchSize`, a mini-batch's number also encodes its size, and may be nearly this large."""
 _AUGMENTATION_NAMES: Final = ("transform", "augment")
-"""A shard's other generators may shuffle, for which the same seed in every worker is right."""
+"""The words in a random generator's name which suggest that it is used for augmentation. In a data shard,
+only such generators are checked for having the same seed in every worker. The others may shuffle, for which
+the same seed is right."""
 
 
 class DataSource(NamedTuple):
-    """What one process reads."""
+    """Describes the data that one worker process reads, for the checks of that data."""
 
     dataset: Any
     stream: Any
-    """The stream or its shard; None for a map-style dataset."""
+    """The streaming dataset that the worker reads, or its own data shard of it; None for a map-style
+    dataset."""
     shard: DataShard | None
-    """Set if the stream is the data shard of this worker's rank."""
+    """The index and total of this worker's own data shard; None unless the data is a sharded stream."""
     local_rank: LocalRank
     uses_state: bool
     passes: int
@@ -48,7 +57,11 @@ class DataSource(NamedTuple):
 
 
 class DataChecks:
-    """The checks of one worker process. `send` passes a fingerprint on to be compared with others."""
+    """Checks one worker process's data for mistakes, such as repeated batches or equal random seeds.
+
+    `send` passes a hash to the aggregator, which compares it with those of other workers. `notice` warns the
+    user.
+    """
 
     def __init__(
         self,
@@ -62,7 +75,8 @@ class DataChecks:
         self._source: DataSource | None = None
         self._last_serial = 0
         self._own_reads = DataComparison()
-        """For a shard, which no other worker reads."""
+        """Compares the hashes from this worker's repeated reads of its data shard, which should be equal. No
+        other worker reads that shard, so the aggregator cannot compare them between workers."""
         self._batches_due = FIRST_BATCHES
         self._hashed_batches = 0
         self._next_batches_at = 0.0
@@ -73,7 +87,11 @@ class DataChecks:
         self._warned: set[str] = set()
 
     def open(self, source: DataSource) -> None:
-        """Note that a new reader begins."""
+        """Start checking a newly opened dataset or stream.
+
+        In a job that an earlier version of BackupSync began, it also warns of that version's faults in
+        reading the stream, which the job keeps.
+        """
         if self._source is not None and source.dataset is not self._source.dataset:
             self._send(DataFingerprint("other-dataset"))
         self._source = source
@@ -111,7 +129,11 @@ class DataChecks:
         self._loader_check.after_read(epoch)
 
     def hash_batch(self, epoch: int, number: int, batch: Any) -> None:
-        """Hash a collated batch if that is due. `number` tells it from all others of the job."""
+        """Hash a collated batch if that is due, so that the aggregator can detect repeated batches.
+
+        The first few batches are due, and then a few at intervals. `number` must be unique among the job's
+        batches.
+        """
         began = self._clock()
         if not self._batches_due and began < self._next_batches_at:
             return
@@ -148,7 +170,11 @@ class DataChecks:
     def check_examples(
         self, reader: MapReader, task: ReadTwice, pool: LoaderPool | None, *, compares_workers: bool
     ) -> None:
-        """Read a few examples of a map-style dataset again, which are the same ones in every worker."""
+        """Read a few examples of a map-style dataset twice, to check that all processes get the same values.
+
+        `task` has their indices. With `compares_workers`, their hashes are compared with those of other
+        workers. With a `pool`, they are compared with what a loader process reads.
+        """
         if pool is not None:
             self._loader_check.begin_dataset(pool, reader, task, compares_workers=compares_workers)
         elif compares_workers:
@@ -161,7 +187,10 @@ class DataChecks:
         self._loader_check.begin_stream(self._source.stream)
 
     def _warn_of_legacy(self, fault: str) -> None:
-        """Warn that a job of an earlier version keeps a fault, so that its tickets keep their examples."""
+        """Warn that this job still reads its stream with a `fault` of the BackupSync version it began with.
+
+        Fixing the fault would change which examples each mini-batch has.
+        """
         fact = f"an earlier version of BackupSync began this job, so it still {fault}"
         remedy = "start a new job, which reads the stream as a DataLoader does"
         self._warn_once(reasons.DATA_DIFFERS, fact, remedy)

@@ -55,15 +55,17 @@ def fingerprints_of_examples(reader: MapReader, indices: tuple[int, ...]) -> lis
 
 
 class LoaderCheck:
-    """Compares what a worker's loader processes read with what the worker has."""
+    """Checks that a worker's loader processes see the same data as the worker's own copy of the dataset."""
 
     def __init__(self, send: Callable[[DataFingerprint], None], notice: Notice) -> None:
         self._send = send
         self._notice = notice
         self._reads: tuple[TwoReads, Future[TwoReads]] | None = None
-        """The same examples in the worker and in a loader process."""
+        """The hashes of a few examples as the worker has read them, and a future with those from a loader
+        process. None if no comparison is pending."""
         self._stream: tuple[Any, bytes] | None = None
-        """The worker's copy of a stream, and the hash of its pickle at the start."""
+        """The worker's own copy of a stream that a loader process reads, and the hash of its pickle at the
+        start. None if no check for changes to it is pending."""
         self._count = 0
         self._first_epoch: int | None = None
 
@@ -99,7 +101,11 @@ class LoaderCheck:
             self._stream = stream, _digest_of(stream)
 
     def after_read(self, epoch: int) -> None:
-        """Finish the comparisons that are due."""
+        """Count a mini-batch, and run any due check that loader processes see the worker's data.
+
+        `epoch` is the current pass over the data. An iterable dataset is checked for changes at the latest
+        when a new pass begins.
+        """
         self._count += 1
         if self._first_epoch is None:
             self._first_epoch = epoch

@@ -19,21 +19,29 @@ from backupsync_worker.tensors.tensor_memory import owns_storage
 
 _IMMUTABLE: Final = frozenset({int, float, bool, str, bytes, type(None), np.int64, np.float32, np.float64})
 _MAX_DEPTH: Final = 8
-"""No example is nested more deeply, unless it refers to itself."""
+"""The deepest nesting of containers that is copied within an example. No example is nested more deeply,
+unless it refers to itself."""
 _DATASET_ITEMS: Final = 100_000
 _DATASET_BYTES: Final = 256 << 20
-"""An attribute with this many items or bytes is taken for the dataset to which its example refers."""
+"""The size in bytes from which an array in an example's attribute is not copied, because it is assumed to be
+the whole dataset. `_DATASET_ITEMS` is that limit for the length of a container."""
 
 
 def isolate(examples: list[Any], first: int = 0) -> None:
-    """Replace the examples from index `first` on with copies, as far as anything else can write to them."""
+    """Replace the examples from index `first` on with copies, so that the dataset cannot overwrite them.
+
+    Memory that nothing else refers to, or that is read-only, is not copied.
+    """
     for index in range(first, len(examples)):
         is_private = _count_references(examples, index) == _PRIVATE_REFERENCES
         examples[index] = _copy(examples[index], is_private, _MAX_DEPTH)
 
 
 def copy_example(example: Any) -> Any:
-    """Return a copy that shares no writable memory with the example."""
+    """Return a copy of a dataset's example that later writes to the original do not reach.
+
+    Parts that cannot be copied stay shared, as do attributes so large that they seem to be the whole dataset.
+    """
     return _copy(example, False, _MAX_DEPTH)
 
 
@@ -45,7 +53,11 @@ _PRIVATE_REFERENCES: Final = _count_references([object()], 0)
 
 
 def _copy(value: Any, is_private: bool, depth: int) -> Any:
-    """`is_private` means that the only way to the value leads through the caller's list."""
+    """Copy the writable parts of a dataset's example, down to `depth` levels of nesting.
+
+    `is_private` means that nothing but the worker's list of examples refers to `value`. The dataset then
+    cannot overwrite memory that `value` alone owns, so that needs no copy.
+    """
     kind = type(value)
     if kind in _IMMUTABLE or not depth:
         return value
@@ -116,7 +128,10 @@ def _is_example_data(member: Any) -> bool:
 
 
 def _owns_memory(tensor: Tensor) -> bool:
-    """Whether neither another tensor nor an array shares its memory. Sharing with NumPy fixes the size."""
+    """Whether a tensor shares its memory with no other tensor and no NumPy array.
+
+    Sharing with NumPy shows in a storage that cannot be resized.
+    """
     if type(tensor) is not Tensor or tensor._base is not None or tensor.layout is not torch.strided:
         return False
     return owns_storage(tensor) and tensor.untyped_storage().resizable()

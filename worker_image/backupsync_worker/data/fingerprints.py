@@ -12,21 +12,25 @@ from backupsync_worker.tensors.references import fields_of
 
 FINGERPRINT_BYTES: Final = 8
 _SAMPLED_ELEMENTS: Final = 251
-"""Evenly spaced elements of an array, so that the cost does not depend on its size. As a prime, it does not
-keep hitting the same column, which may be padding."""
+"""How many evenly spaced elements of an array are hashed, so that the cost does not depend on its size. It is
+a prime, so that they do not all lie in the same column, which may be padding."""
 _MAX_WHOLE_ELEMENTS: Final = 262_139
-"""The same for a whole fingerprint. Hashing all of a batch of large images would take a third of a second."""
+"""With `whole=True`, `fingerprint` hashes an array in full up to this many elements, and otherwise this many
+evenly spaced ones. Hashing all of a batch of large images would take a third of a second."""
 _SAMPLED_ITEMS: Final = 32
-"""The same for a list, whose items cost more."""
+"""About how many evenly spaced items of a list are hashed. They are few, because each costs more than an
+element of an array."""
 _THUMBNAIL: Final = (8, 8)
 _MAX_DEPTH: Final = 6
-"""No batch is nested more deeply, unless it refers to itself or to its dataset."""
+"""The deepest nesting of containers within an example or batch that is hashed. No batch is nested more
+deeply, unless it refers to itself or to its dataset."""
 
 
 def fingerprint(value: Any, *, whole: bool = False) -> bytes:
     """Return a hash that is equal for equal values in any process.
 
-    Unless `whole`, it covers only small samples, and rounds floats, whose last bits depend on the CPU.
+    Unless `whole`, it covers only small samples, and rounds floats, whose last bits depend on the CPU. Arrays
+    with more than `_MAX_WHOLE_ELEMENTS` elements are always sampled.
     """
     digest = hashlib.blake2b(digest_size=FINGERPRINT_BYTES)
     try:
@@ -39,7 +43,10 @@ def fingerprint(value: Any, *, whole: bool = False) -> bytes:
 
 
 def has_different_examples(batch: Any, depth: int = _MAX_DEPTH) -> bool:
-    """Whether the first and the last example of a collated batch differ in any field."""
+    """Whether the first and the last example of a collated batch differ in any field.
+
+    It compares samples of their values, and searches containers that are nested at most `depth` levels deep.
+    """
     if isinstance(batch, Tensor | np.ndarray):
         is_dense = not isinstance(batch, Tensor) or (batch.layout is torch.strided and not batch.is_nested)
         return (

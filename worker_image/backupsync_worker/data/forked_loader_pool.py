@@ -23,7 +23,11 @@ _STANDARD_STREAMS: Final = (0, 1, 2)
 
 
 class ForkedLoaderPool(LoaderPool):
-    """A pool whose processes have a `get_worker_info()`, and call `initialize` with their index first."""
+    """Loader processes that are forked from the worker, like the workers of a DataLoader.
+
+    `get_worker_info()` works in each. Before its first read, each calls the constructor's `initialize` with
+    its index, like a DataLoader's `worker_init_fn`.
+    """
 
     is_forked = True
 
@@ -41,7 +45,11 @@ class ForkedLoaderPool(LoaderPool):
         super().__init__(fetch, processes, finish)
 
     def renew(self, fetch: Fetch, finish: Finish | None = None) -> bool:
-        """Fork again, so that the processes see what the script has changed. Waits for running reads."""
+        """Replace the loader processes with new forks, so that they see what the script has changed.
+
+        They read examples with `fetch`, and collate mini-batches with `finish`. Waits for running reads.
+        Always returns True, which tells the caller that the data may have changed.
+        """
         for child in [self._idle.get() for _ in self._children]:
             child.stop()
             child.join()
@@ -75,7 +83,10 @@ class ForkedLoaderPool(LoaderPool):
 
 
 def _release_sockets(keep: int) -> None:
-    """Release the worker's connections, or the aggregator would not notice when the worker closes them."""
+    """In a forked loader process, release all inherited sockets except the descriptor `keep`.
+
+    Otherwise, the aggregator would not notice when the worker closes its connections.
+    """
     null = os.open(os.devnull, os.O_RDWR)
     for number in {int(entry.name) for entry in Path("/dev/fd").iterdir()} - {keep, *_STANDARD_STREAMS}:
         with suppress(OSError):  # the descriptor of the listing itself

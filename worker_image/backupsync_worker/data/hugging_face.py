@@ -15,7 +15,7 @@ class NodeSplit(NamedTuple):
 
 
 def node_split(dataset: Any) -> NodeSplit | None:
-    """Return how a stream was split by node, if it was."""
+    """Return the arguments with which `split_dataset_by_node` has split a stream; None if it has not."""
     split = getattr(dataset, "_distributed", None)
     if not (hasattr(split, "rank") and hasattr(split, "world_size")):
         return None
@@ -24,7 +24,7 @@ def node_split(dataset: Any) -> NodeSplit | None:
 
 
 def has_shuffle_buffer(dataset: Any) -> bool:
-    """Whether any step of the stream shuffles examples."""
+    """Whether a Hugging Face stream has a shuffle buffer anywhere in its chain of transformations."""
     steps = _steps(getattr(dataset, "_ex_iterable", None))
     return any("Shuffled" in type(step).__name__ and getattr(step, "buffer_size", 1) > 1 for step in steps)
 
@@ -53,7 +53,7 @@ def _selects_by_changing_position(step: Any) -> bool:
 
 
 def _steps(last: Any) -> Iterator[Any]:
-    """Yield a step and all steps before it."""
+    """Yield one transformation of a Hugging Face stream (an `_ex_iterable`), and all that feed into it."""
     if last is None:
         return
     yield last

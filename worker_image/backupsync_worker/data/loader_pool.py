@@ -54,11 +54,15 @@ class LoaderDied(RuntimeError):  # noqa: N818 -- what happened
 
 
 class UnpicklableResult(Exception):  # noqa: N818 -- a state, not a fault
-    """A loader process's result cannot be pickled."""
+    """A data loading process cannot pickle a collated mini-batch to send it to the worker."""
 
 
 class _Read(NamedTuple):
-    """Fetch these tasks and, if `finishes` is set, combine them for `ticket`."""
+    """A request to a data loading process to call the read function on each of `tasks`.
+
+    If `finishes` is true, it also collates the examples into the mini-batch with the index `ticket`.
+    Otherwise it returns only the first task's examples.
+    """
 
     tasks: Sequence[Any]
     ticket: Any = None
@@ -66,20 +70,20 @@ class _Read(NamedTuple):
 
 
 class _Finish(NamedTuple):
-    """Combine the pickled results of other processes."""
+    """Asks a loader process to collate one mini-batch from the pickled examples that others have read."""
 
     ticket: Any
     parts: list[bytes]
 
 
 class LoaderPool:
-    """Processes that run `fetch` on tasks, each with a thread that waits for its replies.
+    """Loader processes that read examples by calling `fetch`, each with a thread that waits for its replies.
 
     Raises ProgramError if `fetch`, which holds the dataset, cannot be pickled.
     """
 
     is_forked = False
-    """Whether the processes are forks of the worker, and thus see all of its state."""
+    """Whether the data loading processes are forks of the worker, and thus see all of its state."""
 
     def __init__(self, fetch: Fetch, processes: int, finish: Finish | None = None) -> None:
         self._idle: SimpleQueue[LoaderProcess] = SimpleQueue()
@@ -102,11 +106,15 @@ class LoaderPool:
             ]
 
     def submit(self, task: Any) -> "Future[Any]":
-        """Start `fetch(task)` in the next idle process."""
+        """Start to read the examples for `task` in the next idle loader process, and return their future."""
         return self._threads.submit(lambda: _value(self._run(_Read([task]))))
 
     def submit_whole(self, ticket: Any, tasks: Sequence[Any]) -> "list[Future[Any]]":
-        """Start `finish(ticket, examples)` on the examples of all `tasks`; the last future has the result."""
+        """Start to read a whole mini-batch in the loader processes, and to collate it there too.
+
+        `ticket` is the mini-batch's index, and each of `tasks` reads some of its examples. Returns the
+        futures of all that work. The last one has the collated result.
+        """
         if len(tasks) == 1 or len(self._children) == 1:
             return [self._threads.submit(lambda: _value(self._run(_Read(tasks, ticket, finishes=True))))]
         reading = [self._threads.submit(self._run, _Read([task])) for task in tasks]
@@ -118,9 +126,10 @@ class LoaderPool:
         return [*reading, self._combining.submit(join)]
 
     def renew(self, fetch: Fetch, finish: Finish | None = None) -> bool:
-        """Replace `fetch` and `finish` if their pickles have changed, and return whether they have.
+        """Send the loader processes new functions to read (`fetch`) and to collate (`finish`) examples.
 
-        Waits for running reads. Raises ProgramError if they cannot be pickled.
+        Returns False, and sends nothing, if they pickle to the same bytes as the current ones. Otherwise it
+        waits for running reads. Raises ProgramError if the functions cannot be pickled.
         """
         shared_pickle = _pack(fetch, finish, self._shared_pickle)
         if shared_pickle.payload == self._shared_pickle.payload:
@@ -143,7 +152,7 @@ class LoaderPool:
             yield fetch, finish
 
     def close(self) -> None:
-        """Stop all processes and threads immediately."""
+        """Stop all data loading processes, and the threads that wait for them, immediately."""
         for child in self._children:
             child.stop()
         self._threads.shutdown(wait=True, cancel_futures=True)
@@ -160,7 +169,7 @@ class LoaderPool:
 
 
 class LoaderProcess:
-    """One loader process and our end of its pipe."""
+    """A child process that loads data, like a DataLoader's worker, and the parent's end of its pipe."""
 
     def __init__(
         self,
@@ -175,10 +184,14 @@ class LoaderProcess:
         self._process.start()
         child_end.close()
         self.payload = payload
-        """The dataset that has yet to be sent to the process."""
+        """The pickled dataset that is sent to the process before its next task; None if there is nothing new
+        to send."""
 
     def ask(self, task: _Read | _Finish) -> bytes:
-        """Return the pickled answer. Raises what the process raised, and LoaderDied."""
+        """Send a task to the loader process, wait, and return its pickled answer.
+
+        Raises what the task raised there, or LoaderDied if the process has exited.
+        """
         try:
             if self.payload is not None:
                 self._pipe.send_bytes(dumps(self.payload))
@@ -200,12 +213,12 @@ class LoaderProcess:
         raise error
 
     def stop(self) -> None:
-        """Send SIGTERM."""
+        """Send SIGTERM to the loader process if it is alive, without waiting for it to exit."""
         if self._process.is_alive():
             self._process.terminate()
 
     def join(self) -> None:
-        """Wait for the stopped process, and release its resources."""
+        """Wait for the loader process to exit after `stop`, kill it if it does not, and close its pipe."""
         self._process.join(timeout=5)
         if self._process.is_alive():
             self._process.kill()
@@ -222,7 +235,10 @@ def _serve_pickled(pipe: Connection) -> None:
 
 
 def serve(pipe: Connection, functions: tuple[Fetch, Finish | None] | None = None) -> None:
-    """Body of a loader process: answer tasks until the pipe closes."""
+    """Run a data loading process: answer the worker's requests to read or collate until `pipe` closes.
+
+    `functions` are the read and collate functions. If None, the worker first sends them through the pipe.
+    """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     setproctitle("backupsync loader")
     torch.set_num_threads(1)
@@ -272,7 +288,7 @@ def _value(answer: bytes) -> Any:
 
 
 def _exit_with_parent() -> None:
-    """Exit as soon as the worker does, even in the middle of a read."""
+    """End this data loading process as soon as its parent, the worker, exits, even during a read."""
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()
@@ -280,7 +296,10 @@ def _exit_with_parent() -> None:
 
 
 def _portable(error: BaseException) -> BaseException:
-    """Return `error` if it can be pickled, or else a RuntimeError with its message and its example."""
+    """Return `error` if it survives pickling, or else a RuntimeError with its type's name and message.
+
+    The RuntimeError keeps the index of the dataset example that could not be read, if `error` has one.
+    """
     try:
         pickle.loads(pickle.dumps(error))  # noqa: S301
     except Exception:  # pickling can raise anything

@@ -2,7 +2,7 @@
 
 A loader process imports those modules afresh, so it would lack what the program has set since, and what it
 has drawn at random while importing. Only variables that the dataset's code names are sent, because a module
-may also hold a model or other data.
+may also hold a model or other data. Of installed packages, it gets the variables that the program assigns.
 """
 
 import dis
@@ -25,28 +25,36 @@ from backupsync_worker.data.pickling import have_same_pickle, survives_pickling
 from backupsync_worker.tensors.references import attributes_of, is_library, reachable
 
 _DYNAMIC_LOOKUPS: Final = frozenset({"getattr", "globals", "vars", "__dict__"})
-"""Code that uses one of these may read any variable, so it gets all that have simple values."""
+"""The names with which code can look up any variable. If a dataset's code uses one of them, its loader
+processes get every module variable that has a simple value, not only those that the code names."""
 _WORKER_METHODS: Final = frozenset({"model", "dataset", "loss", "evaluate"})
-"""Of a Program, which loader processes get for its `collate`, they never call these."""
+"""The methods of the user's `Program` class that data loader processes never call. Those processes receive
+the object only for its `collate` method, so they do not need the variables that these methods read."""
 _are_ignored: Final = threading.Event()
 _MISSING: Final = object()
 _METHOD_WRAPPERS: Final = (staticmethod, classmethod, property)
 
 
 class _Variables(NamedTuple):
-    """The variables of one module or class."""
+    """The variables of one of the program's modules or classes, as they are sent to a loader process."""
 
     owner: str | type
-    """The class, or the module's name."""
+    """The class that holds the variables, or the name of the module that does."""
     values: dict[str, Any]
     unsent: list[str]
-    """The names of those that cannot be pickled."""
+    """The names of a module's or class's variables that cannot be pickled, and so are not sent to a loader
+    process."""
     flags: list[str]
-    """The names of the booleans that the dataset's own code sets."""
+    """The names of a module's or class's boolean variables that the dataset's own code assigns, such as
+    `IS_OPEN`. If another variable, such as an open file, could not be sent to a loader process, that process
+    keeps its own values of these instead of taking the worker's."""
 
 
 class _Contents(NamedTuple):
-    """Stands in for what cannot be sent whole, such as a configuration with `__getattr__` or a lambda."""
+    """The attributes and items of an object that cannot be pickled whole for a loader process.
+
+    An example is a configuration object that has a `__getattr__` or holds a lambda.
+    """
 
     attributes: dict[str, Any]
     items: dict[Any, Any] | None
@@ -64,7 +72,10 @@ class _OnLoad:
 
 @contextmanager
 def ignored_settings() -> Iterator[None]:
-    """Let the worker unpickle a copy of its dataset without applying the settings that precede it."""
+    """Within the block, unpickle a dataset without applying the module variables that were sent with it.
+
+    Those are meant for loader processes. The worker uses this when it loads a copy of its own dataset.
+    """
     _are_ignored.set()
     try:
         yield
@@ -73,7 +84,11 @@ def ignored_settings() -> Iterator[None]:
 
 
 def settings_for(*roots: Any) -> tuple[object, ...]:
-    """Return an object whose unpickling gives a process the settings that the code of `roots` can read."""
+    """Return an object that, when a loader process unpickles it, gives that process the worker's settings.
+
+    These are the environment, torch's default dtype, the module and class variables that the code of `roots`
+    can read, and the variables of libraries that the program assigns.
+    """
     code = _UsedCode()
     code.search(roots)
     modules = [name for name in list(sys.modules) if name in code.modules]
@@ -89,7 +104,10 @@ def settings_for(*roots: Any) -> tuple[object, ...]:
 
 
 def variables_read_by(root: Any) -> list[Any]:
-    """Return the data in the program's modules and classes that the code of `root` names, also a script's."""
+    """Return the values of the program's module and class variables that the code of `root` names.
+
+    Those of the main script are included. Callables and modules are left out.
+    """
     code = _UsedCode(includes_script=True)
     code.search((root,))
     owners: list[ModuleType | type] = [*(sys.modules[name] for name in sorted(code.modules)), *code.classes]
@@ -98,7 +116,10 @@ def variables_read_by(root: Any) -> list[Any]:
 
 
 class _UsedCode:
-    """The program's modules and classes that some objects lead to, and the names that their code uses."""
+    """Finds the user's own modules and classes that given objects refer to, directly or indirectly.
+
+    It also collects the global and attribute names that their code uses, to tell which variables it may read.
+    """
 
     def __init__(self, *, includes_script: bool = False) -> None:
         self._includes_script = includes_script
@@ -109,7 +130,10 @@ class _UsedCode:
         self._seen: dict[int, Any] = {}
 
     def search(self, roots: tuple[Any, ...]) -> None:
-        """Add what `roots` refer to, and then the variables that the code found so far names."""
+        """Record the program's modules, classes and names that the code reachable from `roots` uses.
+
+        The search continues through the module variables that this code names, until it finds nothing new.
+        """
         pending = list(roots)
         while pending:
             numbered = {str(number): value for number, value in enumerate(pending)}
@@ -137,7 +161,10 @@ class _UsedCode:
                 self.assigned_names.update(_assigned_in(code))
 
     def _add_module(self, name: Any) -> bool:
-        """Add a module if it is one of the program's, and say if it is. Loaders cannot import a script."""
+        """Record a module if it belongs to the user's program, and return whether it does.
+
+        The main script counts only with `includes_script`, because loader processes cannot import it.
+        """
         is_wanted = isinstance(name, str) and (name != "__main__" or self._includes_script)
         module = sys.modules.get(name) if is_wanted else None
         if module is None or is_library(attributes_of(module)):
@@ -183,7 +210,10 @@ def _variables_of(owner: ModuleType | type, code: _UsedCode) -> _Variables:
 
 
 def _sendable(value: Any) -> Any:
-    """Return the value, or else its contents. Raises PicklingError if a loader process can get neither."""
+    """Return the value if it can be pickled for a loader process, or else its attributes and items.
+
+    Raises PicklingError if neither can be.
+    """
     if survives_pickling(value):
         return value
     if callable(value) or not (issubclass(type(value), dict) or attributes_of(value)):
@@ -193,12 +223,20 @@ def _sendable(value: Any) -> Any:
 
 
 def _sendable_members(members: dict[Any, Any]) -> dict[Any, Any]:
-    """Leave out functions, which importing defines too. For an open file, the whole object is left out."""
+    """Return an object's attributes or items in a form that can be pickled for a loader process.
+
+    Functions are left out, because importing the module defines them too. Raises PicklingError for a member
+    such as an open file, so that the whole object is left out.
+    """
     return {key: _sendable(member) for key, member in dict.items(members) if type(member) is not FunctionType}
 
 
 def _prepare_process(environment: dict[str, str], modules: list[str]) -> None:
-    """Import the program before its data, since it may patch a library before it imports that."""
+    """Give a loader process the worker's environment, and import the program's modules in it.
+
+    This precedes unpickling the dataset, since the program may patch a library before it imports that
+    library.
+    """
     if _are_ignored.is_set():
         return
     os.environ.update(environment)
@@ -226,9 +264,10 @@ def _assign_all(all_variables: list[_Variables], default_dtype: torch.dtype) -> 
 
 
 def _merged(current: Any, value: Any) -> Any:
-    """Return this process's own object if it is equal or could be updated, and otherwise the worker's.
+    """Return what a loader process assigns to a variable that has `current` there and `value` in the worker.
 
-    Other references to it, such as a default argument, then stay valid.
+    That is `current` if it is equal or could be updated in place, so that other references to it, such as a
+    default argument, stay valid. Otherwise it is `value`.
     """
     if type(value) is _Contents:
         _update(attributes_of(current), value.attributes)

@@ -2,7 +2,7 @@
 
 A shuffled order is either a list from `torch.randperm`, whose time and memory grow with the dataset, or a
 keyed permutation, which computes only the indices that are asked for. Checkpoints and traces depend on both,
-so neither may ever change.
+so neither may ever change. With `groupByLength`, `length_groups.py` then sorts windows of that order.
 """
 
 import functools
@@ -17,16 +17,18 @@ from backupsync.batch_ranges import ExampleRanges, OrderKind
 from backupsync_worker.tensors.seeding import stream_seed
 
 MAX_LISTED_EXAMPLES: Final = 10_000_000
-"""Up to here, a list takes at most 80 MB and a few seconds per epoch, and older workers can still join."""
+"""The largest dataset that is shuffled with `torch.randperm`; a larger one gets a permutation that computes
+indices on demand. Up to this size, the list takes at most 80 MB and a few seconds per epoch, and workers of
+older versions can still join."""
 _ROUNDS: Final = 8
-"""With up to three rounds of a Feistel network, neighbouring places have related indices. The others are a
-margin for short datasets."""
+"""The rounds of the Feistel network that shuffles a large dataset. With up to three, neighbouring positions
+get related indices. The further rounds are a margin for short datasets."""
 
 Numbers = NDArray[np.uint64]
 
 
 class EpochOrder:
-    """Says which examples are at given places of an epoch."""
+    """Maps positions in an epoch to indices of a map-style dataset, shuffled by seed and epoch."""
 
     def __init__(self, length: int, seed: int, *, shuffle: bool = True, kind: OrderKind = "by-size") -> None:
         self._length = length
@@ -39,7 +41,7 @@ class EpochOrder:
 
     @property
     def is_keyed(self) -> bool:
-        """Whether the indices come from the keyed permutation."""
+        """Whether shuffling computes indices on demand (`KeyedPermutation`), without a full list."""
         if self.kind == "by-size":
             return self._shuffle and self._length > MAX_LISTED_EXAMPLES
         return self._shuffle and self.kind == "keyed"
@@ -53,7 +55,10 @@ class EpochOrder:
         return self._list(epoch)[start:stop].tolist()
 
     def indices_in(self, ranges: ExampleRanges) -> list[int]:
-        """Return the indices of ranges that count from the start of the first epoch, and may span several."""
+        """Return the dataset indices at these ranges of positions.
+
+        Positions count examples from the start of the first epoch, so a range may span several epochs.
+        """
         indices = []
         for start, stop in ranges:
             position = start
@@ -84,7 +89,7 @@ class KeyedPermutation:
         ]
 
     def indices(self, start: int, stop: int) -> list[int]:
-        """Return the indices at the places from `start` to before `stop`, which is at most the length."""
+        """Return the permutation's values from `start` to before `stop`, which is at most its length."""
         numbers = self._permute_square(np.arange(start, stop, dtype=np.uint64))
         while (beyond := numbers >= self._length).any():
             numbers[beyond] = self._permute_square(numbers[beyond])

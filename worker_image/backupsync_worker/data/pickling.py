@@ -22,9 +22,10 @@ from backupsync.wire.messages import Region
 from backupsync.wire.shared_memory import AVAILABLE, SharedMemory, map_readable
 
 _LARGE_BYTES: Final = 1 << 20
-"""Buffers of at least this many bytes are shared; below that, a copy is cheaper than a mapping."""
+"""The size from which a dataset's array reaches loader processes through shared memory. Below it, a copy is
+cheaper than a mapping."""
 _ALIGNMENT_BYTES: Final = 64
-"""Each buffer starts at a multiple of this offset in shared memory, so that it is aligned for any dtype."""
+"""Each buffer's offset in shared memory is a multiple of this, so that it is aligned for any dtype."""
 _BufferCallback = Callable[[pickle.PickleBuffer], bool]
 """The `buffer_callback` of pickle protocol 5. It returns False for a buffer that is sent out of band."""
 
@@ -58,7 +59,7 @@ class SharedPickle:
         buffers: list[memoryview] = []
 
         def keep(buffer: pickle.PickleBuffer) -> bool:
-            """Return whether the buffer stays in the stream."""
+            """Return True to pickle a buffer in band, or False after setting it aside for sharing."""
             raw = buffer.raw()
             if not AVAILABLE or raw.nbytes < _LARGE_BYTES:
                 return True
@@ -99,7 +100,10 @@ class SharedPickle:
         ]
 
     def _places_of(self, buffers: list[memoryview]) -> list[BufferLocation | None]:
-        """Return the locations of buffers that are already shared; equal sizes are matched in order."""
+        """Return the location of an identical copy of each buffer in this pickle's shared memory, or None.
+
+        The n-th buffer of a given size is compared only with this pickle's n-th buffer of that size.
+        """
         places_by_size: dict[int, Iterator[BufferLocation]] = {}
         for size, places in groupby(sorted(self.payload.places, key=_size), key=_size):
             places_by_size[size] = iter(list(places))
@@ -116,7 +120,10 @@ class SharedPickle:
 
 
 def load_payload(payload: Payload) -> Any:
-    """Unpickle the value. Raises whatever its classes raise, and OSError if the memory is gone."""
+    """Unpickle a payload from `SharedPickle`, mapping its large buffers from shared memory.
+
+    Raises whatever the value's classes raise, and OSError if the memory is gone.
+    """
     mapped = {region: _mapped(region) for region in {place.region for place in payload.places}}
     buffers = [mapped[region][offset : offset + size] for region, offset, size in payload.places]
     return pickle.loads(payload.data, buffers=buffers)  # noqa: S301 -- of our own worker
@@ -144,7 +151,10 @@ def pickle_digest(value: Any) -> bytes:
 
 
 def have_same_pickle(first: Any, second: Any) -> bool:
-    """Whether two values are certainly equal. Large arrays are not compared, and count as different."""
+    """Whether two values pickle to the same bytes, and so are certainly equal.
+
+    It is False if either cannot be pickled, or would put a buffer of 1 MiB or more into the pickle.
+    """
     pickles = []
     for value in (first, second):
         stream = io.BytesIO()
@@ -169,7 +179,7 @@ def _size(place: BufferLocation) -> int:
 
 
 def _mapped(region: Region) -> memoryview:
-    """Map the region copy-on-write."""
+    """Map a region of shared memory copy-on-write, and return its bytes."""
     descriptor = os.open(region.path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         return memoryview(mmap.mmap(descriptor, region.size, access=mmap.ACCESS_COPY))
@@ -205,7 +215,10 @@ class _DatasetPickler(_Pickler):
 
     @classmethod
     def dump_all(cls, value: Any, keep: _BufferCallback | None, cpu_only: bool) -> bytes:
-        """Pickle `value`; buffers for which `keep` is false are left out of the stream."""
+        """Pickle `value`. A buffer for which `keep` returns False is left out, to be passed out of band.
+
+        With `cpu_only`, a tensor on a GPU raises PicklingError.
+        """
         stream = io.BytesIO()
         pickler = cls(stream, protocol=5, buffer_callback=keep)
         pickler.cpu_only = cpu_only
@@ -233,7 +246,11 @@ def _rebuild(data: Any, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
 
 
 def _file_behind(array: np.ndarray[Any, Any]) -> tuple[Any, ...] | None:
-    """Return a reduce tuple that maps a file-backed array again; None for any other array."""
+    """Return a `__reduce__` tuple that pickles a memory-mapped array as a reference to its file.
+
+    Returns None if the array must be copied instead: it has no existing file, holds objects, or is
+    copy-on-write, empty or not contiguous.
+    """
     mapped: Any = array
     while mapped is not None and not isinstance(mapped, np.memmap):
         mapped = getattr(mapped, "base", None)

@@ -20,41 +20,52 @@ from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, generator
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 BLOCK: Final = 8
-"""Examples per block, the unit of seeding and of a loader process's work."""
+"""The number of examples in a block, which is a slice of a mini-batch that is read with one random seed and
+by one loader process."""
 UNREADABLE_INDEX: Final = "backupsync_index"
-"""The attribute of an exception that has the index of the example that raised it."""
+"""The name of the attribute that is set on an exception from the dataset, and holds the index of the example
+that raised it."""
 _TICKETS_AHEAD: Final = 2
-"""Tickets per worker that are handed out but not yet trained on: its current one and the next."""
+"""How many mini-batches a worker has been assigned but not yet trained on: its current one and the next. A
+replacement goes back by this many when it estimates its predecessor's position in a data shard."""
 _REMEMBERED_TICKETS: Final = 4
-"""The newest tickets whose mini-batches a worker can repeat, if their gradients are not applied."""
+"""For how many of its latest gradients a worker remembers the mini-batches of its data shard, so that it can
+read them again if those gradients are not applied."""
 
 
 class Task(NamedTuple):
-    """The examples to read for one block of a ticket."""
+    """A request to read a few examples of a map-style dataset, for the mini-batch with index `ticket`."""
 
     ticket: int
     block: int
     indices: tuple[int, ...]
     needed: bool = True
-    """False if only the worker's other processes need them; they are then read as None."""
+    """Whether this process needs the requested examples. A worker may have several processes, which divide
+    each mini-batch. If only the others need them, nothing is read, and the result has None for each
+    example."""
 
 
 class MicroBatchTask(NamedTuple):
-    """The examples of one micro-batch, for a dataset's own `__getitems__`."""
+    """A request to read the examples of one micro-batch in a single call of the dataset's `__getitems__`.
+
+    A micro-batch is the part of a mini-batch that goes through one forward pass.
+    """
 
     ticket: int
     start: int
-    """The place of its first example in the ticket."""
+    """The offset of the micro-batch's first example among all examples of its mini-batch."""
     indices: tuple[int, ...]
     examples: int
-    """How many examples it counts for."""
+    """How many examples the micro-batch counts for: its size, or 0 if it is only padding. One of a worker's
+    processes gets padding if a short mini-batch leaves it no examples."""
     share: float
     is_only_one: bool
-    """Whether it is collated and used before the dataset is read again."""
+    """Whether this process computes its part of the mini-batch in a single micro-batch, without gradient
+    accumulation. The examples are then used before the dataset is read again, and need not be copied."""
 
 
 class Fetched(NamedTuple):
-    """What `__getitems__` has returned for a `MicroBatchTask`."""
+    """One uncollated micro-batch, as the dataset's `__getitems__` has returned it for a `MicroBatchTask`."""
 
     data: Any
     examples: int
@@ -62,25 +73,31 @@ class Fetched(NamedTuple):
 
 
 class BlocksQuestion(NamedTuple):
-    """Asks whether a dataset's own `__getitems__` should be called for blocks, judged by some examples."""
+    """Asks whether to call a dataset's own `__getitems__` for small blocks instead of whole micro-batches.
+
+    The reader answers by trying both ways of reading on a few examples.
+    """
 
     ticket: int
-    """It seeds the reads, so that a generator which the dataset creates in them differs between workers."""
+    """The mini-batch index that seeds the reads with which the dataset's `__getitems__` is tested. It differs
+    between workers, and so does any random generator that the dataset creates during those reads."""
     samples: tuple[tuple[int, ...], ...]
-    """The first of these that can be read decides."""
+    """Several groups of example indices for a trial of `__getitems__`. The first group that can be read
+    without an error decides the answer."""
     is_parallel: bool
-    """Whether several loader processes would share the blocks."""
+    """Whether there are several loader processes, which could read a mini-batch's small blocks of examples in
+    parallel."""
 
 
 class ReadTwice(NamedTuple):
-    """Asks for the fingerprints of some examples in two reads with the same random numbers."""
+    """A request to read some examples twice with the same random numbers, and to return their hashes."""
 
     ticket: int
     indices: tuple[int, ...]
 
 
 class TwoReads(NamedTuple):
-    """The fingerprint of each example in both reads."""
+    """The hashes of some dataset examples in a first read, and in a second with the same random numbers."""
 
     first: tuple[bytes, ...]
     second: tuple[bytes, ...]
@@ -113,7 +130,10 @@ class MapReader:
         return list(self.get_items(task.indices))
 
     def get_items(self, indices: Sequence[int]) -> Any:
-        """Return the result of `__getitems__`, which is unchanged unless it is an iterator."""
+        """Call the dataset's `__getitems__`, and return its result, as a list if it is an iterator.
+
+        After an error, the examples are read one by one, so that the exception names the one at fault.
+        """
         try:
             result = self.dataset.__getitems__(list(indices))
             return list(result) if isinstance(result, Iterator) else result
@@ -123,7 +143,10 @@ class MapReader:
             raise
 
     def read_together(self, ticket: int, indices: tuple[int, ...]) -> Any:
-        """Return a few examples as `collate` would get them."""
+        """Read the dataset's examples at `indices`, and return them as `collate` would get them.
+
+        The read is seeded as for the mini-batch with index `ticket`.
+        """
         if not has_own_getitems(self.dataset):
             return self(Task(ticket, 0, indices))
         return self(MicroBatchTask(ticket, 0, indices, len(indices), 1.0, is_only_one=True)).data
@@ -136,7 +159,10 @@ class MapReader:
         return (fingerprint(examples),) * len(task.indices)
 
     def _prefers_blocks(self, question: BlocksQuestion) -> bool:
-        """Whether blocks are of use, and `__getitems__` treats each example by itself, so they are safe.
+        """Whether to call `__getitems__` for small blocks of examples instead of whole micro-batches.
+
+        That must be safe: it returns a list, and treats each example by itself. It must also be useful: it
+        draws random numbers, or there are several loader processes.
 
         Blocks keep several loader processes busy, and give the same random numbers with any number of them.
         """
@@ -165,7 +191,8 @@ class _Trial(NamedTuple):
     is_list: bool
     examples: bytes
     draws: bytes
-    """The generators' state afterwards; empty if no random number was drawn."""
+    """A hash of the random generators' state after a test call of the dataset's `__getitems__`; empty if that
+    call drew no random number."""
 
 
 def _random_state_fingerprint() -> bytes:
@@ -226,7 +253,8 @@ def _remedy(dataset: Any) -> str:
 def own_shard(dataset: Any, rank: int, total: int, *, legacy: bool = False) -> Any:
     """Return this worker's data shard of a stream, or None if every worker reads all of it.
 
-    A stream that was split for one node is whole, except in a `legacy` job.
+    A stream that `split_dataset_by_node` has split with a world size of 1 counts as not sharded, except in a
+    `legacy` job, which an earlier version of BackupSync began.
     """
     if (split := node_split(dataset)) is not None:
         return dataset if split.world_size > 1 or legacy else None
@@ -244,7 +272,11 @@ def has_shard_method(dataset: Any) -> bool:
 
 
 def wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:
-    """Return what is wrong if a stream was split by node, but not for this worker and this many."""
+    """Return a warning if `split_dataset_by_node` has split a stream for another rank or world size.
+
+    Returns None if the split matches this worker's `rank` and the `total` number of workers, if it has a
+    world size of 1, or if there is none.
+    """
     split = node_split(dataset)
     if split is None or split.world_size == 1 or split == (rank, total):
         return None
@@ -258,14 +290,18 @@ def wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:
 
 
 Reading = Literal["first", "again", "all"]
-"""For a sharded stream: the shard's first reader, a replacement, or a reader of all shards."""
+"""How a worker reads a sharded stream. "first": it reads its data shard, which no worker has read before.
+"again": it takes the data shard over from an earlier worker. "all": it reads the whole stream."""
 
 
 class ShardPosition:
-    """Counts the mini-batches of a worker's own data shard, where the job's tickets do not name them."""
+    """Chooses the next mini-batch of a worker's own data shard, when the aggregator does not name it."""
 
     def __init__(self, total: int, *, unread: bool = False) -> None:
-        """`unread` means that no worker had this shard before, so reading starts at its beginning."""
+        """Track the position in one of `total` data shards of a stream.
+
+        `unread` means that no worker had it before, so reading starts at its beginning.
+        """
         self.has_begun = False
         self._total = total
         self._next: int | None = 0 if unread else None
@@ -274,24 +310,29 @@ class ShardPosition:
 
     @property
     def is_estimated(self) -> bool:
-        """Whether the first mini-batch will be an estimate."""
+        """Whether it is still unknown how far an earlier worker has read this data shard.
+
+        The first read then estimates that from how many mini-batches the job has assigned.
+        """
         return self._next is None
 
     @property
     def next_number(self) -> int:
-        """The mini-batch that the next ticket gets."""
+        """The index, within the data shard, of the mini-batch that the worker reads next."""
         return self._repeats[0] if self._repeats else self._next or 0
 
     def continue_at(self, number: int) -> None:
-        """Continue at the first mini-batch that the job has not trained on."""
+        """Move to mini-batch `number` of the data shard, the first that the job has not trained on."""
         self._next = number
         self._repeats = []
         self._numbers_of_ticket = {}
 
     def take(self, ticket: int, *, continues: bool = False) -> tuple[int, int]:
-        """Return the number of the mini-batch for `ticket`, and the one that will come next.
+        """Choose the next mini-batch of this worker's data shard, for the gradient numbered `ticket`.
 
-        With `continues`, it is a further mini-batch of the gradient that `ticket` has begun.
+        Returns two indices within the data shard: of that mini-batch, and of the one to read after it.
+
+        `continues` means that the gradient accumulates several mini-batches, and this is not its first.
         """
         self.has_begun = True
         if self._next is None:
@@ -311,6 +352,9 @@ class ShardPosition:
         return number, self.next_number
 
     def lost(self, tickets: Iterable[int]) -> None:
-        """Repeat the mini-batches of these tickets."""
+        """Queue mini-batches to be read again, because their gradients were not applied.
+
+        `tickets` are the job's numbers for those gradients, as they were passed to `take`.
+        """
         for ticket in tickets:
             self._repeats += self._numbers_of_ticket.pop(ticket, ())

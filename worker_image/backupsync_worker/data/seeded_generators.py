@@ -15,9 +15,11 @@ from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.tensors.kept_generators import generator_state
 
 LOOKS: Final = 2
-"""One change is not enough: a generator that gets the same seed before each use changes only once."""
+"""In how many steps in a row a seeded random generator must advance before it is reported. One is not enough:
+a generator that gets the same seed before each use changes only once."""
 _MAX_DRAWS: Final = 1 << 21
-"""A Mersenne Twister is followed this far, in milliseconds. Beyond that, it counts as seeded again."""
+"""How many numbers of a Mersenne Twister are generated to find out whether a later state continues an earlier
+one, which takes milliseconds. A generator that has gone further counts as seeded again."""
 _MAX_NAME_LENGTH: Final = 512
 
 
@@ -31,7 +33,11 @@ class GeneratorWatch:
         self._looks = 0
 
     def look(self) -> list[DataFingerprint]:
-        """Return the generators that have advanced in every step, once that is certain."""
+        """Check after a training step which random generators have advanced.
+
+        Call number `LOOKS` returns a fingerprint of each one that has advanced every time. All other calls
+        return an empty list.
+        """
         before = self._states
         self._states = {name: _state_of(generator) for name, generator in self._generators.items()}
         self._generators = {
@@ -51,7 +57,7 @@ class GeneratorWatch:
 
 
 def _state_of(generator: Any) -> dict[str, Any]:
-    """Return the state; for a Mersenne Twister of Python or NumPy, in the form that NumPy uses."""
+    """Return a random generator's state as a dict; that of `random.Random` in NumPy's MT19937 format."""
     state = generator_state(generator)
     if isinstance(generator, random.Random):
         return {"bit_generator": "MT19937", "state": {"key": state[:-1], "pos": int(state[-1])}}
@@ -61,7 +67,7 @@ def _state_of(generator: Any) -> dict[str, Any]:
 
 
 def _has_advanced(before: dict[str, Any], after: dict[str, Any]) -> bool:
-    """Whether numbers were drawn in between, and the generator was not seeded again, as for each example."""
+    """Whether a generator got from state `before` to `after` by drawing numbers, not by a new seed."""
     if fingerprint(before, whole=True) == fingerprint(after, whole=True):
         return False
     if before.get("bit_generator") != "MT19937":

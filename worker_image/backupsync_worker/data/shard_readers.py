@@ -22,40 +22,50 @@ from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 
 class ShardExchange(NamedTuple):
-    """An `Exchange` with the reader of one data shard."""
+    """Asks the reader of one shard of an iterable dataset for its position and newest saved state.
+
+    `exchange` may also give the reader a saved state to restore.
+    """
 
     shard: DataShard
     exchange: Exchange
 
 
 class KeepOnly(NamedTuple):
-    """Asks to close all data shards but these."""
+    """Asks a worker's `ShardReaders` to close all data shards of the stream except `shards`."""
 
     shards: tuple[DataShard, ...]
 
 
 class TryRestore(NamedTuple):
-    """Asks whether a data shard continues with the same examples after a restore. No reader is changed."""
+    """Asks a worker's `ShardReaders` whether a shard of an iterable dataset can be restored exactly.
+
+    Restored from `snapshot`, it must yield the examples that originally followed. The test uses a new copy of
+    the data shard, so no open reader is changed.
+    """
 
     shard: DataShard
     snapshot: Snapshot
 
 
 class TryTwice(NamedTuple):
-    """Asks whether a data shard begins with the same examples each time. No reader is changed."""
+    """Asks whether a data shard begins with the same examples each time that it is opened.
+
+    The test uses new copies of the data shard, so no open reader is changed.
+    """
 
     shard: DataShard
 
 
 class OpenShard(NamedTuple):
-    """A data shard, and the unseeded generators that only it refers to, by name."""
+    """A result of a dataset's `shard` method, and by name the unseeded random generators only it uses."""
 
     stream: Any
     generators: dict[str, Any]
 
 
 class ShardOpener:
-    """Opens any data shard as its own worker does at its start.
+    """Opens any data shard of a stream exactly as the worker of that rank does when it starts.
 
     A method `shard` may draw random numbers, shuffle the dataset's files in place, or return parts that share
     a position. So each call gets the random state and a copy of the dataset from before the first call. The
@@ -63,7 +73,10 @@ class ShardOpener:
     """
 
     def __init__(self, dataset: Any) -> None:
-        """Create it before `dataset.shard` is called. Raises whatever copying the dataset raises."""
+        """Copy a streaming dataset and save the random state, to open each data shard from the same start.
+
+        Call this before `dataset.shard` is first called. Raises whatever copying the dataset raises.
+        """
         self._python_state = random.getstate()
         self._numpy_state = np.random.get_state()
         self._torch_state = torch.get_rng_state()
@@ -74,7 +87,10 @@ class ShardOpener:
         self._shared_fingerprints = self._fingerprint_shared_data()
 
     def has_shared_data_changed(self) -> bool:
-        """Whether another call of `shard` would see other data than the first one has seen."""
+        """Whether data that the dataset's `shard` method reads has changed since this opener was created.
+
+        That is the data which copies of the dataset share, such as large arrays and module variables.
+        """
         return self._fingerprint_shared_data() != self._shared_fingerprints
 
     def _fingerprint_shared_data(self) -> list[bytes]:
@@ -85,7 +101,10 @@ class ShardOpener:
         return [*map(fingerprint, (self._dataset, *variables)), *states]
 
     def open(self, shard: DataShard) -> OpenShard:
-        """Return a new data shard that shares no position with any other."""
+        """Open one data shard of the stream, by calling the method `shard` of a new copy of the dataset.
+
+        The result thus shares its read position with no other data shard.
+        """
         with fork_rng():
             dataset = copy_of_stream(self._dataset, shares_kept_generators=False)
             seed_everything(0)  # in a new loader process, this also takes over NumPy's entropy
@@ -104,7 +123,10 @@ class ShardOpener:
 
 
 class ShardReaders:
-    """The readers of the data shards that a worker holds. Each keeps its position; all share one cache."""
+    """The readers of a stream's data shards that a worker holds, each with its own position.
+
+    They share one cache of mini-batches.
+    """
 
     def __init__(
         self,
@@ -113,14 +135,22 @@ class ShardReaders:
         create_reader: Callable[..., StreamReader],
         opener: ShardOpener | None,
     ) -> None:
-        """`stream` is the worker's `own` data shard. Without an `opener`, it can read no other."""
+        """Start with `stream`, which is the worker's `own` shard of an iterable dataset.
+
+        `create_reader(stream, rank=, shards=)` returns the reader of one shard. Without an `opener`, no other
+        shard can be read.
+        """
         self.opener = opener
         self._create_reader = create_reader
         self._readers = {own: self._reader_of(own, stream)}
         self._generators: dict[DataShard, dict[str, Any]] = {own: {}}
 
     def __call__(self, task: DataShardBatch | ShardExchange | KeepOnly | TryRestore | TryTwice) -> Any:
-        """Return what the data shard's `StreamReader` returns for the task."""
+        """Pass a task to the `StreamReader` of its data shard, and return the answer.
+
+        `KeepOnly` instead closes readers, and `TryRestore` and `TryTwice` return whether their test has
+        passed.
+        """
         if isinstance(task, KeepOnly):
             return self._keep_only(task.shards)
         if isinstance(task, TryRestore):
@@ -133,7 +163,7 @@ class ShardReaders:
             return reader(question)
 
     def reader(self, shard: DataShard) -> StreamReader:
-        """Return the reader of a data shard, which is opened if necessary."""
+        """Return the reader of one shard of the iterable dataset, and open that shard if necessary."""
         if shard not in self._readers:
             assert self.opener is not None
             stream, self._generators[shard] = self.opener.open(shard)

@@ -42,11 +42,14 @@ _NOT_REWOUND: Final = (
 
 
 class ShardedStream:
-    """Follows the job's tickets through a worker's data shards, whose readers may be in a loader process.
+    """Maps each mini-batch that a worker is assigned to a position in a shard of a streamed dataset.
 
-    The aggregator names each ticket's data shard and mini-batch. Where it does not, the worker reads its own
-    data shard and counts the mini-batches itself: with an older aggregator, with a chief, in the replay of an
-    older trace, and in a script that has passed its dataset late or has switched it.
+    The readers of the data shards may be in a loader process.
+
+    The aggregator names the data shard and position for each ticket (mini-batch index). Where it does not,
+    the worker reads its own data shard and counts the mini-batches itself: with an older aggregator, with
+    `program.chief`, in the replay of an older trace, and in a script that has passed its dataset to
+    BackupSync late or has switched to another dataset.
     """
 
     def __init__(
@@ -61,7 +64,13 @@ class ShardedStream:
         *,
         reports_reads: bool,
     ) -> None:
-        """`position` is that of the `own` data shard. With `reports_reads`, the job is told how it moves."""
+        """Start at `position` in `own`, the part of the streamed `dataset` for this worker's rank.
+
+        `mobility` is "movable" if the worker can take over other data shards, or else the reason why not.
+        `submit` sends a request to `readers`, which may be in a loader process, and `link` sends messages and
+        warnings to the aggregator. With `reports_reads`, a worker that counts its mini-batches itself tells
+        the aggregator how far it has read.
+        """
         self._dataset = dataset
         self._fingerprint = fingerprint(dataset)
         self._readers = readers
@@ -78,16 +87,21 @@ class ShardedStream:
         self._current = own
         """The data shard of the mini-batch that was requested last."""
         self._reads: DataShardReads | None = None
-        """What the latest assignment has named; None while the worker counts for itself."""
+        """The data shards and mini-batches that the aggregator's latest assignment says to read. None if the
+        worker reads its own data shard and counts the mini-batches itself."""
         self._latest_assign: Assign | None = None
 
     @property
     def mobility(self) -> Mobility:
-        """Whether this worker can continue the data shards of others, or why not."""
+        """Whether this worker can take over other workers' data shards: "movable", or the reason why not."""
         return self._mobility
 
     def give_up_other_shards(self, why: Mobility = "not-copyable") -> bool:
-        """Read only the worker's own data shard from now on; return whether that is a change."""
+        """Stop taking over other workers' data shards, and read only this worker's own from now on.
+
+        `why` is the reason that `mobility` then reports. Returns False if the worker already read only its
+        own.
+        """
         if self._readers.opener is None:
             return False
         self._readers.opener = None
@@ -95,15 +109,16 @@ class ShardedStream:
         return True
 
     def follow_changes(self) -> None:
-        """Open no other data shard if a script has changed its dataset since the call of `shard`.
+        """Stop taking over others' data shards if the script has modified its dataset since sharding it.
 
-        Nothing shows whether the workers' own data shards have the change.
+        A data shard that is opened now would include the modification, while the copy that its previous
+        worker was reading might not, so the two could yield different examples.
         """
         if self._readers.opener is not None and fingerprint(self._dataset) != self._fingerprint:
             self.give_up_other_shards("not-repeatable")
 
     def continue_from(self, assign: Assign) -> None:
-        """Prepare the data shards for the first mini-batch of an assignment."""
+        """Prepare to read the mini-batches that the aggregator has just assigned, from any states it sent."""
         previous = self._latest_assign
         self._latest_assign = assign
         self._reads = self._usable_reads(assign)
@@ -120,7 +135,7 @@ class ShardedStream:
             self._try_state(self._reads.batches[assign.ticket], self._reads.trial)
 
     def _without_state(self, reads: DataShardReads) -> list[DataShard]:
-        """Return the data shards that are opened in their middle, although the job has no state of them."""
+        """Return the data shards that the worker must start partway through without a saved `state_dict`."""
         is_replay = reads.held is None
         if not self._uses_state or is_replay or self._readers.opener is None:
             return []
@@ -137,7 +152,7 @@ class ShardedStream:
         return reads if are_own or self._readers.opener is not None else None
 
     def _shard_for(self, batch: DataShardBatch) -> DataShard:
-        """A worker that cannot open another data shard keeps its own when the stream is divided again."""
+        """Return the data shard that `batch` names, or the worker's own if it cannot open any other."""
         return self._own if self._readers.opener is None else batch.shard
 
     def _keep_only(self, held: tuple[DataShard, ...]) -> None:
@@ -156,7 +171,11 @@ class ShardedStream:
         self._link.send(ShardRestored(batch.shard, is_exact))
 
     def _continue_own_count(self, assign: Assign, previous: Assign | None) -> None:
-        """Go to where the job continues, at the start or with a new aggregator, which may have gone back."""
+        """Set the position in the worker's own data shard, when the aggregator names no mini-batches.
+
+        `assign` is the aggregator's new assignment of work, and `previous` the one before, if any. The
+        position changes only at the start, or with a new aggregator, which may have returned to a checkpoint.
+        """
         position = self._position
         has_state = self._progress_of(self._own).give(assign.stream_state)
         has_new_aggregator = previous is not None and previous.epoch != assign.epoch
@@ -174,9 +193,11 @@ class ShardedStream:
     def take(
         self, ticket: int, next_ticket: int | None, first: int | None
     ) -> tuple[DataShardBatch, DataShardBatch | None]:
-        """Return the mini-batch of a ticket, and the one to prefetch.
+        """Return the data shard and position that the job's mini-batch with index `ticket` is read from.
 
-        If the ticket continues a gradient of several mini-batches, `first` is the ticket of that gradient.
+        The second result is the same for the mini-batch to prefetch, or None. `next_ticket` is the index of
+        the next mini-batch that the worker is already assigned, if any. If one gradient covers several
+        mini-batches and this is a later one, `first` is the index of the first.
         """
         reads = self._reads
         if reads is None:
@@ -193,19 +214,32 @@ class ShardedStream:
         return batch._replace(shard=self._current), following
 
     def lost(self, tickets: Iterable[int]) -> None:
-        """Repeat the mini-batches of these tickets, if the worker has counted them itself."""
+        """Queue the mini-batches with these indices to be read again, as their gradients were not applied.
+
+        This matters only if the worker chooses its mini-batches itself, rather than the aggregator.
+        """
         self._position.lost(tickets)
 
     def reading(self, number: int) -> AbstractContextManager[None]:
-        """Surround one try to read a mini-batch of the current data shard."""
+        """Return a context manager for one attempt to read mini-batch `number` of the current data shard.
+
+        It reports progress to the aggregator if the read begins with restoring a saved state.
+        """
         return self._progress_of(self._current).reading(number)
 
     def not_reached(self, number: int) -> None:
-        """Tell the job how far the reader is, if it is far behind mini-batch `number`."""
+        """Tell the aggregator how far the worker has fast-forwarded its current data shard.
+
+        This happens only if it is, or has been, far behind the mini-batch `number` that it must read.
+        """
         self._progress_of(self._current).not_reached(number)
 
     def reached(self, ticket: int) -> None:
-        """Send the job what it needs to continue after the gradient of `ticket`. It never waits."""
+        """After the mini-batch with index `ticket` was read, send the aggregator what a resume needs.
+
+        That is the data shard's latest saved state, and its position if the worker counts that itself. It
+        never blocks.
+        """
         if self._reads is None and self._reports_reads:
             self._link.send(ShardRead(ticket, self._position.next_number))
         progress = self._progress_of(self._current)
@@ -224,7 +258,12 @@ class ShardedStream:
         return self._progress[shard]
 
     def _send(self, shard: DataShard, message: StreamMessage) -> None:
-        """Name the data shard only to an aggregator that has named it, as an older one would refuse that."""
+        """Send the aggregator a message about `shard`, a part of the streamed dataset.
+
+        Unless the aggregator assigns data shards and this worker can open others' too, a saved state is sent
+        without naming its data shard, and `ShardRestored` is not sent at all. An older aggregator would
+        refuse both.
+        """
         is_named = self._reads is not None and self._readers.opener is not None
         if isinstance(message, StreamState) and is_named:
             self._link.send(structs.replace(message, shard=shard))

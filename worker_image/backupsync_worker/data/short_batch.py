@@ -18,26 +18,37 @@ from backupsync.wire.messages import SHORT_BATCH
 from backupsync_worker.data.loader_pool import LoaderDied
 
 UNRELATED_TO_SIZE: Final = (BackupSyncError, MemoryError, torch.OutOfMemoryError, LoaderDied, BdbQuit)
-"""Errors that more examples cannot prevent, so the program's code is not run again."""
+"""The errors that a short last mini-batch cannot be the cause of. After one of these, the program's code is
+not retried with a full-sized mini-batch."""
 _MAX_ERROR_LENGTH: Final = 1000
-"""The error goes into the job's status."""
+"""The most characters of an error in a short mini-batch that are quoted, as the text goes into the job's
+status."""
 
 
 @dataclass(frozen=True)
 class ShortBatch:
-    """The examples of a ticket whose last mini-batch has `size` examples instead of `full_size`."""
+    """An epoch's short last mini-batch, with `size` examples instead of `full_size`, that raised an error.
+
+    It is used to test whether the size is the cause.
+    """
 
     size: int
     full_size: int
     parts: list[list[Any]]
-    """The examples of each of this process's micro-batches."""
+    """The examples of an epoch's short last mini-batch that this process computes, as one list per
+    micro-batch."""
     full_part_size: int
     collate: Callable[[list[Any]], Any]
     is_whole_epoch: bool
-    """Whether an epoch has no other ticket."""
+    """Whether the gradient with this short mini-batch is the only one in an epoch, so that skipping it would
+    leave nothing to train on."""
 
     def fails_only_if_short(self, part: list[Any], use: Callable[[Any], object] = lambda _: None) -> bool:
-        """Whether collating and using a micro-batch works at the full size, and fails at its own."""
+        """Whether the micro-batch `part` raises an error only because it has too few examples.
+
+        It is collated and passed to `use` twice: with its examples repeated to the full size, which must
+        work, and as it is, which must fail.
+        """
         if len(part) >= self.full_part_size:
             return False
         filled = list(islice(cycle(part), self.full_part_size))
@@ -53,7 +64,10 @@ class ShortBatch:
         return True
 
     def explain(self, error: Exception) -> str:
-        """Return why the ticket is left out. Raises ProgramError if nothing would be left to train on."""
+        """Return the message that an epoch's last mini-batch is skipped, as its short size causes `error`.
+
+        Raises ProgramError if nothing would be left to train on.
+        """
         cause = f"{type(error).__name__}: {error}"[:_MAX_ERROR_LENGTH]
         sizes = f"{self.size} of {self.full_size} examples"
         smallest_part = min(map(len, self.parts))

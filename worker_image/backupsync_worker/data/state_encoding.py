@@ -29,7 +29,10 @@ def decode_state(data: bytes) -> Any:
 
 
 def values_in(data: bytes) -> set[tuple[tuple[int, ...], Any]]:
-    """Return each scalar of an encoded state, with its place in that state."""
+    """Return each scalar in a stream's encoded `state_dict`, so that two states can be compared.
+
+    `data` comes from `encode_state`. Each item is (the list indices that lead to the scalar, its value).
+    """
     values = set()
     pending: list[tuple[tuple[int, ...], Any]] = [((), msgpack.decode(data))]
     while pending:
@@ -42,7 +45,10 @@ def values_in(data: bytes) -> set[tuple[tuple[int, ...], Any]]:
 
 
 def example_bytes(examples: list[Any]) -> bytes:
-    """Return bytes that are equal for equal examples in any process. Raises if one has no such form."""
+    """Serialize a dataset's `examples` for comparison: equal ones give equal bytes in any process.
+
+    Raises an exception if an example cannot be serialized.
+    """
     return msgpack.encode(_tagged(examples, _describe))
 
 
@@ -60,7 +66,10 @@ def _describe(value: Any) -> Any:
 
 
 def _tagged(value: Any, other: Callable[[Any], Any]) -> Any:
-    """Return a scalar as it is, and anything else as a list that begins with its kind."""
+    """Convert a value for msgpack: a scalar stays, and a container or array becomes [type name, ...].
+
+    A value of any other type is passed to `other`.
+    """
     if value is None or type(value) in (bool, float, str, bytes):
         return value
     if type(value) is int:

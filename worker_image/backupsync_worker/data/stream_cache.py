@@ -14,33 +14,41 @@ from backupsync_worker.data.example_copies import copy_example
 from backupsync_worker.data.stream_sampler import StreamSample
 
 CACHE_BYTES: Final = 256 << 20
-"""Cache size for recently skipped examples, which may be reassigned from a late or lost worker."""
+"""The memory limit for a worker's cache of a stream's recent mini-batches. The cache includes those that it
+has read past, because it may be assigned one whose worker was late or lost."""
 _UNKNOWN_TYPE_BYTES: Final = 1 << 20
-"""The least that an object counts for if it may hold memory that Python does not see."""
+"""The smallest size that the cache of mini-batches assumes for an object of unknown type, which may hold
+memory that Python does not see."""
 _TENSOR_BYTES: Final = 640
-"""What a tensor takes besides its elements: the Python object, the tensor and its storage in C++."""
+"""The estimated memory of a tensor besides its elements: the Python object, and the tensor and its storage in
+C++."""
 _ARRAY_BYTES: Final = 192
-"""The same for a NumPy array or scalar."""
+"""The estimated memory of a NumPy array or scalar besides its elements."""
 _ALLOCATION_BYTES: Final = 16
-"""What the allocator adds to the size of a Python object."""
+"""The estimated memory that the allocator adds to the size of each Python object."""
 _ENTRY_BYTES: Final = 256
-"""What the cache itself takes for each mini-batch."""
+"""The estimated memory that the cache of a stream's mini-batches needs for the bookkeeping of each one,
+besides its examples."""
 _PIXEL_BYTES: Final = 4
-"""PIL stores a colour pixel in four bytes."""
+"""The bytes in which PIL stores a colour pixel."""
 _EMPTY_DICT_BYTES: Final = sys.getsizeof({})
 _SCALARS: Final = (int, str, float, bytes, bytearray, type(None))
 
 
 class StreamFindings(NamedTuple):
-    """What a reader has found out about its stream, for the worker's checks."""
+    """What a stream's reader passes to the worker's data checks.
+
+    That is the hashes of recent mini-batches, and whether the job has overwritten a seed that the stream set.
+    """
 
     samples: tuple[StreamSample, ...]
     has_overwritten_seed: bool
-    """Whether the stream has set a seed that does not last, because an earlier version began the job."""
+    """Whether the user's iterable dataset has seeded a global random generator, and BackupSync has then
+    reseeded it. That happens only in a job that an earlier version of BackupSync began."""
 
 
 class StreamExamples(list[Any]):
-    """The examples of a stream's mini-batch with their epoch, which only the reading process knows."""
+    """A mini-batch's examples from an iterable dataset, with their epoch, which only its reader knows."""
 
     epoch = 0
     findings: StreamFindings | None = None
@@ -53,21 +61,21 @@ class StreamExamples(list[Any]):
 
 
 class BatchCache:
-    """The most recently read mini-batches, up to `CACHE_BYTES`."""
+    """A cache of the mini-batches that a worker has read most recently from a stream, up to `CACHE_BYTES`."""
 
     def __init__(self) -> None:
         self._batches: OrderedDict[Hashable, tuple[int, StreamExamples]] = OrderedDict()
         self._bytes = 0
 
     def get(self, key: Hashable) -> StreamExamples | None:
-        """Return a mini-batch, if the cache has it."""
+        """Return the examples of the mini-batch that was added under `key`; None if they are not cached."""
         if key not in self._batches:
             return None
         _, examples = self._batches[key]
         return examples
 
     def add(self, key: Hashable, examples: StreamExamples) -> None:
-        """Add a mini-batch, evicting the oldest ones if needed."""
+        """Cache a mini-batch under `key`, unless that key is taken, and evict the oldest ones if needed."""
         if key in self._batches:
             return
         size = _ENTRY_BYTES + size_of(examples)
@@ -79,11 +87,12 @@ class BatchCache:
 
 
 _counted_bases: Final[WeakValueDictionary[int, Any]] = WeakValueDictionary()
-"""The arrays and storages of which a view has been counted, by `id`."""
+"""The arrays and storages whose whole size was already counted for one of their views, by `id`. Further views
+of them count only their own bytes towards the cache's limit."""
 
 
 def size_of(example: Any) -> int:
-    """Estimate the bytes that an example keeps in memory; unknown types count as large."""
+    """Estimate the bytes that an example keeps in memory; an unknown type counts as at least 1 MiB."""
     kind = type(example)  # a worker measures every example of the job, so the usual kinds come first
     if kind is torch.Tensor and example._base is None and example.layout is torch.strided:
         return _TENSOR_BYTES + int(example.nbytes)
@@ -105,8 +114,9 @@ def size_of(example: Any) -> int:
 
 
 def _base_bytes(base: Any, view_bytes: int) -> int:
-    """Return the size of the array or storage that a view keeps alive, for the first view of it.
+    """Return the extra bytes that a cached view of `view_bytes` keeps alive through its array or storage.
 
+    Only the first view of `base` counts it, and later ones get 0, as does a view of all of it or of a memmap.
     It counts for at most half of the cache, so that the first row of a large file does not evict all others.
     """
     if isinstance(base, np.memmap) or not isinstance(base, np.ndarray | torch.UntypedStorage):

@@ -17,39 +17,46 @@ from backupsync_worker.tensors.seeding import seed_everything, seed_kept_generat
 
 
 class StreamBatching(Struct, frozen=True):
-    """What decides, besides the stream itself, which examples a mini-batch's number stands for."""
+    """The settings, such as seed and batch size, that decide how a stream is cut into mini-batches."""
 
     seed: int
     batch_size: int
     unit: int
-    """The last mini-batch of an epoch is truncated to a multiple of this."""
+    """The last mini-batch of an epoch is truncated to a multiple of this many examples: `batchSize` with
+    `dropLast`, and otherwise 1."""
     rank: int | None
-    """Set if the stream is that worker's shard."""
+    """Which part of the stream is read: the `rank` in its `shard(rank, total)`, which is also the rank of the
+    worker that reads this part first. None if every worker reads the whole stream."""
     shards: int
     keeps_seeds: bool = False
-    """Whether a seed that the stream gives a global generator lasts. Older checkpoints lack this field."""
+    """Whether a global random generator that the iterable dataset seeds, as with `random.seed(0)`, continues
+    from that seed instead of being seeded again for each mini-batch. Older checkpoints lack this field."""
     freezes_epoch: bool = False
-    """Whether `set_epoch` always gets 0, because another epoch would have other examples."""
+    """Whether the stream's `set_epoch` is always called with 0. That is done if another epoch would change
+    which examples the stream has, as with `take` or `skip` after a shuffle."""
 
 
 class Cursor:
-    """A position in a stream: the epoch and the next mini-batch."""
+    """Reads a stream's mini-batches in order, and keeps the position: the epoch and the next mini-batch."""
 
     def __init__(
         self, dataset: Any, batching: StreamBatching, epoch: int, number: int, micro_batch_size: int
     ) -> None:
-        """`number` is the first mini-batch of `epoch`."""
+        """Start at the beginning of `epoch`. `number` is its first mini-batch's index across all epochs."""
         self.dataset = dataset
         self.batching = batching
         self.epoch = epoch
         self.epoch_start = number
         self.number = number
         self.micro_batch_size = micro_batch_size
-        """After this many examples a DataLoader would collate, so the stream may reuse their memory."""
+        """The examples in a micro-batch. The cursor copies the examples after reading so many, because a
+        DataLoader would collate at that point, and the stream may then reuse their memory."""
         self.read_seconds = 0.0
-        """How long it has taken to read this epoch so far."""
+        """The seconds spent so far on reading the stream's current epoch."""
         self.restored_state: bytes | None = None
-        """If the latest pass began at a loaded state, the state one mini-batch later."""
+        """If the stream was restored from a saved state, its encoded `state_dict` one mini-batch later. It is
+        used to check that the next epoch does not begin at the restored position too. None if the stream was
+        not restored, or once that check has run."""
         self.seeds = StreamSeeds(lasts=batching.keeps_seeds)
         self._iterator: Iterator[Any] | None = None
         self._stream = ("stream",) if batching.rank is None else ("stream", batching.rank)
@@ -60,7 +67,11 @@ class Cursor:
         return self._iterator is not None
 
     def state_dict(self) -> Any:
-        """Return the stream's state. litdata's streams leave it to their loader to count the examples."""
+        """Return the stream's `state_dict()`.
+
+        A litdata stream is given the number of examples read so far, because it leaves counting them to its
+        loader.
+        """
         if "num_samples_yielded" not in _parameters_of(self.dataset.state_dict):
             return self.dataset.state_dict()
         batch_size = self.batching.batch_size
@@ -79,7 +90,11 @@ class Cursor:
     def read_from(
         self, state: Any, number: int, seeded_as: int, *, ignores_seeds: bool = False
     ) -> StreamExamples:
-        """Load the state before mini-batch `number`, and read it with the random numbers of `seeded_as`."""
+        """Restore the stream to `state`, saved before mini-batch `number`, and read that mini-batch.
+
+        The random generators are seeded as for mini-batch `seeded_as`. With `ignores_seeds`, the stream's own
+        calls that seed a global generator have no effect.
+        """
         self.number = number
         with self.seeds.reading(partial(self._seed, seeded_as), ignores_seeds=ignores_seeds):
             self._set_epoch()
@@ -92,7 +107,11 @@ class Cursor:
         seed_everything(self.batching.seed, *self._stream, number)
 
     def _set_epoch(self) -> None:
-        """Until a shard's first example, all workers' kept generators agree: they may divide the data."""
+        """Call the dataset's `set_epoch` and, if it is divided among workers, seed its own random generators.
+
+        Until the first example is read, these generators agree in all workers, because they may be used to
+        divide the data.
+        """
         if self.batching.rank is not None:
             seed_kept_generators(self.batching.seed, "pass", self.epoch)
         if callable(set_epoch := getattr(self.dataset, "set_epoch", None)):

@@ -18,12 +18,13 @@ from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 
 
 class OpenStream(NamedTuple):
-    """A stream that is ready to be read."""
+    """A streamed dataset (`IterableDataset`) that a worker has prepared for reading, with its reader."""
 
     stream: Any
-    """The stream itself, or the worker's own data shard."""
+    """The whole streamed dataset or, if it is sharded, the worker's own shard of it."""
     read: StreamReader | ShardReaders
-    """Returns the examples of a mini-batch. A loader process gets a copy of it."""
+    """The callable that returns the examples of a given mini-batch of the stream. A loader process gets a
+    copy of it."""
     progress: StreamProgress | ShardedStream
     uses_state: bool
 
@@ -40,9 +41,15 @@ def open_stream(
     legacy: bool,
     is_other_dataset: bool,
 ) -> OpenStream:
-    """Open a stream. `own` is the data shard of the worker's rank, and `submit` passes a task to `read`.
+    """Prepare an `IterableDataset` for reading: all of it, or this worker's data shard if it is sharded.
 
-    `is_other_dataset` means that a script has switched to it from another one.
+    `own` is the data shard of the worker's rank, and `reading` says whether to begin it, to take it over from
+    an earlier worker, or to read the whole stream. `submit` passes a task to the returned reader, which may
+    run in a loader process.
+
+    With `saves_state`, the reader saves the stream's state, from which another worker can continue. `legacy`
+    means that an earlier version of BackupSync began the job, and `is_other_dataset` that a script has
+    switched to this dataset from another one.
     """
     saves_state = saves_state and reading != "all"
     create_reader = partial(create_reader, saves_state=saves_state, legacy=legacy, cache=BatchCache())

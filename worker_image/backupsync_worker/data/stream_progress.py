@@ -32,18 +32,22 @@ _SEEK_FACTOR: Final = 2.0
 
 
 class JobLink(NamedTuple):
-    """How a stream reaches the job."""
+    """The callbacks through which reading a stream sends messages, warnings and progress to the job."""
 
     send: Callable[[StreamMessage], None]
     notice: Callable[[reasons.Reason, str, str], None]
     progress: Callable[[], None]
-    """Shows that the worker does not hang."""
+    """Called during a long read of the stream, to show that the worker does not hang."""
     workers: int
     """The job's number of workers."""
 
 
 class StreamProgress:
-    """The worker's side of a `StreamReader`, which may run in a loader process."""
+    """Passes states, progress and warnings between the aggregator and the reader of a streamed dataset.
+
+    A state holds the dataset's `state_dict`, from which reading can continue. This object runs in the worker,
+    whereas the `StreamReader` may run in a loader process.
+    """
 
     def __init__(
         self,
@@ -69,7 +73,10 @@ class StreamProgress:
         self.give(assign.stream_state)
 
     def give(self, state: bytes | UnsetType) -> bool:
-        """Give the reader a state from the job; return False if there is none that it can use."""
+        """Give a streamed dataset's reader a saved state to continue from.
+
+        Returns False if the state is unset or unusable.
+        """
         snapshot = self.decode(state)
         if snapshot is not None:
             self._given = snapshot
@@ -77,7 +84,11 @@ class StreamProgress:
         return snapshot is not None
 
     def decode(self, state: bytes | UnsetType) -> Snapshot | None:
-        """Return the snapshot in a state from the job, unless it is of other mini-batches or data shards."""
+        """Decode a stream's saved state that the aggregator has sent.
+
+        Returns None if it is unset or invalid, if states are not used, or if it was saved with another seed,
+        batch size or data shard.
+        """
         if state is UNSET or not self._uses_state:
             return None
         try:
@@ -87,14 +98,21 @@ class StreamProgress:
         return snapshot if snapshot.batching == self._batching else None
 
     def reading(self, number: int) -> AbstractContextManager[None]:
-        """Surround one try to read a mini-batch, which may begin with a restore."""
+        """Return a context manager for one attempt to read mini-batch `number` of a streamed dataset.
+
+        It reports progress to the aggregator if the read begins with restoring a saved state.
+        """
         snapshot = self._given
         self._given = None
         return nullcontext() if snapshot is None else self.restoring(snapshot, number)
 
     @contextmanager
     def restoring(self, snapshot: Snapshot, number: int) -> Iterator[None]:
-        """Surround a restore on the way to a mini-batch. It cannot report its progress, so a thread does."""
+        """Report progress from a thread while the block restores a streamed dataset from `snapshot`.
+
+        The worker would otherwise seem to hang, as the restore cannot report its progress itself. `number` is
+        the mini-batch that the worker has to reach.
+        """
         has_returned = threading.Event()
         thread = threading.Thread(
             target=self._report_restore, args=(snapshot, number, has_returned), name="backupsync-restore"
@@ -113,7 +131,11 @@ class StreamProgress:
             self._link.send(CatchingUp(min(snapshot.number, number), number))
 
     def not_reached(self, number: int) -> None:
-        """Tell the job how far the reader is, if it is far behind mini-batch `number`."""
+        """Report a streamed dataset's position to the aggregator while waiting for mini-batch `number`.
+
+        The reports begin once the stream is behind by more than `BEHIND_ITERATIONS` mini-batches per worker
+        of the job, and continue until it has caught up.
+        """
         report = self._submit(Exchange()).result()
         self._take(report)
         if self._is_catching_up or number - report.position > BEHIND_ITERATIONS * self._link.workers:
@@ -121,7 +143,10 @@ class StreamProgress:
             self._link.send(CatchingUp(min(report.position, number), number))
 
     def reached(self, ticket: int) -> None:  # noqa: ARG002 -- a sharded stream needs it
-        """Send the job the reader's latest snapshot, after a ticket's mini-batch. It never waits."""
+        """After a mini-batch was read, send the aggregator any new saved state of the stream.
+
+        It never blocks. `ticket`, the mini-batch's index, is not used here.
+        """
         self._is_catching_up = False
         if not self._uses_state:
             return

@@ -20,21 +20,27 @@ from backupsync_worker.data.stream_sampler import StreamSampler
 from backupsync_worker.data.stream_snapshots import Snapshot, SnapshotTaker, UnusableStateError, has_state
 
 PROGRESS_SECONDS: Final = 1.0
-"""Seconds after which a reader that has not reached its mini-batch returns to report progress."""
+"""How long a stream's reader reads towards a requested mini-batch before it returns without it, so that the
+worker can report progress and ask again."""
 _KEPT_SNAPSHOTS: Final = 8
-"""The reader's own snapshots, for a mini-batch that returns after the cache has evicted it."""
+"""How many of its own snapshots of the stream's state a reader keeps. With them it can go back to a
+mini-batch that is requested after the cache has evicted it."""
 _AWAITED_BATCHES: Final = 2
-"""The mini-batch that a worker waits for, and the one that it prefetches."""
+"""How many requested mini-batches that it has not reached yet a reader remembers: the one that the worker
+waits for, and the one that it prefetches."""
 
 
 class Exchange(NamedTuple):
-    """Asks a reader, which may be in a loader process, for a `Report`, and may give it a snapshot."""
+    """Asks an iterable dataset's reader for a `Report` of its progress.
+
+    `snapshot`, if any, is a saved state of the dataset to resume from. The reader may be in a loader process.
+    """
 
     snapshot: Snapshot | None = None
 
 
 class Report(NamedTuple):
-    """A reader's position, and what has happened since its last report."""
+    """A stream reader's position (its next mini-batch), and what has happened since its last report."""
 
     position: int
     snapshot: Snapshot | None
@@ -46,7 +52,12 @@ class Report(NamedTuple):
 
 
 class StreamReader:
-    """Reads a stream `passes` times, with the same result in the worker or a loader process."""
+    """Reads a streamed (iterable) dataset for `passes` epochs, and returns any mini-batch by its number.
+
+    It lives in the worker or in a data loader process, and only one thread calls it. A mini-batch's number
+    must give the same examples in every process, whether the reader got there by reading on or from a saved
+    state.
+    """
 
     def __init__(
         self,
@@ -65,9 +76,12 @@ class StreamReader:
         has_own_collate: bool = False,
         cache: BatchCache | None = None,
     ) -> None:
-        """`batch_size` covers all local `steps`.
+        """Read `dataset` in batches of `batch_size`, which covers all `steps` local optimizer steps.
 
-        If `dataset` is one of `shards` data shards, `rank` is its index. Their readers may share a `cache`.
+        `passes` is the number of epochs. If `dataset` is one of `shards` data shards, `rank` is its index.
+        Their readers may share a `cache`. With `saves_state`, the dataset's `state_dict` is saved and
+        restored. `legacy` keeps the seeding and `set_epoch` calls of a job that an earlier BackupSync version
+        began. With `has_own_collate`, the examples are copied, as the user's `collate` may modify them.
         """
         self.micro_batch_size = micro_batch_size or batch_size
         self._has_own_collate = has_own_collate
@@ -90,7 +104,8 @@ class StreamReader:
         self._cache = cache or BatchCache()
         self._sampler = StreamSampler()
         self._awaited: dict[int, StreamExamples | None] = {}
-        """Mini-batches that were not reached in time. A prefetch may pass them, and they may be large."""
+        """The requested mini-batches that the reader did not reach in time, by number, with their examples
+        once they are read. A prefetch may read past them, and they may be too large for the cache."""
         self._taker: SnapshotTaker | None = None
         self._snapshots: deque[Snapshot] = deque(maxlen=_KEPT_SNAPSHOTS)
         self._given: Snapshot | None = None
@@ -98,11 +113,17 @@ class StreamReader:
         self._problem: UnusableStateError | None = None
         self._was_exact: bool | None = None
         self._no_snapshot_before = 0
-        """After an inexact restore, the mini-batch that was wanted. Another restore on the way there would
-        lose a second shuffle buffer."""
+        """The number of the mini-batch before which the reader does not save the stream's state; 0 for no
+        limit. After a restore that lost the stream's shuffle buffer, it is the mini-batch that the reader is
+        heading for, since a second restore before that point would lose another buffer."""
 
     def __call__(self, task: int | Exchange) -> Any:
-        """Return the examples of a mini-batch: [] past the end, None if it is not reached yet."""
+        """Return the examples of the stream's mini-batch number `task`.
+
+        Returns [] past the end of the stream, and None if the mini-batch was not reached in time, so that the
+        caller must ask again. If `task` is an `Exchange`, the result is a `Report` of the reader's progress
+        instead.
+        """
         if isinstance(task, Exchange):
             return self._exchange(task)
         examples = self._find(task)
@@ -127,7 +148,7 @@ class StreamReader:
         return report
 
     def _has_missed(self, snapshot: Snapshot) -> bool:
-        """Whether another worker has read this data shard further, so that its state is the better start."""
+        """Whether `snapshot` is ahead of this reader, as another worker has read its data shard further."""
         is_shard = self.batching.rank is not None
         return (
             is_shard
@@ -157,7 +178,11 @@ class StreamReader:
         return StreamExamples()
 
     def _cursor_before(self, number: int) -> Cursor:
-        """Return a cursor at or before `number`, which is a new one if the reader has to go back."""
+        """Return a cursor from which reading the stream onward reaches mini-batch `number`.
+
+        That is the current cursor, unless there is none or it is already past. A new one starts from a saved
+        state, or at the beginning of that mini-batch's epoch.
+        """
         if self._cursor is not None and self._cursor.number <= number:
             return self._cursor
         epoch = bisect_right(self._epoch_starts, number) - 1
@@ -171,7 +196,10 @@ class StreamReader:
         return self._cursor
 
     def _rewind(self) -> None:
-        """Make the original stream's next pass begin at its start, although the last one was left halfway."""
+        """Load the stream's first `state_dict` again, so that its next pass does not continue the last one.
+
+        The first call only saves that state.
+        """
         with suppress(Exception):  # a stream without working methods is left to its own `__iter__`
             if self._is_unread:
                 self._is_unread = False

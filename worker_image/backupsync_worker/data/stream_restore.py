@@ -24,7 +24,8 @@ from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, global_generators
 
 _SHARED_BYTES: Final = 16 << 20
-"""An array of this size is taken for data that the stream only reads, and is not copied."""
+"""The size from which a copy of a streaming dataset shares an array with the original. So large an array is
+assumed to be data that the dataset only reads."""
 _SHARED_TYPES: Final = (
     type,
     ModuleType,
@@ -38,11 +39,14 @@ _SHARED_TYPES: Final = (
 
 
 class InexactRestoreError(UnusableStateError):
-    """The stream has loaded its state, but continues with other examples."""
+    """After `load_state_dict`, a stream does not continue with the examples that followed the saved state."""
 
 
 class _Attempt(NamedTuple):
-    """A way to seed the generators for the first mini-batch after a restore."""
+    """One way to seed the random generators for a streaming dataset's first mini-batch after a restore.
+
+    Several are tried, until the dataset continues with the examples that followed its saved state.
+    """
 
     seeded_as: int
     ignores_seeds: bool = False
@@ -51,7 +55,13 @@ class _Attempt(NamedTuple):
 def restore(
     dataset: Any, snapshot: Snapshot, micro_batch_size: int, *, must_be_exact: bool
 ) -> tuple[Cursor, bool]:
-    """Return a cursor at the snapshot's `end`, and whether it is exact. Raises UnusableStateError."""
+    """Load a saved state into a copy of a streaming dataset, and check that it continues as it did before.
+
+    The check reads the next mini-batches, and compares them with the hash in `snapshot`. Returns the copy's
+    reader, positioned after them, and whether the restore is exact: it keeps the original order. Raises
+    UnusableStateError if it fails, or if it is inexact despite `must_be_exact`. An inexact restore of a
+    dataset that sets its own seed may also raise it, as the seed may decide which examples are held out.
+    """
     drops_buffer = has_shuffle_buffer(dataset)
     if drops_buffer and must_be_exact:  # a rare source's buffer may not show in the checked examples
         raise InexactRestoreError("it leaves out the shuffle buffer, so the order would differ")
@@ -79,11 +89,14 @@ def restore(
 
 
 def begin_next_pass(dataset: Any, cursor: Cursor) -> StreamExamples:
-    """Read the first mini-batch after a restored pass. Raises UnusableStateError if it may be wrong.
+    """Return the first mini-batch of the epoch after the one in which a streaming dataset was restored.
 
-    Some streams keep the loaded position, and begin every pass there. The mini-batch is right if an unread
-    stream has it too. A stream that counts its own epochs differs from an unread one. Its state must then
-    explain the mini-batch, and hold nothing of the loaded position.
+    `cursor` reads the restored copy, and `dataset` is the unread original. Raises UnusableStateError if that
+    mini-batch may be wrong, because some streams keep the loaded position and begin every epoch there.
+
+    It is right if an unread copy of the stream yields it too. A stream that counts its own epochs differs
+    from an unread copy. For such a stream, its state between the epochs must reproduce the mini-batch, and
+    its new state must hold nothing of the loaded position.
     """
     epoch = cursor.epoch
     number = cursor.number
@@ -108,7 +121,10 @@ def begin_next_pass(dataset: Any, cursor: Cursor) -> StreamExamples:
 
 
 def starts_where_it_stopped(dataset: Any) -> bool:
-    """Whether a new iterator may continue where the last one stopped. Those of Hugging Face start over."""
+    """Whether a new iterator over a stream may continue where the last one stopped.
+
+    That is assumed of every stream with a `state_dict`, except those of Hugging Face, which start over.
+    """
     return has_state(dataset) and not hasattr(dataset, "_ex_iterable")
 
 
@@ -139,7 +155,11 @@ def _errors_of_stream() -> Iterator[None]:
 
 
 def copy_of_stream(dataset: Any, *, shares_kept_generators: bool = True) -> Any:
-    """Copy a stream, except for its large data, a model, and the generators that the job seeds."""
+    """Deep-copy a streaming dataset, but share its large arrays, any model, and some random generators.
+
+    The global generators are always shared. With `shares_kept_generators`, so are the program's own generator
+    objects that BackupSync reseeds, so that reseeding them also affects the copy.
+    """
     generators = KEPT_GENERATORS.reseeded() if shares_kept_generators else global_generators()
     shared = {id(generator): generator for generator in generators}
     seen = set(shared)

@@ -1,4 +1,4 @@
-"""Chooses the mini-batches of a stream that workers compare, so that they choose the same ones unasked."""
+"""Chooses the mini-batches of a stream whose hashes workers compare, without any need to coordinate."""
 
 import time
 from collections import deque
@@ -9,28 +9,36 @@ from backupsync_worker.data.fingerprints import evenly_spaced, fingerprint
 
 MIN_INTERVAL_SECONDS: Final = 2.0
 MAX_INTERVAL_SECONDS: Final = 20.0
-"""Workers at a similar pace then have a mini-batch in common at least once a minute."""
+"""The longest interval in which a worker hashes one or two mini-batches of a stream, to compare them with
+other workers. Workers of similar speed then hash a common mini-batch at least once a minute."""
 TIME_PER_HASH: Final = 400
-"""An interval is this many times as long as a hash takes. It has at most two, which is 0.5 % of the time."""
+"""The interval in which a worker hashes one or two mini-batches of a stream to compare them with other
+workers, as a multiple of the time that one hash takes. Hashing thus costs at most 0.5 % of its time. The
+interval is kept between `MIN_INTERVAL_SECONDS` and `MAX_INTERVAL_SECONDS`, so very slow hashes cost more."""
 _EXAMPLES: Final = 8
-"""The examples of a mini-batch that are hashed. Another order changes nearly all of them."""
+"""How many examples of a mini-batch are hashed to compare a stream between workers. A few suffice, because a
+different order changes nearly all of them."""
 _KEPT: Final = 16
-"""The latest samples go with every mini-batch, since a prefetched one may never reach the worker."""
+"""How many of the latest hashes of mini-batches a stream's reader attaches to every mini-batch that it
+returns. They are repeated, since a prefetched mini-batch may never reach the worker."""
 
 
 class StreamSample(NamedTuple):
-    """The fingerprint of one mini-batch."""
+    """The hash of one of a stream's mini-batches, by which workers check that they read the same data."""
 
     serial: int
-    """Counts the reader's samples from 1."""
+    """The sequence number of this mini-batch's hash, from 1, among the hashes that one reader of a streamed
+    dataset has computed."""
     number: int
     digest: bytes
 
 
 class StreamSampler:
-    """Hashes mini-batches 0, 1, 2, 4 and so on, the first of each epoch, and one or two in each interval.
+    """Hashes some of a stream's mini-batches, so that workers can check that they read the same data.
 
-    Those are the multiples of a power of two. Two workers thus have all multiples of the larger in common.
+    It hashes mini-batches 0, 1, 2, 4 and so on, the first of each epoch, and one or two every few seconds.
+    The numbers of the latter are multiples of a power of two, which depends on the worker's speed. Two
+    workers thus both hash every multiple of the larger power.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -42,7 +50,11 @@ class StreamSampler:
         self._read_in_interval = 0
 
     def add(self, number: int, examples: list[Any], *, begins_epoch: bool) -> None:
-        """Note a mini-batch that was just read."""
+        """Count a mini-batch that was just read from a stream, and add its hash to `samples` if one is due.
+
+        `number` is its index in the stream. Only some are hashed, among them each that begins an epoch. The
+        hashes show whether all workers read the same data.
+        """
         now = self._clock()
         self._adapt_stride(now)
         is_due = self._stride is not None and number % self._stride == 0

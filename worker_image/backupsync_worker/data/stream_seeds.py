@@ -44,25 +44,33 @@ _SET_STATE: Final[dict[str, Callable[[Any], None]]] = {
 
 @dataclass
 class _SeedCalls:
-    """What the stream has done in the current read."""
+    """Records which global random generators a streamed dataset seeds while one mini-batch is read."""
 
     seeded: dict[str, bytes] = field(default_factory=dict)
-    """The generators that it has seeded, each with a hash of its state before that."""
+    """The global random generators that a streamed dataset's code has seeded during this read, by module
+    name, each with a hash of its state before that."""
     are_ignored: bool = False
 
     def before_seed(self, name: str) -> None:
-        """Note that a generator is about to be seeded."""
+        """Record that a streamed dataset's code is about to seed the global generator of module `name`."""
         if name not in self.seeded:
             self.seeded[name] = _hash_of_state(name)
 
     def after_set_state(self, name: str) -> None:
-        """Forget a seed if the stream has put back the state from before it."""
+        """Forget that a streamed dataset has seeded a global generator, if it has undone that.
+
+        It has if the state that it has just set in the generator of module `name` is the one from before the
+        seed.
+        """
         if name in self.seeded and self.seeded[name] == _hash_of_state(name):
             del self.seeded[name]
 
 
 def _hash_of_state(name: str) -> bytes:
-    """Leave out a cached normal variate, which is assigned after the state."""
+    """Return a hash of the state of Python's or NumPy's global generator, named by its module.
+
+    It leaves out the cached normal variate, which is assigned only after the rest of a state.
+    """
     state = _GET_STATE[name]()
     return hashlib.sha256(
         pickle.dumps(state[1] if name == _PYTHON else (state[1].tobytes(), state[2]))
@@ -73,7 +81,11 @@ _calls: Final = _SeedCalls()
 
 
 class _NotingBase(_random.Random):
-    """Comes after `random.Random` in the method resolution order, so its calls of `super()` arrive here."""
+    """Intercepts `seed` and `setstate` of Python's global generator, to record a streamed dataset's calls.
+
+    It comes after `random.Random` in the method resolution order, so that class's calls of `super()` arrive
+    here.
+    """
 
     def seed(self, value: Any = None) -> None:
         if self is _PYTHON_GENERATOR and value is not None:
@@ -88,11 +100,14 @@ class _NotingBase(_random.Random):
 
 
 class _NotingRandom(random.Random, _NotingBase):
-    """The class of Python's global generator while a stream is read."""
+    """The class of Python's global generator while a streamed dataset is read. It records calls of `seed`."""
 
 
 class MT19937(np.random.MT19937):
-    """NumPy's global generator while a stream is read. NumPy recognizes a state by the name of the class."""
+    """Replaces NumPy's global bit generator while a stream is read, to record calls of `np.random.seed`.
+
+    It has the name of its base class, because NumPy recognizes a state by that name.
+    """
 
     def _legacy_seeding(self, seed: Any) -> None:
         if self is _NUMPY_GENERATOR and seed is not None:
@@ -102,7 +117,11 @@ class MT19937(np.random.MT19937):
 
     @property
     def state(self) -> Any:
-        """The generator's state. Assigning an earlier one may undo a seed."""
+        """The state of this NumPy bit generator.
+
+        If a streamed dataset calls `np.random.seed` and then assigns the state from before, that seed is
+        forgotten, and does not carry over to the next mini-batch.
+        """
         return super().state
 
     @state.setter
@@ -116,21 +135,33 @@ _NUMPY_GENERATOR: Final = MT19937(0)
 
 
 class StreamSeeds:
-    """The global generators that a stream has seeded in its current pass."""
+    """Carries the global random generators that a streamed dataset has seeded over to the next mini-batch.
+
+    The job would otherwise seed them again for each mini-batch. Their states last until the epoch ends.
+    """
 
     def __init__(self, *, lasts: bool) -> None:
-        """Without `lasts`, a seed is only noted."""
+        """Start to track which global random generators a streamed dataset seeds itself.
+
+        With `lasts`, such a generator continues from one mini-batch to the next. Otherwise its name is only
+        recorded in `overwritten`, and the job seeds it again for the next mini-batch.
+        """
         self._lasts = lasts
         self.states: RandomStates = {}
-        """Their states after the last read."""
+        """The states, after the last mini-batch was read, of the global random generators that the streamed
+        dataset has seeded itself."""
         self.overwritten: set[str] = set()
-        """Those whose seed does not last."""
+        """The global random generators, by module name, whose seed from the streamed dataset's own code is
+        lost, because the job seeds them again for each mini-batch. That happens only in a job that an earlier
+        version of BackupSync began."""
 
     @contextmanager
     def reading(self, seed: Callable[[], None], *, ignores_seeds: bool = False) -> Iterator[None]:
-        """Surround one read. `seed` seeds all generators, after which the stream's own continue.
+        """Set up the global random generators for a block that reads one mini-batch from a streamed dataset.
 
-        `ignores_seeds` is for a restored stream that would seed them again, although it is in mid-pass.
+        First `seed` seeds all generators. Those that the dataset has seeded earlier then get their states
+        back, and those that it seeds in the block are recorded. With `ignores_seeds`, its calls that seed
+        have no effect. That is for a restored dataset that would seed again in the middle of an epoch.
         """
         with _noting_generators():
             _calls.seeded = dict.fromkeys(_GET_STATE, b"")  # so that our own seeds cost no hash

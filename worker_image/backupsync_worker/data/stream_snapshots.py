@@ -11,20 +11,29 @@ from backupsync_worker.data.state_encoding import encode_state, example_bytes
 from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
 
 FIRST_INTERVAL_SECONDS: Final = 0.25
-"""The time between the first two snapshots. It doubles with each, so that a young job has one too."""
+"""The time between the first two snapshots of a stream's `state_dict`. It is short, so that a job that has
+just started has a snapshot too, and doubles after each one."""
 MAX_INTERVAL_SECONDS: Final = 15.0
-"""A snapshot is usable one interval after it was taken at the latest, so a restore repeats at most two."""
+"""The longest interval between two snapshots of a stream's `state_dict`. A snapshot is usable at most one
+interval after it was taken, so a restored stream repeats at most two intervals of reading."""
 MIN_CHECKED_EXAMPLES: Final = 32
-"""Fewer examples may be equal by chance after a restore that has changed the order."""
+"""The fewest examples that are hashed after a snapshot of a stream, unless the epoch ends first, to check
+later that a restored stream continues with the same ones. Fewer could be equal by chance although the order
+has changed."""
 MAX_CHECKED_EXAMPLES: Final = 1024
 MAX_HASH_SECONDS: Final = 0.1
-"""Large examples are checked in smaller numbers, so that hashing takes under 1 % of a worker's time."""
+"""The time after which a worker stops hashing the examples that follow a snapshot of a stream, once it has
+`MIN_CHECKED_EXAMPLES`. Fewer examples are thus checked if they are large, so that hashing takes under 1 % of
+a worker's time."""
 _ALL_SHARDS_BYTES: Final = 16 << 20
-"""The limit for the states of all shards together, which every checkpoint holds."""
+"""The size limit for the saved states of all data shards of a stream together. Every checkpoint holds them
+all."""
 _HEADER_BYTES: Final = 1024
-"""Room for the other fields of a snapshot, apart from its random states."""
+"""The bytes that a snapshot of a stream reserves for its fields other than the `state_dict` and the states of
+random generators."""
 _RANDOM_STATE_BYTES: Final = 6 << 10
-"""Room for the state of one global generator. The largest is torch's, with 5,056 bytes."""
+"""The bytes that a snapshot of a stream reserves for the state of one global random generator. The largest
+state is torch's, with 5,056 bytes."""
 
 
 class UnusableStateError(Exception):
@@ -32,7 +41,10 @@ class UnusableStateError(Exception):
 
 
 class Snapshot(Struct, frozen=True, kw_only=True):
-    """A stream's state before mini-batch `number`. Checkpoints hold it, so a new field needs a default."""
+    """The saved state of a streamed dataset before mini-batch `number`, from which a worker can continue.
+
+    Checkpoints hold it, so a new field needs a default.
+    """
 
     batching: StreamBatching
     epoch: int
@@ -40,28 +52,35 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     number: int
     state: bytes
     read_seconds: float
-    """How long it took to read the epoch up to here."""
+    """How long it took to read the stream from the start of the epoch up to this snapshot."""
     end: int = 0
-    """The mini-batches from `number` up to this one are read only to check a restore."""
+    """The number of the first mini-batch that a stream restored from this snapshot can deliver. Those from
+    `number` up to it are read only to check the restore."""
     digest: bytes = b""
-    """The hash of those after the first, which a restore may read with other random numbers."""
+    """The hash of the mini-batches that follow the snapshot, which a restored stream must reproduce. It
+    leaves out the first one, which a restore may read with other random numbers."""
     seeds_before: bytes = b""
-    """The encoded states of the global generators that the stream has seeded, before mini-batch `number`."""
+    """The encoded states of the global random generators that the streamed dataset has seeded itself, at the
+    time of this snapshot: before mini-batch `number` is read."""
     seeds_after: bytes = b""
-    """The same after that mini-batch."""
+    """The encoded states of the global random generators that the stream has seeded itself, after it has read
+    mini-batch `number`; empty if it has seeded none."""
 
     def encode(self) -> bytes:
-        """Return the bytes that the aggregator keeps."""
+        """Serialize this saved state of a dataset for the aggregator, which stores it as opaque bytes."""
         return msgpack.encode(self)
 
 
 def has_state(dataset: Any) -> bool:
-    """Whether a stream can save and load its position."""
+    """Whether an iterable dataset has `state_dict` and `load_state_dict`, to save and load its position."""
     return all(callable(getattr(dataset, name, None)) for name in ("state_dict", "load_state_dict"))
 
 
 class SnapshotTaker:
-    """Follows one cursor. `before` and `after` surround each read, and raise UnusableStateError."""
+    """Takes periodic snapshots of a stream's `state_dict`, and hashes the examples that follow each one.
+
+    Call `before` and `after` around each read of one `Cursor`. Both may raise UnusableStateError.
+    """
 
     def __init__(self) -> None:
         self._interval_seconds = FIRST_INTERVAL_SECONDS
@@ -72,7 +91,10 @@ class SnapshotTaker:
         self._hash_seconds = 0.0
 
     def before(self, cursor: Cursor) -> None:
-        """Take the stream's state if that is due."""
+        """Begin a snapshot with the `state_dict` of the dataset that `cursor` reads, if one is due.
+
+        Call it before each mini-batch is read.
+        """
         if self._pending is not None or not cursor.is_in_pass or time.monotonic() < self._due_at:
             return
         self._pending = Snapshot(
@@ -90,7 +112,12 @@ class SnapshotTaker:
         self._due_at = time.monotonic() + self._interval_seconds
 
     def after(self, cursor: Cursor, examples: list[Any]) -> Snapshot | None:
-        """Hash the examples that were just read, and return the snapshot that they complete, if any."""
+        """Add the `examples` that `cursor` has just read to the hash of the dataset snapshot in progress.
+
+        The hash is for checking a restore, and leaves out the first mini-batch. Returns the snapshot once
+        enough examples are hashed, or the epoch ends (no `examples`) after at least one. Otherwise, or if no
+        snapshot is in progress, it returns None.
+        """
         pending = self._pending
         if pending is None:
             return None

@@ -20,7 +20,10 @@ from backupsync_worker.runtime.program_errors import trim_traceback
 
 
 def main(files: RankFiles) -> None:
-    """Run the script, and record its failure before this process closes its connections to other ranks."""
+    """Run the user's DDP script as one rank.
+
+    A failure is recorded before this process closes its connections to the other ranks.
+    """
     rank = int(os.environ["RANK"])
     world = int(os.environ["WORLD_SIZE"])
     pid = os.getpid()

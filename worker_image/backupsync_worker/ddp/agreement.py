@@ -25,10 +25,13 @@ _ANNOUNCEMENT_KEY: Final = "starts-observer"
 
 
 class AgreeingHooks(Hooks):
-    """The hooks under the user's own launcher, where other ranks may not have them.
+    """BackupSync's DDP hooks for a script under the user's own launcher, where some ranks may lack them.
 
-    `on_use` is called when a DDP model has been trained, or a warning says why its passes cannot be skipped.
-    While `is_passive` returns true, they neither announce themselves nor add a collective.
+    They find out through torch's store whether all ranks have them, before they add a collective. While
+    `is_passive` returns true, they neither write to the store nor add a collective.
+
+    They call `on_use` when a DDP model has been trained, and also when they warn that a slow rank cannot skip
+    a model's backward passes.
     """
 
     def __init__(
@@ -56,7 +59,10 @@ class AgreeingHooks(Hooks):
         super()._run(roots, backward, skipped=skipped)
 
     def _announce(self) -> None:
-        """The key names all models that await an all-reduce, as another rank may have missed one of them."""
+        """Tell the other ranks through torch's store that this rank has BackupSync's hooks.
+
+        The key names all DDP models that await an all-reduce, as another rank may have missed one of them.
+        """
         waiting = [ddp for ddp, model in self._models.items() if model.pending and model.synchronizes]
         with suppress(RuntimeError):  # the verdict reports a store that fails
             step_keys = sorted(_step_key(ddp) for ddp in waiting if self._is_undecided(ddp))
@@ -109,7 +115,10 @@ class AgreeingHooks(Hooks):
 
 
 def claim_warnings() -> bool:
-    """Whether this rank should print warnings: the first one that asks, or all if they share no store."""
+    """Try to become the one rank that prints warnings, and return whether this rank is that one.
+
+    The first rank to ask wins. If the ranks share no store, all of them print.
+    """
     with suppress(RuntimeError):
         if dist.is_initialized():
             rank = str(dist.get_rank())
@@ -118,12 +127,17 @@ def claim_warnings() -> bool:
 
 
 def all_use_loopback() -> bool:
-    """Whether `MASTER_ADDR` is a loopback address in every rank. Valid once all ranks agree."""
+    """Whether `MASTER_ADDR` is a loopback address in every rank, so that all run on one machine.
+
+    The result is valid only once all ranks are known to have BackupSync's hooks.
+    """
     return not _store().check(["remote"])
 
 
 class SharedAddress:
-    """The address of an aggregator that only observes, in torch's store. Methods raise RuntimeError.
+    """Passes the address of a monitoring-only aggregator from rank 0 to the others, through torch's store.
+
+    Its methods raise RuntimeError if the store fails.
 
     The store may outlast a restart of the ranks, and torchrun counts restarts separately on each node. So
     all starts share the key of the address, and a rank may first read that of an earlier start.
@@ -134,26 +148,29 @@ class SharedAddress:
         self._store = _own_client(_store())
 
     def announce(self) -> None:
-        """Say that an address will follow, as an aggregator may take long to start."""
+        """Tell the other ranks that rank 0 is starting an aggregator, which may take long."""
         self._store.set(_ANNOUNCEMENT_KEY, "1")
 
     def is_announced(self) -> bool:
-        """Whether rank 0 has called `announce`."""
+        """Whether rank 0 has said that it is starting an aggregator, whose address will follow."""
         return bool(self._store.check([_ANNOUNCEMENT_KEY]))
 
     def publish(self, address: str) -> None:
-        """Make the address known to all ranks. An empty one says that there is no such aggregator."""
+        """Write the monitoring-only aggregator's address to torch's store, or "" if there is none."""
         self._store.set(_ADDRESS_KEY if address else self._absence_key, address)
 
     def read(self) -> str | None:
-        """Return the address, or None if rank 0 has not published it yet."""
+        """Return the aggregator's address; "" if there will be none, and None if rank 0 has not said yet."""
         if self._store.check([self._absence_key]):
             return ""
         return self._store.get(_ADDRESS_KEY).decode() if self._store.check([_ADDRESS_KEY]) else None
 
 
 def _own_client(store: Any) -> Any:
-    """A client of a TCPStore serves one call at a time, and the script may be blocked in its own."""
+    """Return a separate client of torch's store.
+
+    A client of a TCPStore serves one call at a time, and the script may be blocked in its own.
+    """
     client = store
     while hasattr(client, "underlying_store"):
         client = client.underlying_store
@@ -172,7 +189,11 @@ def _store() -> Any:
 
 
 def _step_key(ddp: Any) -> str:
-    """Name a model's next all-reduce, so that a rank that joins one step later is not counted for it."""
+    """Return the key in torch's store that identifies a DDP model's next all-reduce.
+
+    Ranks record under it that they have BackupSync's hooks, so a rank that installs them a step later is not
+    counted.
+    """
     times = ddp.reducer.get_backward_stats()
     trained = any(times) or (ddp.static_graph and ddp._static_graph_delay_allreduce_enqueued)
     if not trained:

@@ -53,7 +53,8 @@ class Credentials(NamedTuple):
     attempt: int = 1
     wire: WireSpec = WireSpec()
     proof: type[RankProof] = RankProof
-    """Says whether this is the rank itself, or the agent or the supervisor of its worker."""
+    """The type of handshake message, which tells the aggregator who connects: a training rank, its torchrun
+    agent, or the supervisor that restarts the ranks in a pod."""
 
 
 def say(message: str) -> None:
@@ -62,7 +63,7 @@ def say(message: str) -> None:
 
 
 def observation_failed(what: str, error: Exception) -> Remark:
-    """Return the warning that `what` is missing because of an error."""
+    """Return the warning that the job cannot report `what`, because BackupSync's monitoring has raised."""
     fact = f"the job cannot see {what}, because observing the script failed with {error!r:.300}"
     return Remark(reasons.OBSERVATION_LIMITED, fact, "training is not affected; please report this error")
 
@@ -77,7 +78,7 @@ class _Outage:
         self._progress_at_loss: int | None = None
 
     def end(self) -> None:
-        """Call when the rank has connected."""
+        """Note that the rank has connected to the aggregator, so that a later outage is reported anew."""
         self.is_reported = False
         self._has_connected = True
         self._progress_at_loss = None
@@ -95,27 +96,37 @@ class _Outage:
 
 
 class Connection:
-    """Connects in the background, and again after a loss. No method raises, and all are thread-safe."""
+    """A connection to the aggregator of a DDP job from a rank, a torchrun agent or a pod's supervisor.
+
+    Each of them creates its own. A background thread connects, and connects again after a loss. All methods
+    are thread-safe, and none raises, because training must go on without an aggregator: messages are then
+    dropped, and no backward pass may be skipped.
+    """
 
     def __init__(self, *, has_backups: bool = True) -> None:
         self.has_backups = has_backups
         """Whether the job has had backup workers at any time."""
         self.pace = _NEVER_ASKS
-        """When the rank should `ask`."""
+        """The aggregator's latest instruction on when this rank should wait for permission to skip a backward
+        pass: always if it is slow, when its data was late, or never."""
         self.heartbeat: Callable[[], wire.Heartbeat] | None = None
-        """Called in the background a few times per second, also without a connection."""
+        """The function that builds this process's heartbeat message. A background thread calls it a few times
+        per second, also without a connection."""
         self.read_stack: Callable[[int], wire.Position | None] = lambda _: None
         self.on_command: Callable[[wire.Command], None] = lambda _: None
-        """Called in the background with each command for a supervisor."""
+        """The callback for the aggregator's commands to a pod's supervisor, such as to stop or start its
+        ranks. It runs on a background thread."""
         self.is_incompatible = False
-        """Whether the aggregator is too old for this agent or supervisor."""
+        """Whether the aggregator has refused this torchrun agent or pod supervisor, because the aggregator's
+        protocol version is too old to serve one."""
         self.reports_outages = True
         self._credentials: Credentials | None = None
         self._heartbeat_due = 0.0
         self._leaving = False
-        """Whether it has said goodbye, and so must not connect again."""
+        """Whether `say_goodbye` was called, so that this process must not connect to the aggregator again."""
         self._progress: int | None = None
-        """The progress in the last heartbeat."""
+        """The counter in the rank's last heartbeat that changes when it communicates or finishes a backward
+        pass. If it still changes without an aggregator, the rank is training, and the outage is reported."""
         self._protocol = wire.DDP_PROTOCOL
         self._lock = threading.RLock()
         self._link: Link[wire.ToRank] | None = None
@@ -126,12 +137,18 @@ class Connection:
         self._thread: threading.Thread | None = None
 
     def open(self, credentials: Credentials) -> None:
-        """Connect. Returns once connected, or after `wire.timeoutSeconds` while the attempts go on."""
+        """Connect to the aggregator, and wait for that for at most `wire.timeoutSeconds`.
+
+        After that timeout, the attempts go on in the background.
+        """
         self.start(credentials)
         self._connected.wait(credentials.wire.timeout_seconds)
 
     def start(self, credentials: Credentials | None) -> None:
-        """Run the background thread, and have it use these credentials in place of any earlier ones."""
+        """Connect to the aggregator in the background, with these credentials in place of earlier ones.
+
+        With None, the background thread runs and builds heartbeats, but does not connect.
+        """
         with self._lock:
             self._disconnect()
             self._credentials = credentials
@@ -157,7 +174,7 @@ class Connection:
                 self._disconnect()
 
     def warn(self, warning: Remark) -> None:
-        """Report a warning, once per reason."""
+        """Send a warning for the user to the aggregator, now or after connecting, once per reason."""
         with self._lock:
             if warning.reason not in self._notices:
                 notice = wire.RankNotice(warning.reason, warning.fact[:4096], warning.remedy)
@@ -174,7 +191,10 @@ class Connection:
             return self._decisions.get((iteration, index), False)
 
     def ask(self, ready: wire.Ready) -> bool:
-        """Wait for the decision about a pass, and return whether it may be skipped."""
+        """Ask the aggregator whether this rank may skip the backward pass that `ready` announces.
+
+        Return its answer, or False if none arrives within `_ANSWER_SECONDS`.
+        """
         key = (ready.iteration, ready.index)
         deadline = time.monotonic() + _ANSWER_SECONDS
         with self._lock:
@@ -188,7 +208,10 @@ class Connection:
             return self._decisions.get(key, False)
 
     def say_goodbye(self, *, finished: bool, prints: bool) -> None:
-        """Never connect again. If `prints`, print the warnings that have no aggregator to go to."""
+        """Stop reconnecting, and tell the aggregator if this process has `finished` without an error.
+
+        With `prints`, the warnings that were passed to `warn` go to stderr if there is no connection.
+        """
         with self._lock:
             self._leaving = True
             if finished:
@@ -226,7 +249,11 @@ class Connection:
             self._disconnect()
 
     def _disconnect(self, linger: float = 0.0) -> None:
-        """Close the link. Its permissions end with it, because the next aggregator does not know them."""
+        """Close the connection, and forget the permissions to skip backward passes that came over it.
+
+        The next aggregator does not know them. `linger` is how many seconds queued messages get to be
+        delivered.
+        """
         if self._link is not None:
             self._link.close(linger)
         self._link = None

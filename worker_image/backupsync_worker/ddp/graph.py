@@ -22,7 +22,7 @@ from backupsync_worker.runtime.program_digests import is_user_file
 from backupsync_worker.tensors.loss_scaling import saved_tensor_names
 
 _MAX_INPUTS: Final = 256
-"""The items of one list, dictionary or object that are searched for tensors."""
+"""The most items of one list, dictionary or object that are searched for tensors, as in a model's input."""
 _MODULE_HOOKS: Final = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 _PARAMETER_HOOKS: Final = ("_backward_hooks", "_post_accumulate_grad_hooks")
 _BUILT_IN: Final = frozenset(kind for kind in vars(torch._C._functions).values() if isinstance(kind, type))
@@ -34,9 +34,10 @@ class Graph:
     def __init__(self, roots: Sequence[Tensor]) -> None:
         self.nodes: set[Any] = set()
         self.leaves: dict[Tensor, int] = {}
-        """With the number of Python references that each had when it was found."""
+        """The graph's leaf tensors, with the number of Python references that each had when it was found."""
         self.custom: dict[Hashable, str] = {}
-        """The name of each kind of node or parameter hook that runs other code than torch's operators."""
+        """The kinds of autograd node and parameter hook in the graph that run other code than torch's
+        built-in operators, each with a name for messages."""
         todo: list[Any] = [get_gradient_edge(root).node for root in roots if root.requires_grad]
         while todo:
             node = todo.pop()
@@ -52,11 +53,15 @@ class Graph:
                     self.custom[kind_of(hook)] = "a hook"
 
     def is_held(self, leaf: Tensor) -> bool:
-        """Whether the script still has the leaf, and so could read its gradient."""
+        """Whether the script still has a reference to this leaf tensor, and so could read its gradient."""
         return self.leaves[leaf] > _references_of_a_temporary()
 
     def release(self) -> None:
-        """Free the saved activations, as backward would. The script still holds the graph."""
+        """Free the activations that the autograd graph has saved, as a backward pass would.
+
+        After a skipped backward pass they would otherwise stay in memory, since the script still holds the
+        graph.
+        """
         for node in self.nodes:
             for name in saved_tensor_names(type(node)):  # type: ignore[arg-type]
                 with suppress(RuntimeError):  # an earlier pass has freed it
@@ -72,13 +77,16 @@ class Graph:
 @cache
 @torch.enable_grad()
 def _references_of_a_temporary() -> int:
-    """Return the references that `Graph` counts for a leaf that only its graph holds."""
+    """Return the Python reference count of a leaf tensor that only its autograd graph still holds.
+
+    It is measured as `Graph` measures it, so a higher count there means that the script holds the tensor.
+    """
     root = torch.ones(1, device="cpu", requires_grad=True).clone()
     return max(Graph([root]).leaves.values())
 
 
 def kind_of(hook: Any) -> int:
-    """Identify a hook by its code, as a script may create it anew in every step."""
+    """Return an identifier of a hook's code, which stays equal if a script recreates the hook each step."""
     function = getattr(hook, "func", hook)  # of a partial
     return id(getattr(function, "__code__", type(function)))
 
@@ -94,7 +102,10 @@ def _release(saved: Any) -> None:
 
 
 def _release_in_place(node: Any) -> None:
-    """Run the node of an in-place activation on a view, since it gives no access to what it has saved."""
+    """Free the tensors saved by an in-place operation on a view, by running its autograd node on zeros.
+
+    Such a `CopySlices` node gives no other access to what it has saved.
+    """
     edges = [GradientEdge(*edge) for edge in node.next_functions if edge[0] is not None]
     if len(edges) == 1:
         with suppress(RuntimeError, AttributeError):  # it is part of a checkpoint, which is already released
@@ -108,18 +119,24 @@ def _freed(_: None) -> NoReturn:
 
 
 class NoContribution(torch.autograd.Function):
-    """A loss that depends directly on some leaves, and whose gradients are zero or undefined."""
+    """A stand-in loss for a skipped backward pass, which gives parameters zero or undefined gradients.
+
+    It depends directly on the parameters, so DDP's hooks fire without any computation.
+    """
 
     @staticmethod
     def forward(context: Any, undefined: bool, *leaves: Tensor) -> Tensor:
-        """Return a scalar."""
+        """Return a zero scalar that depends on `leaves`. With `undefined`, their gradients will be None."""
         context.undefined = undefined
         context.leaves = leaves
         return torch.zeros((), device=leaves[0].device)
 
     @staticmethod
     def backward(context: Any, *_: Tensor) -> tuple[Tensor | None, ...]:
-        """Return the gradients, which take no memory. A hook always receives a tensor."""
+        """Return None or zeros as each leaf's gradient. The zeros are expanded, and take no memory.
+
+        A leaf with a hook always gets zeros, since the hook expects a tensor.
+        """
         gradients: list[Tensor | None] = [None]  # that of the argument `undefined`
         for leaf in context.leaves:
             if context.undefined and not leaf._backward_hooks:
@@ -172,7 +189,10 @@ def _user_file_name(filename: str) -> str:
 
 
 class CommunicationCounter:
-    """Counts the communication of a backward pass, apart from DDP's own all-reduces."""
+    """Detects collectives, sends and receives in a backward pass, apart from DDP's own all-reduces.
+
+    `count` stays 0 only if there were none. It is not their exact number.
+    """
 
     def __init__(self) -> None:
         self.count = 0
@@ -180,7 +200,10 @@ class CommunicationCounter:
 
     @contextmanager
     def counting(self, parameters: Sequence[Tensor]) -> Iterator[None]:
-        """Count during the block. DDP communicates in hooks on the nodes of its `parameters`."""
+        """Count collectives, sends and receives during the block, except for DDP's own all-reduces.
+
+        DDP starts those in hooks on the autograd nodes of `parameters`, so counting pauses there.
+        """
         nodes = [get_gradient_edge(parameter).node for parameter in parameters if parameter.requires_grad]
         with ExitStack() as hooks:
             for node in nodes:
@@ -208,7 +231,10 @@ class CommunicationCounter:
 
 
 def tensors_in(value: Any, depth: int = 4) -> list[Tensor]:
-    """Find the tensors in containers, dataclasses and other objects of a batch, without loading any."""
+    """Return the tensors in `value`, searching containers, dataclasses and attributes to `depth` levels.
+
+    Lazy mappings are not indexed, so the search loads no data.
+    """
     if isinstance(value, Tensor):
         return [] if nn.parameter.is_lazy(value) else [value]
     if not depth:

@@ -43,7 +43,8 @@ from backupsync_worker.ddp.reporter import Reporter
 from backupsync_worker.ddp.stopping.step_ends import StepEnds
 
 _REINSPECT: Final = 20
-"""Iterations after which a graph that could not be skipped is inspected again."""
+"""Once in this many iterations, a model whose backward pass was found unsafe to skip has its autograd graph
+checked again."""
 _COLLECTIVES: Final = (
     "allreduce",
     "allreduce_coalesced",
@@ -84,12 +85,17 @@ _OTHER_REDUCER: Final = Problem(
 
 
 class Hooks:
-    """The hooks of this process.
+    """Patches torch in one rank to time each backward pass, and to skip it if the aggregator permits that.
 
-    `agree` is called after each all-reduce of a DDP model until it says whether all ranks have these hooks.
-    Only then do they add collectives. All ranks call `on_all_reduce` after DDP's, so it may use them too.
-    Until the script runs a DDP model, `on_plain_backward` follows each backward pass, and
-    `on_plain_iteration` each iteration. The latter also follows an all-reduce that some ranks may miss.
+    `start.py` creates one per process and calls `install`. The patches run on whichever thread calls torch,
+    but only the training thread's passes count. All ranks must run the same collectives in the same order,
+    whether they skip or not.
+
+    The constructor takes four callbacks. `agree` is called after each all-reduce of a DDP model until it says
+    whether all ranks have these hooks. Only then do the hooks add collectives. All ranks call `on_all_reduce`
+    after the same all-reduces of DDP, so it may use collectives too. Until the script runs a DDP model,
+    `on_plain_backward` follows each backward pass, and `on_plain_iteration` each iteration. The latter also
+    follows an all-reduce that some ranks may miss.
     """
 
     def __init__(
@@ -109,7 +115,8 @@ class Hooks:
         self.used = False
         """Whether the script has run a DDP model."""
         self.balances = False
-        """Whether the script balances its batches, which rules out skipping."""
+        """Whether the script uses `balance()` to give slower ranks smaller batches, which rules out skipping
+        backward passes."""
         self._models: WeakKeyDictionary[DistributedDataParallel, Model] = WeakKeyDictionary()
         self.steps = StepObserver(reporter, on_plain_iteration)
         self._unseen_backward = UnseenBackwardObserver(reporter, self.steps, self._time_without_ddp)
@@ -132,7 +139,7 @@ class Hooks:
         self._times_synchronizing = False
 
     def install(self) -> None:
-        """Patch torch."""
+        """Patch DDP's forward pass, `torch.autograd.backward`, the data loaders and the collectives."""
         for patch, owner, name, hook in (
             (Patch.DDP_SKIPPING, DistributedDataParallel, "_pre_forward", self._pre_forward),
             (Patch.DDP_SKIPPING, DistributedDataParallel, "_post_forward", self._post_forward),
@@ -162,7 +169,10 @@ class Hooks:
             self._uninstall()
 
     def remove(self) -> None:
-        """Undo `install`, also one that has failed."""
+        """Remove the patches that `install` has made in torch, even if it failed halfway.
+
+        Only the one that detects DDP's Python reducer stays.
+        """
         self._patches.close()
 
     def _use_python_reducer(self, original: Function, ddp: Any) -> None:
@@ -170,7 +180,11 @@ class Hooks:
         self._uninstall()
 
     def _uninstall(self) -> None:
-        """With the Python reducer, torch.compile traces DDP itself, and the hooks would break its graph."""
+        """Remove the patches from torch for good, and warn that backward passes cannot be skipped.
+
+        This is for DDP's Python reducer: torch.compile then traces DDP itself, and the hooks would break its
+        graph.
+        """
         self.used = True
         self.steps.stop()
         self._patches.close()
@@ -231,7 +245,10 @@ class Hooks:
         return original(ddp, output)
 
     def _collective(self, original: Function, /, *args: Any, **kwargs: Any) -> Any:
-        """Time a collective, or the wait for one. `heartbeat` looks for this method's name in stacks."""
+        """Run and time a collective, or the wait for one.
+
+        Do not rename this method: `heartbeat.py` looks for its name in stacks.
+        """
         if self.reporter.is_timed():
             result = self.reporter.collective(partial(original, *args, **kwargs))
             if self.reporter.uses_other_stream and not self._times_synchronizing:
@@ -242,7 +259,10 @@ class Hooks:
         return result
 
     def _time_synchronizing(self) -> None:
-        """A script may wait for its collectives on the host, as DeepSpeed does with `overlap_comm`."""
+        """Time the host's waits for the GPU from now on.
+
+        A script may wait for its collectives on the host, as DeepSpeed does with `overlap_comm`.
+        """
         self._times_synchronizing = True
         for owner, name in (
             (torch._C, "_cuda_synchronize"),
@@ -284,7 +304,7 @@ class Hooks:
         original(tensor)
 
     def _run_engine(self, original: Function, /, *args: Any, **kwargs: Any) -> Any:
-        """Both `backward` and `torch.autograd.grad` come here."""
+        """Run autograd and count that as progress. Both `backward` and `torch.autograd.grad` come here."""
         gradients = original(*args, **kwargs)
         self.reporter.host.progress.count_operation()
         return gradients
@@ -360,7 +380,12 @@ class Hooks:
     def _compute_or_skip(
         self, models: list[Model], roots: list[Tensor], compute: Callable[[], None], backward: Function | None
     ) -> Model | None:
-        """Return the model whose pass was skipped. `backward` is None if the script has set its options."""
+        """Run the backward pass from `roots` with `compute`, or skip it if permitted and safe.
+
+        Return the one of the DDP `models` whose pass was skipped, or None if it was computed. `backward` is
+        the unpatched `torch.autograd.backward`, or None if the script has passed options such as
+        `retain_graph`.
+        """
         for model in models:
             if problem := model.before_backward():
                 self._mark(model, problem)
@@ -390,7 +415,11 @@ class Hooks:
         return model
 
     def _needs_inspection(self, models: list[Model]) -> bool:
-        """Whether to walk the graph of a pass that will be computed, to learn if it could be skipped."""
+        """Whether to check this backward pass's autograd graph although the pass will not be skipped.
+
+        The first few are checked, and later now and then those of a model that was unsafe to skip, to learn
+        whether skipping would be safe.
+        """
         is_due_again = self.reporter.iteration % _REINSPECT == 0
         for model in models:
             if model.inspections[model.synchronizes] < WARM_UP or (is_due_again and model.unsafe):
@@ -416,7 +445,10 @@ class Hooks:
         return not problem
 
     def _observe(self, model: Model, graph: Graph, compute: Callable[[], None]) -> None:
-        """Compute a pass, and find out whether another rank would have noticed if it had been skipped."""
+        """Compute a backward pass, and watch it for anything that would make skipping it unsafe.
+
+        An example is communication with other ranks besides DDP's own.
+        """
         new_nodes = model.unobserved(graph) if model.warmed_up else []
         self._observing = True
         counter = CommunicationCounter()
@@ -430,7 +462,11 @@ class Hooks:
             self.reporter.connection.warn(Remark(reasons.GRAPH_CHANGED, fact, remedy))
 
     def _run(self, roots: list[Tensor], backward: Callable[[], None], *, skipped: bool = False) -> None:
-        """Run a backward pass. The engine calls our callback before DDP's, which waits for other ranks."""
+        """Call `backward`, a backward pass from `roots`, and time it until the gradients are computed.
+
+        The autograd engine calls the timing callback before DDP's own, which waits for the other ranks.
+        `skipped` means that the pass only joins DDP's all-reduce in place of the real one.
+        """
         engine: Any = torch.autograd.Variable._execution_engine
         end = partial(self.reporter.end_backward, skipped=skipped)
         node = roots[0].grad_fn
@@ -443,7 +479,11 @@ class Hooks:
                 handle.remove()
 
     def _finish(self, models: list[Model], loss: Tensor, skipped: Model | None) -> None:
-        """Let each model count the pass and scale its gradient, and then report the pass."""
+        """After a backward pass, report it and its `loss` to the aggregator.
+
+        If DDP has all-reduced, first rescale each model's gradient to make up for ranks that skipped their
+        pass. `skipped` is the model whose pass this rank has skipped, if any.
+        """
         iteration = self.reporter.iteration
         has_backups = self.reporter.connection.has_backups
         reduced = []
@@ -475,7 +515,10 @@ class Hooks:
             self._watch_gradients()
 
     def _watch_gradients(self) -> None:
-        """Notice reads of `Parameter.grad` between the micro-batches of an iteration."""
+        """Patch `Parameter.grad` to notice if the script reads it between the micro-batches of a step.
+
+        Such a read makes it unsafe to skip backward passes.
+        """
         grad: Any = Tensor.grad
 
         def read(parameter: Tensor) -> Any:
@@ -489,7 +532,11 @@ class Hooks:
         self._gradient_watch.push(Patch.DDP_OBSERVATION.replace(nn.Parameter, "grad", watched))
 
     def _mark(self, model: Model, problem: Problem | None) -> None:
-        """Remember whether such a pass of this model can be skipped, and say why not."""
+        """Record whether a DDP model's backward passes are safe to skip, and warn if `problem` says not.
+
+        This is recorded separately for passes under `no_sync()` and for all others, and applies to the
+        current kind.
+        """
         if problem:
             model.unsafe.add(model.synchronizes)
         else:
@@ -497,7 +544,10 @@ class Hooks:
         self._report(problem)
 
     def _report(self, problem: Problem | None) -> None:
-        """Warn that passes cannot be skipped, unless the script balances its batches and so never skips."""
+        """Warn that a late rank cannot skip its backward passes because of `problem`, if there is one.
+
+        A script that uses `balance()` never skips, and gets no warning.
+        """
         if not problem or (self.balances and self._models):
             return
         line = problem.line or script_line()
@@ -511,18 +561,24 @@ class Hooks:
 
 
 def _uncompiled(hook: Function) -> Callable[[Function], Function]:
-    """Like `around`, but hidden from torch.compile."""
+    """Return a decorator that turns `function(...)` into `hook(function, ...)`, hidden from torch.compile."""
     return lambda original: _disable_dynamo(around(hook)(original))
 
 
 def _are_default_options(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-    """Whether the arguments of `backward` after its tensors set nothing but `grad_tensors`, the first."""
+    """Whether a call of `torch.autograd.backward` sets no option other than `grad_tensors`.
+
+    `args` are the positional arguments after `tensors`.
+    """
     options = [*args[1:], *(value for name, value in kwargs.items() if name != "grad_tensors")]
     return all(option is None or option is False for option in options)
 
 
 def _reads_argument(hook: Function) -> bool:
-    """Whether a hook may use its gradient. By convention, an unused parameter begins with an underscore."""
+    """Whether a tensor hook may use the gradient that it is passed.
+
+    It is assumed not to if the name of its first parameter begins with an underscore.
+    """
     try:
         parameters = inspect.signature(hook).parameters
     except (TypeError, ValueError):

@@ -26,7 +26,8 @@ _AVERAGING_HOOKS: Final = {  # by name, because importing their package prints w
     for name in ("allreduce_hook", "fp16_compress_hook", "bf16_compress_hook")
 }
 _EXCHANGE_EVERY: Final = 16
-"""The all-reduces between two exchanges in a job without backup workers, which may be added later."""
+"""In a job without backup workers, the ranks add a small all-reduce of their own once per this many of DDP's.
+It tells them whether backup workers have been added since."""
 
 
 class Problem(NamedTuple):
@@ -35,7 +36,8 @@ class Problem(NamedTuple):
     cause: str
     remedy: str
     line: str = ""
-    """The script's line that causes it, if that is not the current one."""
+    """The file and line of the script that make it unsafe to skip a backward pass; empty if that is the line
+    being run."""
 
 
 _USES_LOCAL: Final = Problem(
@@ -53,12 +55,13 @@ READS_ACTIVATIONS: Final = Problem(
 
 
 class _Versions(NamedTuple):
-    """Values that change when a model's tensors are written."""
+    """A snapshot of a model's version counters, to tell whether its gradients or parameters were written."""
 
     gradients: list[tuple[int, int]]
-    """The identity and the version of each gradient."""
+    """The `id()` and the tensor version counter of each parameter's `.grad`."""
     parameters: int
-    """The sum of their versions, which shows an optimizer inside backward."""
+    """The sum of the parameters' version counters. It changes during backward if an optimizer steps inside
+    that."""
 
 
 def _outside(tensor: Tensor | None) -> Problem:
@@ -70,64 +73,91 @@ def _outside(tensor: Tensor | None) -> Problem:
 
 
 class Model:
-    """The state of one `DistributedDataParallel` model in this rank. `Hooks` explains `agree`."""
+    """What one rank knows about one `DistributedDataParallel` model, and how it skips a backward pass of it.
+
+    `Hooks` creates one for each model, and calls it around every forward and backward pass. A skipped pass
+    must run the same all-reduces as a computed one, or the other ranks would hang. A pass may be skipped only
+    once a computed one, likewise under or outside `no_sync()`, has shown that this is safe. `agree` returns
+    whether all ranks have BackupSync's hooks, or None while that is unknown.
+    """
 
     def __init__(self, ddp: DistributedDataParallel, agree: Callable[[Any], bool | None]) -> None:
         self.ddp: Any = weakref.proxy(ddp)
         self.parameters: list[Tensor] = []
         self.pending = False
-        """Whether a forward pass is waiting for its backward pass."""
+        """Whether the DDP model has begun a forward pass with gradients, and its backward pass has not
+        finished yet."""
         self.synchronizes = False
-        """Whether that forward pass ran outside `no_sync()`."""
+        """Whether the latest forward pass ran outside `no_sync()`, so that DDP all-reduces the gradients in
+        its backward pass."""
         self.inspections: Counter[bool] = Counter()
-        """How many graphs were inspected, by `synchronizes`."""
+        """How many autograd graphs were checked for whether their backward pass can be skipped. The key is
+        False for passes under `no_sync()`, and True for the others."""
         self.unsafe: set[bool] = set()
-        """The values of `synchronizes` for which the last inspection found a problem."""
+        """The kinds of backward pass that the last check found unsafe to skip: False stands for passes under
+        `no_sync()`, and True for the others."""
         self.iteration: Tensor | None = None
-        """The highest number that any rank gave the last all-reduce, if the ranks have exchanged it."""
+        """The job's iteration number, as the ranks have agreed on it after DDP's last all-reduce: the highest
+        that any rank knew. None if they exchanged no numbers after the latest backward pass."""
         self._agree = agree
         self._agreed: bool | None = None
-        """What `agree` has answered; None until it has."""
+        """Whether all ranks run with BackupSync's DDP hooks, so that this one can add collectives of its own
+        without a hang; None until that is known."""
         self._scales = False
-        """Whether an exchange follows each all-reduce. All ranks agree on this."""
+        """Whether, after each of DDP's all-reduces, the ranks tell each other how many backward passes they
+        have skipped, and rescale the gradient to make up for those. It is equal in all ranks."""
         self._all_reduces = 0
-        """The same in all ranks, so that they choose the same all-reduces for an exchange."""
+        """The number of DDP's gradient all-reduces since all ranks were found to have BackupSync's hooks. It
+        is equal in all ranks, so that they all add BackupSync's own collective at the same point."""
         self._backups_added: Callable[[], bool] | None = None
-        """Tells whether some rank knew of backup workers at the last exchange."""
+        """A function that returns whether any rank knew of backup workers at BackupSync's last extra
+        all-reduce. It is called later, so that the CPU need not wait for the GPU."""
         self._observed: dict[bool, set[Hashable]] = {}
-        """The custom nodes of the observed passes, by `synchronizes`."""
+        """The kinds of custom autograd node and hook in the computed backward passes that were monitored; a
+        pass with any other is not skipped. The key is False for passes under `no_sync()`."""
         self._observed_problem: Problem | None = None
         self._reentrant = False
-        """Whether an observed pass had another one inside it, as with reentrant checkpointing."""
+        """Whether a backward pass that `observe` examined had another one nested inside it, as with reentrant
+        checkpointing."""
         self._passes = 0
-        """The passes since the last all-reduce."""
+        """The number of backward passes, computed or skipped, since DDP's last all-reduce."""
         self._computed_passes = 0
         self._undisturbed_iterations = 0
-        """Consecutive all-reduces before which the script left the accumulating gradients alone."""
+        """The number of consecutive iterations in which the script did not change the gradients between the
+        micro-batches. Backward passes are skipped only once there have been `WARM_UP`."""
         self._versions = self._current_versions()
         self._collectives_before: int | None = None
         self._leftover_norms: list[Tensor] = []
-        """The norms of the gradients that were there before the first pass under `no_sync()`."""
+        """The norms of the gradients that already existed before an iteration's first backward pass under
+        `no_sync()`. If any is nonzero, it is unsafe to skip a backward pass."""
         self._reducer_stats: list[int] = self.ddp.reducer.get_backward_stats()
-        """The reducer's durations. A change proves that it has run, but two runs can take equally long, so
-        they only ever prevent a skip."""
+        """The last result of the DDP reducer's `get_backward_stats()`. A change proves that the reducer has
+        run. No change proves nothing, as two runs can take equally long, so this is only ever used to rule
+        out skipping a backward pass."""
         self._forward_nodes = range(0)
         """The sequence numbers of the autograd nodes that the last forward pass created."""
 
     @property
     def spans_all_ranks(self) -> bool:
-        """Whether every rank takes part in every all-reduce. All ranks of the model agree on this."""
+        """Whether every rank takes part in each of this model's all-reduces.
+
+        It is False with `join()` or a smaller process group, and is equal in all ranks of the model.
+        """
         return not self.ddp._join_config.enable and self.ddp.process_group.size() == dist.get_world_size()
 
     @property
     def warmed_up(self) -> bool:
-        """Whether enough iterations have shown how the script uses the model."""
+        """Whether this rank has watched the model for enough iterations to begin skipping backward passes."""
         return (
             self._scales and self._undisturbed_iterations >= WARM_UP and self.synchronizes in self._observed
         )
 
     def on_forward(self) -> Problem | None:
-        """Note a forward pass with gradients. Returns why an earlier all-reduce went unseen, if one did."""
+        """Note that a forward pass with gradients begins.
+
+        If DDP has all-reduced since the last call without BackupSync's hooks seeing it, return that as a
+        reason against skipping backward passes. Otherwise return None.
+        """
         if not self.pending:
             self.pending = True
             self.synchronizes = False
@@ -142,12 +172,12 @@ class Model:
         return _UNMATCHED
 
     def after_forward(self) -> None:
-        """Note the end of that forward pass."""
+        """Note that the model's forward pass has ended, and whether it ran under `no_sync()`."""
         self.synchronizes |= self.ddp.require_backward_grad_sync
         self._forward_nodes = range(self._forward_nodes.start, torch._C._autograd._get_sequence_nr())
 
     def before_backward(self) -> Problem | None:
-        """Note the state of the gradients. Returns why passes cannot be skipped, if that shows here."""
+        """Record the gradients' state before a backward pass; return any known reason not to skip it."""
         if not self._forward_nodes.stop:  # backward is called inside forward
             self.after_forward()
         self._reducer_stats = self.ddp.reducer.get_backward_stats()
@@ -170,7 +200,10 @@ class Model:
         return problem
 
     def on_gradient_read(self, parameter: Tensor) -> None:
-        """Note that the script has read a gradient between two passes. After a skip it would find zeros."""
+        """Stop skipping backward passes if the script has read `parameter.grad` between micro-batches.
+
+        After a skipped pass, it would find zeros there. Parameters of other models are ignored.
+        """
         if not self._passes or self._observed_problem:
             return
         if any(parameter is candidate for candidate in self.parameters):
@@ -178,20 +211,28 @@ class Model:
             self._observed_problem = _UNMATCHED if reduced else _USES_LOCAL
 
     def is_in(self, graph: Graph) -> bool:
-        """Whether the graph reaches the model. Reentrant checkpointing can hide all its parameters."""
+        """Whether a loss's autograd graph reaches this model.
+
+        It also looks for the nodes of the last forward pass, as reentrant checkpointing can hide all
+        parameters.
+        """
         if not set(self.parameters).isdisjoint(graph.leaves):
             return True
         return any(node._sequence_nr() in self._forward_nodes for node in graph.nodes)
 
     def unobserved(self, graph: Graph) -> list[str]:
-        """Return the names of the graph's custom nodes that no observed pass had."""
+        """Return the names of the graph's custom autograd nodes whose kind `observe` has not seen run.
+
+        They might communicate with other ranks, so a backward pass with them is not skipped yet.
+        """
         observed = self._observed.get(self.synchronizes, set())
         return [name for kind, name in graph.custom.items() if kind not in observed]
 
     def observe(self, graph: Graph, nested: list[Tensor] | None, *, communicated: bool) -> Problem | None:
-        """Learn from a computed pass, and return why no pass can be skipped, if it shows that.
+        """Examine a backward pass that has run in full; return any reason not to skip such passes.
 
-        `nested` are the parameters that backward passes inside it reached; None if there was no such pass.
+        `nested` has the parameters that backward passes nested in it reached; None if there was no such pass.
+        `communicated` says whether it used a collective other than DDP's own.
         """
         is_first_pass = not self._undisturbed_iterations and not any(self._reducer_stats)
         if self.ddp.static_graph and self.synchronizes and is_first_pass:
@@ -213,7 +254,7 @@ class Model:
         return self._observed_problem
 
     def problem(self, graph: Graph) -> Problem | None:
-        """Return why skipping this graph is unsafe, if it is."""
+        """Return why it is unsafe to skip the backward pass of this autograd graph, or None if it is safe."""
         if problem := self._observed_problem or self._setup_problem():
             return problem
         parameters = set(self.parameters)
@@ -274,7 +315,12 @@ class Model:
         return ""
 
     def skip(self, graph: Graph, backward: Callable[[Tensor], None]) -> None:
-        """Run DDP's hooks and all-reduces for this graph, and contribute nothing."""
+        """Skip the backward pass of `graph`.
+
+        DDP's hooks and all-reduces still run, and this rank contributes nothing to them. To trigger them,
+        `backward` is called on a substitute for the loss, which gives the parameters zero or undefined
+        gradients.
+        """
         graph.release()
         is_only_pass = self.synchronizes and not self._passes
         if is_only_pass and (gradients := _gradients(self.parameters)):
@@ -301,7 +347,12 @@ class Model:
             manager.set_to_running_backward()  # else it would record a new CUDA graph for each forward pass
 
     def after_backward(self, iteration: int, *, skipped: bool, has_backups: bool) -> bool:
-        """Count the pass if it reached this model. Returns whether DDP has all-reduced the gradients."""
+        """Count a computed or `skipped` backward pass, if it reached this model.
+
+        Return whether DDP has all-reduced the gradients. If so, the gradient is also rescaled to make up for
+        ranks that have skipped their pass. `iteration` is the job's iteration and `has_backups` whether it
+        has backup workers, as far as this rank knows; the ranks exchange both.
+        """
         previous_versions = self._versions
         self._versions = self._current_versions()
         self.iteration = None
@@ -323,7 +374,11 @@ class Model:
         return reduced
 
     def _has_reduced(self, reached: bool) -> bool:
-        """All ranks must give the same answer, as it decides whether they join our all-reduce."""
+        """Whether DDP has all-reduced the gradients in this backward pass.
+
+        `reached` says whether the pass reached this model. All ranks must give the same answer, as it decides
+        whether they join BackupSync's extra all-reduce.
+        """
         communicated = self._collectives_before is None or count_collectives() != self._collectives_before
         return self.synchronizes and reached and bool(communicated or self.ddp._comm_hooks)
 
@@ -342,10 +397,11 @@ class Model:
         self._computed_passes = 0
 
     def _exchange(self, iteration: int, has_backups: bool) -> None:
-        """Tell the other ranks what this one has skipped, and act on the result without waiting for a GPU.
+        """Tell the other ranks how many backward passes this rank has skipped, and rescale the gradient.
 
-        One all-reduce takes the maximum of a vector. It holds the share of its passes that each rank has
-        skipped, then the number of the iteration, and last whether a rank knows of backup workers.
+        One all-reduce takes the maximum of a vector. It holds the fraction of its passes that each rank has
+        skipped, then the number of the iteration, and last whether a rank knows of backup workers. Rescaling
+        begins only once one does, and does not wait for the GPU.
         """
         group = self.ddp.process_group
         ranks = group.size()
@@ -368,7 +424,11 @@ class Model:
             self._scales = has_backups or self._backups_added()
 
     def _scale(self, ranks: int, computed: Tensor) -> None:
-        """Turn DDP's mean over all `ranks` into the mean over the `computed` ranks' worth of passes."""
+        """Rescale DDP's mean gradient so that the backward passes that ranks have skipped do not dilute it.
+
+        DDP has divided by all `ranks`. The right divisor is `computed`: the sum, over all ranks, of the
+        fraction of its passes that each has not skipped.
+        """
         if computed.is_cpu:
             if computed != ranks and (gradients := _gradients(self.parameters)):
                 torch._foreach_mul_([gradient.detach() for gradient in gradients], ranks / computed.item())
@@ -395,7 +455,10 @@ def _has_sparse_gradients(module: nn.Module) -> bool:
 
 
 def _read_later(flag: Tensor) -> Callable[[], bool]:
-    """Return a function that reads a flag, without waiting for the work that the GPU is given meanwhile."""
+    """Start copying a one-element tensor to the CPU, and return a function that reads it as a bool.
+
+    That function waits only for the copy, and not for work that the GPU was given afterwards.
+    """
     copy = flag.to("cpu", non_blocking=True)
     copied = torch.cuda.current_stream(flag.device).record_event() if flag.is_cuda else None
 

@@ -1,7 +1,8 @@
 """Tells the aggregator how far this rank is, and learns from it whether a pass may be skipped.
 
-The hooks call `before_forward`, `begin_forward`, `end_forward`, `may_skip`, `end_backward` and `end_pass`, in
-this order. On a GPU, a time is only known once the device gets there, so the timer's thread sends the report.
+The hooks call `before_forward`, `begin_forward`, `end_forward`, `request_skip`, `end_backward` and
+`end_pass`, in this order. On a GPU, a time is only known once the device gets there, so the timer's thread
+sends the report.
 """
 
 import math
@@ -28,17 +29,27 @@ from backupsync_worker.telemetry.step_timing import Usage
 from backupsync_worker.training.slowness_injection import pause
 
 _USAGE_SECONDS: Final = 0.2
-"""The least time between two readings of the kernel's counters. Straggler detection only uses their sums."""
+"""The least time between two readings of the kernel's counters of CPU time and throttling. Straggler
+detection only uses their sums."""
 _ITERATIONS_BETWEEN_STALLS: Final = 16
-"""If a loader that prefetches stalls more often than once in this many iterations, it cannot keep up."""
+"""A prefetching data loader counts as able to keep up if its stalls are more than this many iterations apart.
+Only then does skipping a backward pass make up for a stall."""
 _MAX_WAITS: Final = 8
-"""The collectives that are reported one by one between two passes, and in one pass."""
+"""The most waits for collectives that are reported individually for one forward and backward pass, with their
+line in the script. The limit applies separately to the time before the forward pass, and to the forward pass
+itself."""
 _RECOUNT_SECONDS: Final = 2.0
 """The least time between two counts of a model's hooks, which take milliseconds for a large model."""
 
 
 class Reporter:
-    """Numbers and times this rank's passes. `inject` returns the slowness of an iteration."""
+    """Times one rank's forward and backward passes, and reports them to the aggregator.
+
+    It also asks the aggregator whether a backward pass may be skipped. `start.py` creates one per process.
+    The hooks call it on the training thread, and during a backward pass on a GPU also on a thread of torch.
+    Each moment belongs to exactly one phase, such as forward or waiting, so that a rank that waits for others
+    does not look slow. `inject` returns the slowness to simulate in an iteration, if any.
+    """
 
     def __init__(
         self,
@@ -50,61 +61,75 @@ class Reporter:
         self.connection = connection
         self.host = host or HostTimes()
         self.listeners = [on_done]
-        """Called with each report, on a GPU in another thread."""
+        """The callbacks that receive the timing report of each finished pass. On a GPU, they run in the
+        timer's thread."""
 
         # Where the script trains.
         self.thread: int | None = None
-        """The thread of the last forward pass with gradients."""
+        """The native ID of the thread that ran the last forward pass with gradients, which counts as the
+        training thread; None before the first."""
         self.stream: object = None
-        """The CUDA stream of that pass."""
+        """The CUDA stream of the last forward pass with gradients; None on a CPU."""
         self.timer = PhaseTimer(torch.device("cpu"))
         self._device = "cpu"
 
         # How far it is.
         self.index = 0
-        """The index of the current pass within its iteration."""
+        """The index of the current forward and backward pass within its iteration. It exceeds 0 only with
+        gradient accumulation."""
         self.backward_passes = 0
         self._counted_iterations = 0
         self._iteration_offset = 0
-        """The iterations that other ranks have counted, and this one has not."""
+        """How many iterations other ranks have counted but this one has not, as under DDP's `join()`. It is
+        added to this rank's count, so that all report the same numbers."""
         self._in_forward = False
         self._other_seconds: Callable[[], float] | None = None
-        """Gives the time before the first forward pass of this pass; None until that has begun."""
+        """A function that returns the time between the previous backward pass and the start of this forward
+        pass. None until a forward pass has begun."""
 
         # The input of the current pass.
         self._examples = 0
         self._size = 0
         self._batch_size = 0
-        """The size of the current balanced batch; 0 if there is none."""
+        """The size of the current batch from the loader that `balance()` returns; 0 if there is none."""
         self._usual_size = 0
         self._batch_examples = 0
-        """The examples of balanced batches in this pass."""
+        """The number of examples in the current pass that came from the loader that `balance()` returns."""
         self._batch_counted_in: int | None = None
         self.fetched_ahead: list[int] = []
-        """The sizes of balanced batches that the script fetched before the current one, and has not used."""
+        """The sizes of the batches that the script fetched from the loader of `balance()` before the current
+        one, and has not trained on yet."""
 
         # Its waits for other ranks.
         self.has_waited = False
         """Whether any wait for a collective has been timed."""
         self.uses_other_stream = False
-        """Whether the script has started a collective on another CUDA stream in this pass."""
+        """Whether the script has started a collective on another CUDA stream than the one it trains on, in
+        the current forward and backward pass."""
         self._collectives_after_forward: int | None = None
-        """The collectives that had been started when forward ended; None after one that was timed."""
+        """How many collectives the rank had started when the forward pass ended. A higher count at the start
+        of backward reveals one that was not timed, as in compiled code. None once the method `collective` has
+        timed one."""
         self._waited_after_forward = False
         """Whether this pass has had a collective between forward and backward."""
         self._communicates = False
-        """Whether the last pass had one. All ranks leave it together, so lateness only shows before it."""
+        """Whether the previous pass had a collective between forward and backward. All ranks leave such a
+        collective together, which hides who was late. The rank then tells the aggregator its times right
+        after forward, and not only when backward begins."""
         self._wait_counts: Counter[str] = Counter()
         self._waits: list[Wait] = []
-        """Filled and emptied as the device gets there."""
+        """The current pass's waits for collectives, for its report. On a GPU, each is added only once the
+        device has reached it."""
 
         # Its requests to skip.
         self._waited_for_gpu = False
-        """Whether it has waited for its GPU in order to ask, and then had to compute the pass."""
+        """Whether the rank synchronized with its GPU to ask the aggregator if it could skip its latest
+        backward pass, and then had to compute that pass after all."""
         self._last_stall = -_ITERATIONS_BETWEEN_STALLS - 1
-        """The last iteration with late data."""
+        """The last iteration in which the rank's data loader delivered late."""
         self._last_recoverable_stall = -_ITERATIONS_BETWEEN_STALLS - 1
-        """The last iteration with late data that a skip could make up for."""
+        """The last iteration in which the data loader delivered late in a way that skipping a backward pass
+        could make up for: the loader does not prefetch, or it rarely stalls."""
 
         # Injected slowness.
         self._inject = inject
@@ -125,7 +150,11 @@ class Reporter:
         return self._counted_iterations + self._iteration_offset
 
     def is_timed(self) -> bool:
-        """Whether the caller is part of the training step. On a GPU, backward runs in a thread of torch."""
+        """Whether the calling code is part of the training step, so that its time should be measured.
+
+        It must run on the training thread or, as on a GPU, in a thread of the autograd engine during
+        backward.
+        """
         in_backward = self.host.phase == "backward" and is_inside_backward()
         if self.host.phase == "waiting" or not (in_backward or threading.get_native_id() == self.thread):
             return False
@@ -133,7 +162,10 @@ class Reporter:
 
     @contextmanager
     def loading(self) -> Iterator[None]:
-        """Time a call of a data loader. It counts as time between passes, also after the forward pass."""
+        """Time the block as a call of a data loader.
+
+        It never counts as forward or backward time, even if the script loads data after its forward pass.
+        """
         phase = self.host.phase
         interrupts_pass = phase != "other" and self.stream == self._current_stream()
         if interrupts_pass:
@@ -146,7 +178,10 @@ class Reporter:
                 self.switch(phase)
 
     def load_data(self) -> None:
-        """Call where the script loads data, or else before forward. The injected pause comes once."""
+        """Pause for the simulated data delay of `--inject`, at most once per iteration.
+
+        Call it where the script loads data, or else before the forward pass.
+        """
         if self._has_injected:
             return
         step = self._inject(self.iteration)
@@ -156,7 +191,10 @@ class Reporter:
             pause(step.extra_seconds, hog=step.hog)
 
     def collective(self, call: Callable[[], Any]) -> Any:
-        """Start one of the script's collectives or wait for it, and keep a wait out of the rank's times."""
+        """Run `call`, which starts or awaits a collective, and return its result.
+
+        Its time counts as waiting, not computing, unless it runs on another CUDA stream than training does.
+        """
         if self.stream != self._current_stream():  # training waits only when it needs the result
             self.uses_other_stream = True
             return call()
@@ -181,7 +219,11 @@ class Reporter:
         return result
 
     def synchronize(self, call: Callable[[], Any]) -> Any:
-        """Let the host wait for the GPU. An idle training stream then waits for the other's collectives."""
+        """Run `call`, in which the host waits for the GPU, and return its result.
+
+        If the script has started a collective on another CUDA stream, the training stream's idle time counts
+        as waiting for other ranks.
+        """
         if not (self.uses_other_stream and self.is_timed() and self.stream == self._current_stream()):
             return call()
         phase = self.host.phase
@@ -195,7 +237,10 @@ class Reporter:
         return result
 
     def before_forward(self, device: torch.device, buffer: str) -> None:
-        """Call before DDP broadcasts the buffers; `buffer` names one of them if it will."""
+        """Start timing a forward pass on `device`. Call it before DDP broadcasts the model's buffers.
+
+        `buffer` names one of the buffers if DDP will broadcast them, and is empty otherwise.
+        """
         if device.type == "cuda" and self.timer.device.type != "cuda":
             self._device = f"{device} ({torch.cuda.get_device_name(device)})"
             self.timer = PhaseTimer(device)
@@ -214,19 +259,19 @@ class Reporter:
         self.set_after_model(False)
 
     def begin_forward(self, inputs: list[Tensor]) -> None:
-        """Call when the module's own forward pass begins."""
+        """Start timing the model's own forward pass, after DDP's preparations, and count its `inputs`."""
         self.timer.end("waiting")
         self._examples = 0
         self._in_forward = True
         self.add_inputs(inputs)
 
     def add_inputs(self, inputs: list[Tensor]) -> None:
-        """Count the input of a forward pass."""
+        """Add the examples and the elements of these input tensors to the current pass's report."""
         self._examples += next((tensor.size(0) for tensor in inputs if tensor.dim()), 0)
         self._size += sum(tensor.numel() for tensor in inputs)
 
     def note_model(self, model: nn.Module) -> None:
-        """Count the model's hooks and modules, which show whether all ranks do the same work."""
+        """Count the model's hooks and modules, so that the aggregator can tell if a slow rank has more."""
         now = time.monotonic()
         if now - self._model_counted_at >= _RECOUNT_SECONDS:
             self._model_counted_at = now
@@ -234,13 +279,21 @@ class Reporter:
             self._modules = sum(1 for _ in model.modules())
 
     def set_batch_size(self, size: int, usual: int = 0) -> None:
-        """Give the size of a balanced batch, which the model's inputs may not show, or 0 after its end."""
+        """Set the number of examples in this rank's current batch, or 0 once the batch is done.
+
+        It is called if the ranks' batch sizes follow their speeds (`backupsync.ddp.balance`), because the
+        model's inputs may not show the size. `usual` is the size assigned to this rank, which an epoch's last
+        batch may fall short of; 0 between batches.
+        """
         self._batch_size = size
         self._usual_size = usual
         self._batch_counted_in = None
 
     def count_backward(self) -> None:
-        """Call before any backward pass. A balanced batch counts once in each iteration that uses it."""
+        """Count a backward pass, before it runs.
+
+        The examples of a batch from the loader of `balance()` count once in each iteration that uses it.
+        """
         self.backward_passes += 1
         if self._batch_counted_in != self._counted_iterations:
             self._batch_counted_in = self._counted_iterations
@@ -249,11 +302,11 @@ class Reporter:
             self._batch_examples += self.fetched_ahead.pop()
 
     def count_joined_iteration(self) -> None:
-        """Call when the other ranks have trained an iteration, while this one waits in `join()`."""
+        """Count an iteration that the other ranks have trained while this one waits in DDP's `join()`."""
         self._counted_iterations += 1
 
     def switch(self, phase: Literal["other", "forward", "backward", "waiting"]) -> None:
-        """End the current phase, and begin this one."""
+        """Add the elapsed time to the current phase of the training step, and start timing `phase`."""
         if self.host.phase == "other":
             self._end_other()
         elif self.host.phase == "waiting":
@@ -263,11 +316,18 @@ class Reporter:
         self.host.phase = phase
 
     def resume(self) -> None:
-        """Call after a backward pass of a DDP script, which may not have been the one that ends the pass."""
+        """Choose which phase is timed next, after a call of `backward` in a script with a DDP model.
+
+        If that call has not reached the model, the forward phase continues. Otherwise the phase "other"
+        starts, which lasts until the next forward pass.
+        """
         self.host.phase = "other" if self._other_seconds is None else "forward"
 
     def discard_forward(self) -> None:
-        """Count the forward pass so far as time between passes, because no backward pass follows it."""
+        """Stop counting the current forward pass as training, because no backward pass follows it.
+
+        Its examples are forgotten, and its time counts as time between training passes.
+        """
         seconds = self.timer.seconds
 
         def move_forward_to_other() -> None:
@@ -280,7 +340,7 @@ class Reporter:
         self.host.phase = "other"
 
     def end_forward(self) -> None:
-        """Call when the forward pass ends."""
+        """Record the time of the model's forward pass, which has just ended."""
         if not self._in_forward:
             return
         self._collectives_after_forward = count_collectives()
@@ -291,7 +351,11 @@ class Reporter:
         self.set_after_model(True)
 
     def set_after_model(self, has_returned: bool) -> None:
-        """Say whether the model has returned, so that the rest of forward is the loss and the logging."""
+        """Set whether the model's `forward` has returned in the current training pass.
+
+        The time from then until backward, which the script spends on the loss or on logging, counts as
+        forward time and is also reported separately.
+        """
         self.timer.after_model = has_returned
         self.host.after_model = has_returned
 
@@ -318,7 +382,10 @@ class Reporter:
         return permitted
 
     def end_backward(self, *, skipped: bool) -> None:
-        """Call when the gradients are computed, before DDP waits for its all-reduces."""
+        """Record the time of the backward pass, which was computed or `skipped`.
+
+        Call it when the gradients are computed, before DDP waits for its all-reduces.
+        """
         self.host.phase = "waiting"
         if skipped:
             self.timer.end("backward")
@@ -335,7 +402,12 @@ class Reporter:
         iteration: Tensor | None = None,
         ddp: bool = True,
     ) -> None:
-        """Report the pass, and go on to the next. `iteration` is the highest number in any rank."""
+        """Report a finished forward and backward pass to the aggregator, and start counting the next.
+
+        `last` says that it ends its iteration, `skipped` that its backward pass was left out, and `skippable`
+        that it could have been, with the aggregator's permission. `iteration` is the highest iteration number
+        in any rank, if the ranks have exchanged theirs. `ddp` is False if the script has no DDP model.
+        """
         done = Done(
             iteration=self.iteration,
             index=self.index,
@@ -371,7 +443,11 @@ class Reporter:
             self._has_injected = False
 
     def _copy_to_host(self, loss: Tensor | None) -> Tensor | None:
-        """Start to copy a scalar loss. The timer's event tells when a copy from its own device is done."""
+        """Start copying a scalar loss to the CPU without blocking; return None for any other loss.
+
+        A loss on another GPU than the timer's is not copied, as only the timer's event tells when a copy is
+        done.
+        """
         if type(loss) is not Tensor or loss.numel() != 1 or not loss.is_floating_point():
             return None
         if loss.is_cpu or loss.device == self.timer.device:
@@ -387,7 +463,12 @@ class Reporter:
         self.timer.end(phase, then)
 
     def _end_other(self) -> Callable[[], float]:
-        """Our own wait empties the GPU's queue. The idle time that follows says nothing about this rank."""
+        """End the time between backward and the next forward; return a function that gives its duration.
+
+        It counts as waiting if the rank synchronized with its GPU to ask the aggregator for a skip of its
+        latest backward pass, and was refused. The GPU's queue was then empty, so its idle time says nothing
+        about this rank's speed.
+        """
         return self.timer.end("waiting" if self._waited_for_gpu else "other")
 
     def _end_wait(self, place: Literal["other", "buffers", "forward"], name: str) -> None:

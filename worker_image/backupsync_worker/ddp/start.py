@@ -48,13 +48,18 @@ if TYPE_CHECKING:
     from backupsync_worker.ddp.reporter import Reporter
 
 _PLAIN_PASSES: Final = 10
-"""A script may run fewer backward passes before its DDP model without a warning, as to find a batch size."""
+"""After this many backward passes without a DDP model, a script is warned that backup workers have no effect,
+unless the job has none and its ranks communicate in another way. A script may run a few passes before it
+wraps its model, for example to find a batch size."""
 _ONLY_OBSERVE: Final = "; to only find slow and hung ranks, run without backup workers"
 USE_DDP: Final = "wrap the model in DistributedDataParallel, or turn on your framework's DDP strategy"
 
 
 def launcher_rank() -> str | None:
-    """Return the rank that torchrun, Slurm or MPI gave this process; None in a child of multiprocessing."""
+    """Return the rank that torchrun, Slurm or MPI gave this process.
+
+    Return None if none of them started it, or if it is a child process of `multiprocessing`.
+    """
     if multiprocessing.parent_process():
         return None
     # sbatch also sets SLURM_PROCID, for a script that srun has not started.
@@ -67,11 +72,17 @@ def launcher_rank() -> str | None:
 
 
 class Rank:
-    """DDP mode in this process. `on_step_end` is the callback of `StepEnds`, and the others of `Reporter`."""
+    """BackupSync's part of one DDP process: its hooks in torch, its heartbeats and its connection.
+
+    `inject` returns an iteration's simulated slowness, and `on_done` receives the timings of each computed or
+    skipped backward pass. `on_step_end` is called after each training step, with the number of complete
+    iterations.
+    """
 
     current: ClassVar["Rank | None"] = None
     is_passive = False
-    """Whether only `BACKUPSYNC_OBSERVE` has turned it on, so that it must leave training exactly as it is."""
+    """Whether only the variable `BACKUPSYNC_OBSERVE` has turned on BackupSync in this process, so that it
+    must only monitor, and leave training exactly as it is."""
 
     def __init__(
         self,
@@ -86,7 +97,7 @@ class Rank:
     ) -> None:
         Rank.current = self
         self.backups = backups
-        """The value of b when the rank started."""
+        """The job's number of backup workers when the rank started."""
         self.connection = Connection(has_backups=backups > 0)
         self._host = HostTimes()
         self.monitor = RankMonitor(node, self._host, self.connection.warn, self._gpu_phase)
@@ -94,7 +105,7 @@ class Rank:
         self.connection.heartbeat = self._heartbeat
         self.hooks: Hooks | None = None
         self._prints = prints
-        """Whether this rank prints the warnings that have no aggregator to go to."""
+        """Whether this rank is the one that prints the warnings at exit if no aggregator is connected."""
         self._is_restart = is_restart
         self._plain_passes = 0
         self._collectives: int | None = None
@@ -113,21 +124,31 @@ class Rank:
         after_import("torch", install)
 
     def stop_connecting(self) -> None:
-        """Do not connect again, because after a stop the aggregator may expect new ranks."""
+        """Never reconnect to the aggregator, because this rank is being stopped.
+
+        The aggregator may already expect the restarted ranks.
+        """
         self.connection.say_goodbye(finished=False, prints=False)
 
     def activity(self) -> Activity:
-        """Return what this rank is doing."""
+        """Return whether this rank has begun to load data or train, and whether it is idle now."""
         has_trained = self.hooks is not None and (self.hooks.used or self.hooks.reporter.backward_passes > 0)
         return Activity(trains=has_trained or self._host.fetched_at > 0, is_idle=self.monitor.is_idle())
 
     def check_rdma(self, where: str) -> None:
-        """Warn if NCCL cannot use the RDMA devices. Call this before the script, which may fail."""
+        """Warn if NCCL cannot use this machine's RDMA devices; `where` names the worker or node.
+
+        Call this before the user's script runs, because the script may fail.
+        """
         if warning := rdma_warning(where):
             self.connection.warn(warning)
 
     def _check_torch_version(self, _: Done) -> None:
-        """Check after the first pass, because a process that only starts the ranks must not warn too."""
+        """Warn once if the installed version of torch is untested.
+
+        This runs after the first backward pass, because a process that only starts the ranks must not warn
+        too.
+        """
         if not self._has_checked_torch:
             self._has_checked_torch = True
             if warning := untested_torch_warning(sys.modules["torch"].__version__):
@@ -143,7 +164,11 @@ class Rank:
         return self.hooks.reporter.timer.unfinished if self.hooks else ""
 
     def _report_own_standstill(self, position: Position) -> None:
-        """Without an aggregator, each rank prints where it is. A process that only starts ranks does not."""
+        """Print the stack of this rank if it seems to hang, since no aggregator is connected to report that.
+
+        `position` says where the rank is in its code, and for how long it has been there. A process that only
+        starts the ranks prints nothing.
+        """
         place = describe_place(position)
         if position.still_seconds < HANG_SECONDS or place in self._reported_places:
             return
@@ -204,10 +229,11 @@ class Rank:
             self._warn_unused(fact, USE_DDP)
 
     def close(self, *, finished: bool, watches_exit: bool = False) -> None:
-        """Send the last reports. `finished` says that the script has ended without an error.
+        """Send the aggregator this rank's last reports, and close the connection unless `watches_exit`.
 
-        With `watches_exit`, heartbeats go on while Python waits for the script's threads and exit functions,
-        until the caller closes the connection.
+        `finished` says that the script has ended without an error. With `watches_exit`, heartbeats go on
+        while Python waits for the script's threads and exit functions, and the caller must close the
+        connection later.
         """
         if self.hooks is not None:
             if finished:
@@ -225,7 +251,11 @@ class Rank:
 
 @contextmanager
 def in_job(launch: WorkerLaunch, stop: RankStop) -> Iterator[None]:
-    """Run the block as a rank of the job. Raises BackupSyncError."""
+    """Run the block, which runs the user's script, as one rank of a BackupSync DDP job.
+
+    This installs the hooks in torch and connects to the aggregator, and sends the last reports afterwards.
+    `stop` handles requests to stop this rank, and is told of the end of each step. Raises BackupSyncError.
+    """
     spec = BackupSyncJob.model_validate(launch.manifest).spec
     aggregation = spec.aggregation
     must_check_handler = bool(spec.program.saves_on_sigterm)
@@ -292,7 +322,10 @@ def _no_handler(rank: int) -> Remark:
 
 
 def _close_in(pid: int, connection: Connection) -> None:
-    """Its thread would abort the process if it were inside torch while Python shuts down."""
+    """Close the connection to the aggregator at exit, unless this is a forked child of process `pid`.
+
+    The connection's thread would abort the process if it were inside torch while Python shuts down.
+    """
     if os.getpid() == pid:
         connection.close()
 

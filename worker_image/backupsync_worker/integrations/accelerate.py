@@ -17,7 +17,10 @@ from backupsync_worker.integrations.ranks import do_nothing
 
 
 def patch_accelerate(accelerate: ModuleType) -> None:
-    """Patch the package, which has just been imported."""
+    """Patch Accelerate, just after its import, so that only the chief is the main process and saves.
+
+    The chief is the copy of the script that runs the optimizer, while the workers compute the gradients.
+    """
     patch = Patch.ACCELERATE
     state = accelerate.PartialState
     accelerator = accelerate.Accelerator
@@ -50,7 +53,11 @@ def _prepare(prepare: Function, accelerator: Any, *arguments: Any, **keywords: A
 
 
 def _register(register: Function, accelerator: Any, *objects: Any) -> None:
-    """Publish what `load_state` restores into these objects, because only the chief runs it."""
+    """Wrap Accelerate's `register_for_checkpointing`, so that workers get these objects' attributes.
+
+    Only the chief, the copy of the script that runs the optimizer, runs `load_state`. It sends the attributes
+    to the workers, which would otherwise miss what it restores.
+    """
     register(accelerator, *objects)
     own_state().watch(registered=dict(enumerate(accelerator._custom_objects)))
 

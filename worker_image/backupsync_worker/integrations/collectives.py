@@ -13,11 +13,15 @@ from backupsync_worker.chief.start import current_training
 from backupsync_worker.session import log
 
 _TRIGGER: Final = "accelerate_trigger"
-"""The metric with which a worker's forward pass sets the chief's trigger."""
+"""The name of the metric that a worker logs when its forward pass calls `accelerator.set_trigger()`. It makes
+`check_trigger()` return True in the process that runs the script's optimizer."""
 
 
 def route_collectives() -> None:
-    """Patch each library when the script imports it."""
+    """Replace the barriers and broadcasts of Accelerate and Lightning Fabric with BackupSync's.
+
+    Their own would see only a single process. Each library is patched once it is imported.
+    """
     after_import("accelerate.accelerator", _patch_accelerate)
     for name in ("lightning.fabric.fabric", "lightning_fabric.fabric"):
         after_import(name, _patch_fabric)
@@ -56,7 +60,11 @@ def _set_trigger(set_trigger: Function, accelerator: Any) -> None:
 
 
 def _check_trigger(check_trigger: Function, accelerator: Any) -> bool:
-    """Return the chief's answer. Within a step it would come too late, so each process gives its own."""
+    """Wrap `accelerator.check_trigger()` so that every process gets the same answer.
+
+    The answer comes from the chief, the copy of the script that runs the optimizer. Between the micro-batches
+    of one step, each process gives its own answer instead, because the chief's would come too late.
+    """
     is_set = bool(check_trigger(accelerator))
     training = current_training()
     if collectives.CALLS.within_step:

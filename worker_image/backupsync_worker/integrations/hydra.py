@@ -15,13 +15,16 @@ _KEY: Final = "hydra/now"
 
 
 def patch_hydra(utils: ModuleType) -> None:
-    """Patch `hydra.core.utils`, which has just been imported."""
+    """Patch `hydra.core.utils`, just after its import, so that `${now:...}` is the same in all processes."""
     Patch.HYDRA.replace(utils, "datetime", SimpleNamespace(now=_job_time))
 
 
 @cache
 def _job_time() -> datetime:
-    """Return the time at which the job's first chief asked for it."""
+    """Return the time that Hydra's `${now:...}` gives in all processes of the job.
+
+    It is when the script's main process (the chief) first asked for it, even if that has restarted since.
+    """
     time = datetime.now().astimezone().isoformat()
     with suppress(StoreUnavailableError):
         if STORE.writable:

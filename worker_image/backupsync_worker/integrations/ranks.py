@@ -28,11 +28,16 @@ _SCHEDULER: Final = re.compile(r"LR$|WarmRestarts$|[sS]chedule")
 _DATASET: Final = re.compile(r"data\b|set|(\b|_)ds\b")
 
 _fixed_schedulers: WeakKeyDictionary[Any, tuple[str, str]] = WeakKeyDictionary()
-"""The schedulers with a fixed number of steps: the line that prepared each, and the part that is fixed."""
+"""The schedulers prepared by Accelerate whose number of steps does not adapt to the number of processes, so
+that the job can warn once they change the learning rate. Each maps to the script's line that prepared it, and
+to the part that is fixed: "schedule" or "warm-up"."""
 
 
 def patch_framework_ranks() -> None:
-    """Patch each framework when it is imported."""
+    """Make Accelerate, Lightning, Fabric and Transformers show the script its rank in the job.
+
+    Each is patched when it is imported.
+    """
     after_import("accelerate.accelerator", _patch_accelerate)
     after_import("lightning_utilities.core.rank_zero", _patch_rank_zero_only)
     after_import("transformers.training_args", _patch_transformers)
@@ -87,7 +92,10 @@ def _show_ranks(owner: type, rank: str, local_rank: str) -> None:
 
 
 def _show(owner: type, name: str, value: Callable[[], int]) -> None:
-    """Change what the script reads from a property or an attribute, but not what the framework reads."""
+    """Patch the attribute `owner.name`, so that the user's own code reads `value()` from it.
+
+    The framework itself still reads the original value.
+    """
     original = vars(owner).get(name)
 
     def read(instance: Any) -> Any:
@@ -121,7 +129,12 @@ def _one_process(expression: str) -> int:
 
 @cache
 def _scaling_lines(source: Source) -> set[int | None]:
-    """Return the lines where the number of processes matters. In a scheduler's steps, it cancels out."""
+    """Return the numbers of the lines that compute a hyperparameter from the number of processes.
+
+    Examples are a learning rate, or a step count that depends on the batch size. Accelerate and Fabric tell
+    the script that there is only one process, so the job warns at those lines. In a scheduler's steps that
+    number cancels out, so those lines are left out. None stands for an AST node without a line number.
+    """
     lines: set[int | None] = set()
     for name, value in _settings(source):
         divides = _COUNT.search(name) and _has_division(value)
@@ -139,7 +152,10 @@ def _has_division(expression: ast.AST) -> bool:
 
 
 def _settings(source: Source) -> Iterator[tuple[str, ast.AST]]:
-    """Yield the names and values of the file's variables and keyword arguments, and its optimizers' rates."""
+    """Yield the name and the AST value of each assignment and keyword argument in a source file.
+
+    A learning rate that is passed to an optimizer by position is yielded as `lr`.
+    """
     for name, values in source.values.items():
         yield from ((name, value) for value in values if not isinstance(value, ast.FunctionDef))
     for node in source.nodes:
@@ -162,7 +178,10 @@ def _prepare_scheduler(prepare: Function, accelerator: Any, scheduler: Any) -> A
 
 
 def _scheduler_arguments(source: Source) -> Iterator[tuple[bool, bool]]:
-    """Yield for each setting of the file's schedulers whether it is a warm-up, and whether it adapts to N."""
+    """Yield two flags for each argument of the learning rate schedulers that a source file creates.
+
+    The first is whether it sets a warm-up, and the second whether it depends on the number of processes.
+    """
     calls = (node for node in source.nodes if isinstance(node, ast.Call) and _SCHEDULER.search(name_of(node)))
     for call in calls:
         for index, argument in enumerate([*call.args, *call.keywords]):
@@ -183,14 +202,21 @@ def _scheduler_arguments(source: Source) -> Iterator[tuple[bool, bool]]:
 
 
 def _adapts(node: ast.AST) -> bool:
-    """Return whether a value depends on the number of processes."""
+    """Return whether an expression in the script depends on the number of processes.
+
+    The length of a DataLoader does, for example, once Accelerate has prepared it.
+    """
     if isinstance(node, ast.Call) and name_of(node) == "len":  # `prepare` has divided a loader's length
         return not _DATASET.search(ast.unparse(node))
     return name_of(node) in _PROCESSES or name_of(node).endswith("loader")
 
 
 def _step_scheduler(step: Function, prepared: Any, *arguments: Any, **keywords: Any) -> None:
-    """Warn only once the rate changes, because the schedule may be constant, or its warm-up empty."""
+    """Step an Accelerate scheduler, and warn if its schedule takes more steps than under torchrun.
+
+    `prepared` is the AcceleratedScheduler, and `step` its original method. The warning waits until the
+    learning rate changes, because the schedule may be constant, or its warm-up empty.
+    """
     if prepared not in _fixed_schedulers:
         step(prepared, *arguments, **keywords)
         return

@@ -21,11 +21,13 @@ from backupsync_worker.tensors.accumulation import Skip, most_serious
 from backupsync_worker.tensors.flat_model import FlatModel
 
 _BUCKET_ELEMENTS: Final = 1 << 23
-"""Elements per all-reduce, unless a single tensor has more."""
+"""The number of elements at which a bucket of tensors is full, and is all-reduced among a worker's processes.
+No tensor is split, so a bucket can have more."""
 _COLLECTIVE_TIMEOUT: Final = timedelta(days=7)
-"""Hangs are detected by `wire.stallSeconds` instead."""
+"""A timeout for collectives that never expires, because `wire.stallSeconds` detects hangs."""
 _EQUAL_LOSSES: Final = 8
-"""This many consecutive mini-batches with equal losses in all processes are not a coincidence."""
+"""After how many consecutive mini-batches with the same loss in all of a worker's processes it warns that
+they seem to read the same data."""
 _SAME_DATA: Final = (
     reasons.SAME_MINI_BATCHES,
     "all processes of a worker have the same loss, so they seem to read the same data",
@@ -35,10 +37,11 @@ _SAME_DATA: Final = (
 
 
 class AllReducer:
-    """All-reduces tensors with NCCL or Gloo. All processes must construct and call it together.
+    """All-reduces tensors among a worker's processes with NCCL or Gloo.
 
-    It does not use torch's default process group: libraries that find one start their own collectives, which
-    hang when a ticket is abandoned or only one process evaluates.
+    All processes must construct and call it together. It does not use torch's default process group:
+    libraries that find one start their own collectives, which hang when a late gradient is abandoned or only
+    one process evaluates.
     """
 
     def __init__(self, group: WorkerGroup, device: torch.device) -> None:
@@ -63,7 +66,10 @@ class AllReducer:
 
     @torch.no_grad()
     def gradients(self, parameters: Sequence[nn.Parameter], factor: float) -> None:
-        """Sum the gradients over all processes, each scaled by its `factor`. Raises ProgramError."""
+        """Replace each parameter's `grad` by its sum over the worker's processes.
+
+        Each process first multiplies its own by the `factor` that it passes. Raises ProgramError.
+        """
         for bucket in _buckets(parameters):
             members = parameters[bucket]
             flat = torch.cat([self._gradient(parameter) for parameter in members])
@@ -74,7 +80,11 @@ class AllReducer:
 
     @torch.no_grad()
     def means(self, tensors: Sequence[Tensor], before: Sequence[Tensor | None], weight: int) -> list[Tensor]:
-        """Return weighted means. An element counts only where it is finite and differs from `before`."""
+        """Average `tensors` over the worker's processes, with `weight` for this one, and return the means.
+
+        An element counts only where it is finite, and differs from its earlier value in `before` if that is
+        given.
+        """
         means = []
         for bucket in _buckets(tensors):
             members = tensors[bucket]
@@ -131,14 +141,16 @@ class PartialLoss(NamedTuple):
     loss: float
     examples: int
     weight: float | None
-    """The number of items that the loss averages over; None if it is a share of the mean over examples."""
+    """The number of items, such as tokens, that `loss` averages over. None if the program passes no weights;
+    `loss` is then already scaled by its fraction of the mini-batch's examples."""
     left_out: int = 0
-    """Those of the examples that are not part of the mean."""
+    """How many of the examples are not part of the mean loss, because their micro-batch was skipped, as for a
+    loss that is not finite."""
     why_left_out: Skip | None = None
 
 
 class GradientCombiner:
-    """Combines the processes' gradients and buffers by the rules that the aggregator applies to workers.
+    """Combines the gradients and buffers of one worker's processes, as the aggregator does those of workers.
 
     All processes must construct and call it together. Methods raise Abandon and ProgramError.
     """
@@ -146,7 +158,10 @@ class GradientCombiner:
     def __init__(
         self, group: WorkerGroup, flat: FlatModel, notice: Notice, length: Callable[[], int | None]
     ) -> None:
-        """`length` returns the number of mini-batches in this process's dataset, if it is known."""
+        """Check that all of the worker's processes have the same model, and prepare to all-reduce among them.
+
+        `length` returns how many mini-batches this process's dataset has, or None.
+        """
         self.group = group
         self._flat = flat
         self._notice = notice
@@ -160,9 +175,10 @@ class GradientCombiner:
         self._equal_losses = 0
 
     def mini_batch(self, own: PartialLoss, *, handed_out: bool) -> PartialLoss:
-        """Give each process the full mini-batch's gradient, and return the loss of all processes.
+        """All-reduce a mini-batch's gradient among the worker's processes, and return their combined loss.
 
-        `handed_out` means that the data came from the job, and not from the program's own loader.
+        `own` is the loss on this process's part of it. `handed_out` means that BackupSync loaded the data. If
+        the program's own loader did, repeatedly equal losses in all processes cause a warning.
         """
         gathered = self.group.all_gather("mini-batch", (own, self._length()))
         parts, lengths_or_none = zip(*gathered, strict=True)
@@ -207,7 +223,10 @@ class GradientCombiner:
         )
 
     def gradients(self, factor: float) -> None:
-        """Sum the gradients, scaling this process's by `factor`. Unused parameters keep `grad` None."""
+        """Sum the gradients over the worker's processes, after scaling this process's by `factor`.
+
+        A parameter that no process has used keeps `grad` None.
+        """
         parameters = self._flat.trainable
         by_process = self.group.all_gather("sum", [parameter.grad is not None for parameter in parameters])
         used = [
@@ -219,7 +238,11 @@ class GradientCombiner:
 
     @torch.no_grad()
     def written(self, examples: int, log: ProcessLog) -> list[ProcessLog]:
-        """Average the tensors that forward passes wrote, weighted by `examples`; return every `log`."""
+        """Average, over the worker's processes, the buffers and parameters that the forward pass has changed.
+
+        Each process is weighted by its `examples`. `log` has the metrics that this process has logged, and
+        the result is the `log` of every process.
+        """
         self._agree_on_roles()
         flat = self._flat
         floating = {s.entry.name: s for s in flat.schema.buffer_section if s.entry.dtype in FLOATING}
@@ -235,7 +258,10 @@ class GradientCombiner:
         return [process_log for _, process_log in gathered]
 
     def _agree_on_roles(self) -> None:
-        """Adopt the tensor roles from any process that has unfrozen or written a tensor."""
+        """Make all of the worker's processes agree on which tensors are trained, frozen or buffers.
+
+        They can differ once one of them has unfrozen a parameter, or changed a tensor in its forward pass.
+        """
         flat = self._flat
         if len(set(self.group.all_gather("roles", flat.schema.hash))) == 1:
             return

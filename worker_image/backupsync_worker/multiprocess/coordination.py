@@ -27,7 +27,8 @@ from backupsync_worker.tensors.accumulation import Abandon
 T = TypeVar("T")
 SyncPoint = Literal["reading", "idle", "attach", "micro-batch", "mini-batch", "roles", "sum", "buffers"]
 _GRACE_SECONDS: Final = 5.0
-"""How long `delay_connection_errors` holds an error back."""
+"""How long a process waits before it raises an error from its connection to another process of the worker, so
+that the other's own failure is reported first."""
 
 
 class MemoryFile:
@@ -39,7 +40,7 @@ class MemoryFile:
         self._mapped = memoryview(bytearray())
 
     def put(self, chunks: Sequence[Buffer]) -> None:
-        """Write `chunks` consecutively from the start of the file."""
+        """Write `chunks` consecutively from the start of this in-memory file, which grows if necessary."""
         size = sum(map(len, chunks))
         if size > len(self._mapped):
             os.ftruncate(self.descriptor, size)
@@ -61,7 +62,10 @@ class MemoryFile:
 
 
 class GroupMemory:
-    """Shared memory for the leader's parameters and for the torch.distributed rendezvous store."""
+    """The memory that the processes of a multi-process worker share.
+
+    It holds the parameters that process 0 has received, and the torch.distributed rendezvous store.
+    """
 
     def __init__(self) -> None:
         self.moving = MemoryFile()
@@ -71,7 +75,10 @@ class GroupMemory:
 
 @dataclass
 class FollowerMessage:
-    """A follower's synchronization point, and its messages for the aggregator since the previous one."""
+    """What one of a worker's other processes sends to process 0 when it reaches a synchronization point.
+
+    It has the point, a value to gather, and anything that was queued for the aggregator since the last one.
+    """
 
     point: SyncPoint = "idle"
     value: Any = None
@@ -82,14 +89,15 @@ class FollowerMessage:
 
 
 class PublishedParameters(NamedTuple):
-    """Announces new parameters in shared memory."""
+    """Tells a worker's follower processes that the leader has put new parameters into shared memory."""
 
     entries: tuple[TensorEntry, ...] | None
-    """Their layout, or None if the layout and the frozen parameters are unchanged."""
+    """The layout of the parameters that a worker's process 0 has put into shared memory for its other
+    processes. None if the layout and the frozen parameters are the same as last time."""
 
 
 class Instruction(NamedTuple):
-    """The leader's instruction to idle followers: a ticket or an exit code."""
+    """What a worker's process 0 tells its idle other processes to do: compute a mini-batch, or exit."""
 
     what: Assign | Exit
     parameters: PublishedParameters | None
@@ -97,37 +105,46 @@ class Instruction(NamedTuple):
 
 
 class WorkerGroup(ABC):
-    """One process's view of all processes of the worker."""
+    """The interface through which a process of a multi-process worker synchronizes with the others."""
 
     def __init__(self, local_rank: LocalRank, memory: GroupMemory) -> None:
         self.local_rank = local_rank
         self.memory = memory
         self.returned: Abandoned | Exhausted | None = None
-        """The message with which a follower returned the current ticket. Set only in the leader."""
+        """The message with which a follower process has told the leader (process 0) that the current
+        mini-batch is unreadable or past the end of the data; otherwise None. Set only in the leader."""
 
     @abstractmethod
     def all_gather(self, point: SyncPoint, value: T) -> list[T]:
-        """Return every process's value at `point`, in order. Raises Abandon if one abandoned the ticket."""
+        """Synchronize the worker's processes at `point`, and return each one's `value`, in process order.
+
+        Raises Abandon if one of them has given up the current gradient.
+        """
 
 
 class Leader(WorkerGroup):
-    """Process 0, which coordinates the others."""
+    """Process 0 of a multi-process worker, which talks to the aggregator and coordinates the others."""
 
     def __init__(self, local_rank: LocalRank, memory: GroupMemory, pipes: dict[int, Connection]) -> None:
         super().__init__(local_rank, memory)
         self._pipes = pipes
         self._unanswered: dict[int, FollowerMessage] = {}
         self.awaited: int | None = None
-        """The process that the leader is waiting for."""
+        """The index of the worker's process whose message process 0 is waiting for; None while it waits for
+        none."""
         self.ended: Exit | None = None
-        """The exit code that the followers were given."""
+        """The exit code with which the leader has told the follower processes to end; None until then."""
         self.notice: Notice = lambda *_: None
         self.finish: Callable[[str], None] = lambda _: None
         self.reading: Callable[[], None] = lambda: None
         self.compare_data: Callable[[int, DataFingerprint], None] = lambda *_: None
 
     def all_gather(self, point: SyncPoint, value: T) -> list[T]:
-        """Collect all values and send them to everyone. Raises ProgramError if the processes diverge."""
+        """Collect the `value` of each of the worker's processes, send the list to all, and return it.
+
+        Raises Abandon if one has given up the current gradient, and ProgramError if one is at another
+        `point`.
+        """
         messages = [self._receive(number) for number in self._pipes]
         for message in messages:
             if message.point == "idle":
@@ -145,14 +162,14 @@ class Leader(WorkerGroup):
         return values
 
     def wait_until_idle(self) -> None:
-        """Cancel the followers' current work and wait until they are idle."""
+        """Cancel the current work of the worker's other processes, and wait until they are idle."""
         for number in self._pipes:
             while self._receive(number).point != "idle":
                 self._reply(number, None)
         self.returned = None
 
     def broadcast(self, instruction: Instruction) -> None:
-        """Send the next instruction to the idle followers."""
+        """Tell the worker's other processes, which are idle, to compute a mini-batch or to exit."""
         if isinstance(instruction.what, Exit):
             self.ended = instruction.what
         for number in self._pipes:
@@ -183,16 +200,21 @@ class Leader(WorkerGroup):
 
 
 class Follower(WorkerGroup):
-    """Any process other than process 0."""
+    """Any process of a multi-process worker other than process 0, which coordinates them."""
 
     def __init__(self, local_rank: LocalRank, memory: GroupMemory, pipe: Connection) -> None:
         super().__init__(local_rank, memory)
         self._pipe = pipe
         self.message = FollowerMessage()
-        """The next message to the leader."""
+        """The next message to the leader (process 0), in which warnings and other reports are collected until
+        it is sent."""
 
     def all_gather(self, point: SyncPoint, value: T) -> list[T]:
-        """Send the value and wait for the leader's reply."""
+        """Send `value` to the worker's process 0, and return the values of all its processes, in order.
+
+        `point` names the synchronization point that all must have reached. Raises Abandon if the current
+        gradient was given up.
+        """
         self.send(point, value)
         values: list[T] | None = self._pipe.recv()
         if values is None:
@@ -200,13 +222,17 @@ class Follower(WorkerGroup):
         return values
 
     def idle(self) -> Instruction:
-        """Wait for the leader's next instruction."""
+        """Tell the worker's process 0 that this process is idle, and wait for its next instruction."""
         self.send("idle")
         instruction: Instruction = self._pipe.recv()
         return instruction
 
     def send(self, point: SyncPoint, value: object = None) -> None:
-        """Send the next message. The leader replies to all except "reading"."""
+        """Tell the worker's process 0 that this one has reached the synchronization point `point`.
+
+        The message carries `value` and any queued warnings. Process 0 replies at every point except
+        "reading", which only reports that this process is reading data.
+        """
         message = self.message
         self.message = FollowerMessage()
         message.point = point
@@ -215,7 +241,10 @@ class Follower(WorkerGroup):
 
 
 def mismatch_error(local_rank: LocalRank, fact: str, remedy: str) -> ProgramError:
-    """Build the error for a program whose processes behave inconsistently."""
+    """Build the error for a program that behaves differently in the processes of one worker.
+
+    `fact` completes the sentence "the processes of a worker ...", and `remedy` is the suggested fix.
+    """
     return ProgramError(
         f"spec.worker.processes = {local_rank.processes}: the processes of a worker {fact}; {remedy}, or set "
         "processes to 1"
@@ -224,7 +253,7 @@ def mismatch_error(local_rank: LocalRank, fact: str, remedy: str) -> ProgramErro
 
 @contextmanager
 def delay_connection_errors() -> Iterator[None]:
-    """Delay a connection error, so that the peer process's own failure is reported first."""
+    """Delay a connection error in the block by a few seconds, so that the peer's own failure comes first."""
     try:
         yield
     except (EOFError, OSError, RuntimeError):

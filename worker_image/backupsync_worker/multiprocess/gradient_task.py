@@ -19,16 +19,24 @@ from backupsync_worker.training.loss_weights import WeightedMean
 
 
 class MultiProcessAccumulation(Accumulation):
-    """Accumulates a gradient locally until it is all-reduced; the leader then sends it."""
+    """Accumulates a gradient in one of a worker's several processes, until they all-reduce it.
+
+    The worker's first process, the leader, then sends the result.
+    """
 
     def __init__(self, combiner: GradientCombiner, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, local=True, stream=combiner.group.local_rank.stream, **keywords)
         self._combiner = combiner
         self.own_examples = 0
-        """This process's examples in the entire ticket."""
+        """The examples that this process has contributed to the gradient, over all local steps and without
+        skipped ones."""
 
     def all_reduce(self, weight: float | None, *, handed_out: bool) -> float | None:
-        """All-reduce the mini-batch's gradient. Takes this process's weight and returns the total."""
+        """All-reduce the mini-batch's gradient, and return the sum of all processes' loss weights.
+
+        `weight` is this process's, such as its token count. It and the result are None if the program passes
+        no weights. `handed_out` means that BackupSync loaded the data, and not the program's own loader.
+        """
         self._check()
         loss = 0.0 if self._loss is None else float(self._loss)
         own = PartialLoss(loss, self._examples - self._stepped, weight, self._left_out, self.why_left_out)
@@ -41,16 +49,26 @@ class MultiProcessAccumulation(Accumulation):
         return combined.weight
 
     def renormalize(self, remaining: int) -> float:  # noqa: ARG002
-        """Leave that to `all_reduce`, which knows what all processes have left out."""
+        """Return the factor 1, and do not rescale the gradient to make up for skipped micro-batches.
+
+        `all_reduce` later corrects for the skipped examples of all the worker's processes.
+        """
         return 1.0
 
     def finish_steps(self) -> ComputedGradient:
-        """Send the mean parameter difference. The steps were equal, but a program may write parameters."""
+        """After the local steps, average the processes' parameter differences, and send the result.
+
+        All processes took the same steps, but the program may have written to their parameters differently.
+        """
         self._combiner.gradients(self.own_examples / self._examples)
         return self.finish()
 
     def finish(self) -> ComputedGradient:
-        """Send the gradient from the leader. Followers only check their model for changes."""
+        """Send the all-reduced gradient if this is the worker's first process, and return its summary.
+
+        The other processes only check their model for changes, and return a summary with a norm and loss of
+        0.
+        """
         if not self._combiner.group.local_rank.process:
             self._flat.gradient.begin(self._deliver)
             return super().finish()
@@ -61,7 +79,7 @@ class MultiProcessAccumulation(Accumulation):
 
 
 class MultiProcessTask(GradientTask):
-    """The gradient task of one process in a multi-process worker."""
+    """Computes one process's portion of a gradient, in a worker with several processes, as for its GPUs."""
 
     def __init__(self, combiner: GradientCombiner, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
@@ -128,13 +146,21 @@ class MultiProcessTask(GradientTask):
 
 
 class MultiProcessLocalStepsTask(MultiProcessTask, LocalStepsTask):
-    """A multi-process task with local steps: every process takes the same step with the summed gradient."""
+    """Takes the local optimizer steps between two synchronizations, in a worker with several processes.
+
+    Every process takes the same steps, with the gradient summed over all of them.
+    """
 
 
 def task_factory(
     combiner: GradientCombiner, steps: int, optimizer_state: KeptState | None
 ) -> Callable[..., GradientTask]:
-    """Return the task factory for tickets with this many local `steps`."""
+    """Return a constructor for the tasks that compute this process's portion of each gradient.
+
+    `combiner` all-reduces among the worker's processes. Each task takes `steps` local optimizer steps, but
+    with `steps` = 1 it computes an ordinary gradient and takes none. `optimizer_state` carries the local
+    optimizer's state from one task to the next; None if that is not kept.
+    """
     if steps == 1:
         return partial(MultiProcessTask, combiner)
     return partial(MultiProcessLocalStepsTask, combiner, optimizer_state=optimizer_state)

@@ -26,31 +26,41 @@ from backupsync_worker.runtime.local_rank import LocalRank
 
 _PR_SET_PDEATHSIG: Final = 1
 _DUMP_STACK: Final = signal.SIGRTMAX - 1
-"""Makes a process dump its stack, even while a library holds its GIL."""
+"""The signal that makes one of a worker's forked processes dump its stack, even while a library holds its
+GIL."""
 _ANSWER_SECONDS: Final = 0.2
-"""How long the leader waits for that stack."""
+"""How long a worker's process 0 waits for another of its processes to dump its stack, after signalling it
+to."""
 
 _log = logging.getLogger(__name__)
 
 
 class ProcessSupervisor:
-    """Starts and supervises the follower processes. It has none in a follower or a single-process worker."""
+    """Forks and supervises a worker's processes other than process 0, which are called followers.
+
+    In a follower or a single-process worker, it has nothing to supervise.
+    """
 
     def __init__(self) -> None:
         self.group: WorkerGroup | None = None
         self._running: dict[int, int] = {}
-        """The pid of each follower, by process number."""
+        """The pid of each running process that this worker has forked, by its number within the worker."""
         self._message_files: dict[int, MemoryFile] = {}
         self._watchers: list[threading.Thread] = []
         self._ending = threading.Lock()
-        """Acquired, and never released, by the thread that exits the worker."""
+        """The lock under which a thread handles the exit of one of the worker's forked processes, or stops
+        them all. A thread that exits the whole worker never releases it."""
         self._stopping = False
         self._exit_timeout_seconds = 0.0
         self._failure: tuple[int, str] | None = None
-        """The exit code and message of the first process that failed after its loop."""
+        """The exit code and message of the first of the worker's forked processes that failed after training
+        had succeeded; None if none has."""
 
     def start(self, count: int, timeout: float) -> LocalRank:
-        """Fork, and return in each of `count` processes. A killed process gets `timeout` seconds to exit."""
+        """Fork this worker into `count` processes, and return in each of them with its local rank.
+
+        When the worker ends, process 0 kills the others, and waits up to `timeout` seconds for them to exit.
+        """
         memory = GroupMemory()
         parent = os.getpid()
         pipes = {}
@@ -77,7 +87,11 @@ class ProcessSupervisor:
         return self.group.local_rank
 
     def end(self, code: int) -> int:
-        """Stop the followers as the leader exits with `code`, and return the worker's exit code."""
+        """Stop a worker's other processes as its process 0 exits with `code`; return the worker's exit code.
+
+        After successful training, it first waits for them to end, and returns the code of one that has
+        failed.
+        """
         if not isinstance(self.group, Leader):
             return code
         if self.group.ended == Exit.SUCCESS:  # scripts continue after the loop while the job waits
@@ -131,7 +145,7 @@ class ProcessSupervisor:
         return "" if number is None else self._stack_of(number)
 
     def _stack_of(self, number: int) -> str:
-        """Request a process's stack and return it formatted."""
+        """Signal this worker's process `number` to dump its stack, and return that for a hang's report."""
         before = len(self._message_files[number].text())
         with suppress(KeyError, ProcessLookupError):
             os.kill(self._running[number], _DUMP_STACK)
@@ -142,7 +156,10 @@ class ProcessSupervisor:
 
 
 def _set_up_follower(parent: int, message: MemoryFile) -> None:
-    """Arrange to die with the leader, and to write the termination message to `message`."""
+    """Set up a process that a worker has forked, so that it dies with its `parent`.
+
+    Its termination message and its stack dumps go to the file `message`.
+    """
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(Exit.CRASHED)

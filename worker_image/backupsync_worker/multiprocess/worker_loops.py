@@ -25,35 +25,44 @@ from backupsync_worker.training.worker_loop import LeftEarly, WorkerLoop
 
 
 class FollowerMembership(Membership):
-    """A follower's membership. It never connects, and sends its messages to the leader instead."""
+    """Stands in for the aggregator connection in a worker's processes other than the leader, process 0.
+
+    It never connects, and passes its messages to the leader instead.
+    """
 
     def __init__(self, group: Follower, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._group = group
 
     def join(self, model: ModelInfo) -> None:
-        """Stop detecting hangs in this process; the leader does that from now on."""
+        """Record the model without connecting, since only the worker's process 0 talks to the aggregator.
+
+        This also ends hang detection in this process; process 0 does that from now on.
+        """
         model.frozen = b""
         self._model = model
 
     def notice(self, reason: reasons.Reason, fact: str, remedy: str) -> None:
-        """Queue a warning for the leader to report."""
+        """Queue a warning for the worker's process 0, which reports it to the aggregator."""
         self._group.message.notices.append((reason, fact, remedy))
 
     def send(self, message: FromWorker, payload: Buffer | None = None) -> None:  # noqa: ARG002
-        """Forward the reason for returning a ticket. The leader learns everything else from all-gathers."""
+        """Queue a message that tells the aggregator that a mini-batch gets no gradient; drop any other.
+
+        The worker's process 0 sends it. That process learns everything else from all-gathers.
+        """
         if isinstance(message, Abandoned | Exhausted):
             self._group.message.returned = message
 
     def check_stop(self) -> None:
-        """Do nothing: the leader decides when the worker stops."""
+        """Do nothing: only the worker's process 0 checks whether the worker has been told to stop."""
 
     def poll(self) -> None:
-        """Do nothing: a follower receives only replies."""
+        """Do nothing: a follower process gets no messages, except the leader's replies to its own."""
 
 
 class FollowerLoop(WorkerLoop):
-    """The loop of a follower process, which computes its share of the leader's tickets."""
+    """The loop of a worker's process other than process 0, which computes its part of each mini-batch."""
 
     def __init__(self, group: Follower, notice: Notice, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -62,16 +71,17 @@ class FollowerLoop(WorkerLoop):
         combiner = GradientCombiner(group, self._flat, notice, lambda: self.batches_per_epoch)
         self._create_task = task_factory(combiner, self._steps, self._optimizer_state)
         self._schema = self._flat.schema
-        """The layout of the parameters in shared memory."""
+        """The names, shapes and order of the parameters that the worker's process 0 shares with this process,
+        in shared memory."""
 
     def finish(self, why: str) -> None:
-        """Ask the leader to end the job."""
+        """Request the end of the job's training for the reason `why`, through the worker's process 0."""
         if not self.finishing:
             self._group.message.finish = why
         super().finish(why)
 
     def next(self) -> GradientTask | None:
-        """Wait for the leader's next ticket. Returns None when the worker is done."""
+        """Wait for the next mini-batch from process 0, and return its task; None when the worker is done."""
         while self.exit_code is None:
             instruction = self._group.idle()
             if instruction.parameters is not None:
@@ -107,7 +117,7 @@ class FollowerLoop(WorkerLoop):
 
 
 class LeaderLoop(WorkerLoop):
-    """The loop of process 0, which also forwards tickets, parameters and the exit code to the followers."""
+    """The loop of a worker's process 0, which passes work, parameters and the exit code to the others."""
 
     def __init__(self, group: Leader, notice: Notice, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -122,11 +132,16 @@ class LeaderLoop(WorkerLoop):
         combiner = GradientCombiner(group, self._flat, notice, lambda: self.batches_per_epoch)
         self._create_task = task_factory(combiner, self._steps, self._optimizer_state)
         self._published: tuple[int, bytes] | None = None
-        """The connection and layout whose frozen parameters the followers have."""
+        """The number of the connection to the aggregator, and the hash of the model's tensor layout, when the
+        frozen parameters were last copied to the worker's other processes. They are copied again when either
+        changes."""
         self._result: PublishedParameters | None = None
 
     def next(self) -> GradientTask | None:
-        """Wait for the next ticket. When the worker is done, tell the followers to exit."""
+        """Wait for the next mini-batch, and return its task.
+
+        When the worker is done, it tells the worker's other processes to exit, and returns None.
+        """
         if self._group.ended is not None:
             return None
         self._group.wait_until_idle()
@@ -153,7 +168,10 @@ class LeaderLoop(WorkerLoop):
         self._compare_data(0, message)
 
     def _compare_data(self, process: int, message: DataFingerprint) -> None:
-        """Compare the processes of this worker, each of which reads its own copy of the data."""
+        """Compare a hash of one process's data with those of the worker's other processes.
+
+        Each process reads its own copy of the data. Each kind of mismatch is reported once, as a warning.
+        """
         remark = self._data_comparison.add(f"process {process} of worker {self._launch.rank}", message)
         if remark is not None and remark.reason not in self._data_warnings:
             self._data_warnings.add(remark.reason)
@@ -166,7 +184,11 @@ class LeaderLoop(WorkerLoop):
         return loaded
 
     def _publish(self, iteration: int) -> PublishedParameters:
-        """Copy the loaded parameters to shared memory. The followers must be idle."""
+        """Copy the parameters of `iteration` to shared memory, for the worker's other processes.
+
+        Those processes must be idle meanwhile. Return the message that tells them to load the parameters. It
+        includes the tensor layout if the frozen parameters were copied too.
+        """
         inbox = self._member.inbox
         memory = self._group.memory
         schema = self._flat.schema
@@ -180,7 +202,11 @@ class LeaderLoop(WorkerLoop):
 
 
 def create_worker_loop(group: WorkerGroup | None, notice: Notice, *arguments: Any) -> WorkerLoop:
-    """Create the loop for this process: a leader's, a follower's or a single-process worker's."""
+    """Create this process's training loop, according to its role within its worker.
+
+    That is the leader (process 0), a follower (any other), or the worker's only process if `group` is None.
+    `notice` is the callback that reports a warning, and `arguments` are passed on to `WorkerLoop`.
+    """
     if isinstance(group, Leader):
         return LeaderLoop(group, notice, *arguments)
     if isinstance(group, Follower):

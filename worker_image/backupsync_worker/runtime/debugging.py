@@ -19,32 +19,46 @@ _log = logging.getLogger(__name__)
 
 
 class BreakpointInLoader(BaseException):  # a dataset's `except Exception` must not swallow it
-    """A loader process has reached a breakpoint, and passes this message to its worker."""
+    """Raised at a breakpoint in a DataLoader process, so that its worker learns of it and can exit."""
 
 
 class Debugging:
-    """Whether this worker is being debugged, or else ends its job at a breakpoint."""
+    """Decides what errors and breakpoints in the program do, with and without `backupsync run --debug`.
+
+    With it, every error is raised for the debugger. Without it, a breakpoint ends the job.
+    """
 
     def __init__(self) -> None:
         self.active = False
         self.between_steps: Callable[[], None] = lambda: None
-        """Shows a debug run's progress. Another thread would write into the debugger's prompt."""
+        """A callback that the training thread runs between steps, to show the progress of `backupsync run
+        --debug`. Another thread would write into the debugger's prompt."""
         self.refusing_pid: int | None = None
 
     def refuse_breakpoints(self) -> None:
-        """End the job at a breakpoint in this process or its children, unless the user has a debugger."""
+        """Make a breakpoint in this process or its children end the job.
+
+        This does nothing under `backupsync run --debug`, or if `PYTHONBREAKPOINT` is set.
+        """
         if not self.active and not os.environ.get(_HOOK_VARIABLE):
             os.environ[_HOOK_VARIABLE] = f"{__name__}.{refuse_breakpoint.__name__}"
             self.refusing_pid = os.getpid()
 
     def before_tolerating(self, error: Exception) -> None:
-        """Return only if training may continue after this error of the program."""
+        """Raise `error` for the debugger under `backupsync run --debug`, before the worker would ignore it.
+
+        Call this before carrying on despite an error in the user's program. Without `--debug` it returns,
+        unless the error comes from a breakpoint, which ends the process.
+        """
         if self.active:
             raise error
         self.exit_if_breakpoint(error)
 
     def exit_if_breakpoint(self, error: BaseException) -> None:
-        """Exit if `error` comes from a child's breakpoint, or from a `pdb.set_trace()` without input."""
+        """In a job without a debugger, exit the worker if `error` shows that the program hit a breakpoint.
+
+        That is a breakpoint in a child, such as a loader process, or a `pdb.set_trace()` that got no input.
+        """
         if self.refusing_pid is None or not isinstance(error, BreakpointInLoader | bdb.BdbQuit):
             return
         if NO_DEBUGGER in str(error):
@@ -56,7 +70,10 @@ DEBUGGING: Final = Debugging()
 
 
 def refuse_breakpoint(*_arguments: object, **_keywords: object) -> NoReturn:
-    """The function that `breakpoint()` calls in a job without a debugger."""
+    """Exit the worker with an error; `breakpoint()` calls this in a job without a debugger.
+
+    In a child process, it raises BreakpointInLoader or BdbQuit instead, so that the worker can exit.
+    """
     caller = traceback.extract_stack(limit=2)[0]
     message = _refusal(f"{caller.filename}, line {caller.lineno}: the program has called breakpoint()")
     if os.getpid() == DEBUGGING.refusing_pid:

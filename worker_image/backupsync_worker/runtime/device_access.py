@@ -17,7 +17,9 @@ class DeviceProblem(NamedTuple):
 
 
 def find_access_problem(files: Iterable[Path]) -> DeviceProblem | None:
-    """Return the first of the files that this process may not read and write, and the groups that it lacks.
+    """Explain why this process may not read and write these device files; None if it may.
+
+    The result names the first such file, and the groups that the process lacks.
 
     A container gets a device with the group ID and the mode that it has on the node.
     """

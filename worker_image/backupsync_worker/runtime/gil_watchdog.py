@@ -18,24 +18,33 @@ from typing import Final
 
 _HELD_SECONDS: Final = 10.0
 _CHECKS: Final = 10
-"""Checks within that time. A pause of both processes counts as one check, however long it is."""
+"""How many checks in a row the watchdog must get no sign of life before it dumps the worker's stacks. They
+are spread over at least `_HELD_SECONDS`. A pause of both processes counts as one check, however long it
+is."""
 _DUMP_STACKS: Final = signal.SIGRTMAX - 2
 
 
 class Watchdog:
-    """The worker's handle on the watchdog process."""
+    """The worker's handle on a helper process that dumps its stacks if the GIL is held for too long."""
 
     def __init__(self) -> None:
         self._installed = False
         self._watching: tuple[subprocess.Popen[bytes], socket.socket] | None = None
 
     def install(self) -> None:
-        """Enable the watchdog. Without this call, starting it does nothing."""
+        """Register the signal handler that dumps the worker's stacks when the GIL is held for too long.
+
+        Without this call, `begin` starts no watchdog process.
+        """
         self._installed = True
         faulthandler.register(_DUMP_STACKS, 2)
 
     def begin(self, thread: int | None, interval: float) -> None:
-        """Watch the thread with this native id, which must call `reset` every `interval` seconds."""
+        """Start the helper process that dumps the worker's stacks if the GIL is held for too long.
+
+        `thread` is the native id of the thread that must call `reset` every `interval` seconds. This does
+        nothing unless the watchdog was installed.
+        """
         if not self._installed:
             return
         worker_end, watchdog_end = socket.socketpair()
@@ -47,14 +56,14 @@ class Watchdog:
             self._watching = process, worker_end
 
     def reset(self) -> None:
-        """Signal that the GIL is not blocked."""
+        """Send the watchdog process a sign of life, which shows that no thread is hogging the GIL."""
         if self._watching is not None:
             _, connection = self._watching
             with suppress(OSError):
                 connection.send(b".", socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 
     def end(self) -> None:
-        """Stop the watchdog process."""
+        """Stop the helper process that watches for a GIL that is held too long, if it is running."""
         if self._watching is not None:
             process, connection = self._watching
             self._watching = None

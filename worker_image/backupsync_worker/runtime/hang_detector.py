@@ -20,9 +20,11 @@ from backupsync_worker.runtime.program_digests import is_user_file
 from backupsync_worker.runtime.stacks import Stack, read_stacks
 
 GRACE_TIMEOUTS: Final = 2.0
-"""Wire timeouts that a dropped worker waits for its program to recover; the backend waits for three."""
+"""How long a hung worker waits for its program to recover after `wire.stallSeconds`, before it exits, in
+multiples of `wire.timeoutSeconds`. The operator or `backupsync run` waits three such timeouts before it stops
+the worker."""
 _SHOWN_FRAMES: Final = 8
-"""Innermost frames shown per thread."""
+"""How many of each thread's innermost frames are shown in the report of a hang."""
 
 _log = logging.getLogger(__name__)
 
@@ -44,10 +46,12 @@ class StallTimer:
         self.seconds = 0.0
 
     def after(self, seconds: float, progress: int, *, joined: bool, asked: bool = False) -> HangAction:
-        """Add `seconds` to the timer and return the action to take.
+        """Record that `seconds` more have passed. Any change in the counter `progress` resets the timer.
 
-        A worker that has not joined may just be slow, so it exits only if `asked` to by a SIGTERM that its
-        program is not handling.
+        Returns what to do: "" for nothing, "warn", "end" to exit as hung, or "leave" to exit after SIGTERM.
+
+        A worker that has not yet `joined` the job at the aggregator may just be slow, so it exits only if
+        `asked` to by a SIGTERM that its program is not handling.
         """
         if progress != self._progress:
             self._progress = progress
@@ -66,11 +70,16 @@ class StallTimer:
 
 
 OTHER_STACKS: Final[list[Callable[[], str]]] = []
-"""Callbacks that return the stack of another process, if this process is waiting for it."""
+"""Callbacks that each return the formatted stack of another process that this one is waiting for, or "". The
+report of a hang shows those stacks instead of this process's own."""
 
 
 def handle_hang(action: HangAction, seconds: float, phase: str) -> None:
-    """Log the program's stacks, and exit the process if the action requires it."""
+    """Log the stacks of a program that has stalled for `seconds`, and exit if `action` says so.
+
+    "warn" only logs, "end" exits as hung, "leave" exits with code 0 after a SIGTERM, and "" does nothing.
+    `phase` names what the worker was doing, for the message.
+    """
     if not action:
         return
     message = f"the program has made no progress for {seconds:.0f} s in the worker's '{phase}' phase"
@@ -87,7 +96,10 @@ def handle_hang(action: HangAction, seconds: float, phase: str) -> None:
 
 
 def format_stacks(stacks: dict[int, Stack], prefix: str = HANG_PREFIX) -> str:
-    """Format the stacks of some threads, with the main thread last, followed by a summary line."""
+    """Format `stacks`, which are keyed by thread ID, with the main thread last.
+
+    A final line that starts with `prefix` says where the main thread is.
+    """
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     main = threading.main_thread().ident
     lines = []
@@ -103,7 +115,7 @@ def _with_source(stack: Stack) -> list[traceback.FrameSummary]:
 
 
 def format_dump(who: str, dump: str) -> str:
-    """Format the stack of another process from its `faulthandler` dump."""
+    """Format the stack of another process from its `faulthandler` dump. `who` names it in the text."""
     frames = [traceback.FrameSummary(*frame) for frame in parse_frames(dump)]
     if not frames:
         return f"{who} did not report its stack trace, because it is stopped or waiting for a device"
@@ -117,7 +129,7 @@ def format_dump(who: str, dump: str) -> str:
 
 
 def _summary(stack: Iterable[traceback.FrameSummary], prefix: str = HANG_PREFIX) -> str:
-    """Describe the innermost frame of the user's code in one line, falling back to a library's frame."""
+    """Return a line with `prefix` and the innermost frame of the user's code, or else of a library."""
     frames = list(stack)
     user_frames = [
         frame

@@ -7,20 +7,24 @@ T = TypeVar("T")
 
 
 class LocalRank(NamedTuple):
-    """The number of this process, and the number of processes in its worker."""
+    """A process's index within its worker, and the number of processes in that worker."""
 
     process: int
     processes: int
 
     @property
     def stream(self) -> tuple[int, ...]:
-        """The suffix for this process's seeds. It is empty for process 0, as in a single-process worker."""
+        """The extra input for deriving random seeds, so that each process of a worker has its own numbers.
+
+        It holds the process's index, but is empty for process 0, as in a single-process worker.
+        """
         return (self.process,) if self.process else ()
 
     def share_of(self, parts: Sequence[T]) -> list[tuple[T, bool]]:
-        """Return this process's share of a mini-batch's `parts`, each with whether it is real or padding.
+        """Return this process's share of the micro-batches `parts`, each with whether it is real.
 
-        A short mini-batch is padded with its first part, so every process runs the same number of passes.
+        If they do not divide evenly among the processes, the first one is repeated as padding, marked False,
+        so that every process runs the same number of passes.
         """
         places = (first + self.process for first in range(0, len(parts), self.processes))
         return [(parts[index], True) if index < len(parts) else (parts[0], False) for index in places]

@@ -19,9 +19,10 @@ from backupsync.runtime.patches import Patch
 from backupsync.wire.messages import MAX_PROGRAM_FILES
 
 _CONFIGURATION: Final = re.compile(r"(\.(py|ya?ml|toml|ini|cfg|gin)|(conf|param|setting|opt)[^.]*\.json)$")
-"""Other JSON files are often results, which change while a job trains."""
+"""Matches the names of source and configuration files. Other JSON files are often results, which change while
+a job trains."""
 _LARGEST_BYTES: Final = 1 << 20
-"""Maximum size of a configuration file in bytes; a larger file is treated as data."""
+"""The largest configuration file that is hashed to compare workers; a larger file is treated as data."""
 _INSTALLED: Final = frozenset({"site-packages", "dist-packages"})
 _OURS: Final = tuple(
     Path(spec.origin).parent
@@ -33,7 +34,7 @@ _MAX_NAME_LENGTH: Final = 512
 
 
 def is_user_file(path: Path) -> bool:
-    """Return whether a file is the user's own: not installed, not in the standard library and not ours."""
+    """Return whether a file is the user's own: not installed, and not part of Python or BackupSync."""
     return _INSTALLED.isdisjoint(path.parts) and not any(
         map(path.is_relative_to, (*_OURS, _STANDARD_LIBRARY))
     )
@@ -57,9 +58,12 @@ class ProgramFiles:
 
     def __init__(self) -> None:
         self.digests: list[tuple[str, bytes]] = []
-        """Name and SHA-256 of each file, in order of first use. Entries are only appended."""
+        """The names and SHA-256 of the program's files (at most `MAX_PROGRAM_FILES`), in order of first use,
+        and of a few other things that must agree between workers, such as the examples' lengths. Entries are
+        only appended."""
         self.records_configuration = True
-        """Turned off when training starts: a file that the loop reads may be meant to change."""
+        """Whether configuration files that the program opens are still hashed. It is turned off when training
+        starts, because a file that the loop reads may be meant to change."""
         self._seen: set[str] = set()
         self._directory = Path()
         self._packages: set[str] = set()
@@ -110,7 +114,10 @@ class ProgramFiles:
             self.digests.append((printable, hashlib.sha256(path.read_bytes()).digest()))
 
     def _name_of(self, path: Path, *, is_code: bool) -> str | None:
-        """Return a name that is the same in every worker, or None if the file is not the user's."""
+        """Return the name under which a file's digest is compared, which is the same in every worker.
+
+        Return None if the file is not part of the user's program.
+        """
         if not is_user_file(path):
             installed = [index for index, part in enumerate(path.parts) if part in _INSTALLED]
             if not is_code or not installed or any(map(path.is_relative_to, _OURS)):

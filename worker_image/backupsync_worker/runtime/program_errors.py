@@ -18,9 +18,11 @@ _PERMANENT: Final = (
     TypeError,
     ValueError,
 )
-"""Exception types that a retry does not fix."""
+"""The exception types that a retry is assumed not to fix, unless the error's message or cause suggests
+otherwise."""
 _BROKEN_DATA: Final = (json.JSONDecodeError, UnicodeDecodeError)
-"""These are ValueErrors, but they also occur when a file is read while another worker writes it."""
+"""The errors of data that cannot be decoded, which count as transient although they are ValueErrors. They
+also occur when a file is read while another worker writes it."""
 _TRANSIENT_MESSAGES: Final = (
     "PytorchStreamReader",  # torch.load on a partly written file
     "CUDA error",
@@ -28,14 +30,17 @@ _TRANSIENT_MESSAGES: Final = (
     "Too many open files",
     "shared memory",
 )
-"""Fragments of RuntimeError messages that point to the machine, not the program."""
+"""Fragments of exception messages that point to the machine, not the program, so that a retry may help."""
 E = TypeVar("E", bound=BaseException)
 _OURS: Final = str(Path(__file__).parents[1])
 _RUNPY: Final = "<frozen runpy>"
 
 
 def is_transient(error: BaseException) -> bool:
-    """Return whether a retry may help, as after an interrupted download or a partly written file."""
+    """Return whether a retry may help with an error of the user's program.
+
+    Examples are an interrupted download and a partly written file.
+    """
     return any(_looks_transient(link) for link in _chain(error))
 
 
@@ -54,7 +59,7 @@ def _looks_transient(error: BaseException) -> bool:
 
 
 def _chain(error: BaseException) -> Iterator[BaseException]:
-    """Yield `error` and its causes: a wrapped download failure is still a download failure."""
+    """Yield `error` and the exceptions in its chain of causes and contexts, outermost first."""
     seen: set[int] = set()
     link: BaseException | None = error
     while link is not None and id(link) not in seen:

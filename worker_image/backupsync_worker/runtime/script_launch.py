@@ -15,7 +15,12 @@ from backupsync.spec import ProgramSpec
 
 
 def prepare_script(launch: WorkerLaunch, program: ProgramSpec) -> Path:
-    """Set up the environment and `sys.path`, and return the file that will run. Raises ProgramError."""
+    """Set up the environment and `sys.path` for the user's script or module, and return its file.
+
+    `launch`, the worker's configuration, names the program's directory and is exported to the environment.
+    Raises ProgramError if the script or the top-level module is missing, or if the module's name conflicts
+    with another.
+    """
     directory = resolve_links(launch.program_directory)
     os.environ.update(to_environment(launch))
     if program.module is not None:
@@ -30,7 +35,7 @@ def prepare_script(launch: WorkerLaunch, program: ProgramSpec) -> Path:
 
 
 def run_as_main(path: Path, module: str | None = None) -> None:
-    """Run the module if there is one, and otherwise the file."""
+    """Run the user's script as `__main__`: like `python -m module` if that is given, else the file `path`."""
     try:
         if module is None:
             runpy.run_path(str(path), run_name="__main__")
@@ -43,7 +48,7 @@ def run_as_main(path: Path, module: str | None = None) -> None:
 
 @contextmanager
 def advising_module(path: Path) -> Iterator[None]:
-    """Add the remedy to the error of a relative import in a script that was started by its path."""
+    """If a relative import fails in the block, add a note that the script `path` must be run with `-m`."""
     try:
         yield
     except ImportError as error:
@@ -63,7 +68,12 @@ def _is_package(folder: Path) -> bool:
 
 
 def _module_file(module: str, directory: Path) -> Path:
-    """Import nothing, because a package's `__init__` must run with the job's seed and patches."""
+    """Return the file that `python -m module` would run, without importing anything.
+
+    For a missing submodule, it returns the top-level module's file, or else `directory`. A package's
+    `__init__` must run only later, with the job's seed and patches. Raises ProgramError if the top-level
+    module is missing or its name conflicts with another.
+    """
     if conflict := module_name_conflict(module, directory):
         raise ProgramError(f"spec.program.module = {module!r}: {conflict}")
     top, *rest = module.split(".")

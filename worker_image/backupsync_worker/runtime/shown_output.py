@@ -27,30 +27,39 @@ _WARNINGS_LOGGER: Final = "py.warnings"
 
 
 class ShownOutput:
-    """Copies this process's output while it is the one to show. It does nothing until it is installed."""
+    """Copies this process's output to the terminal of `backupsync run`, which shows one worker at a time.
+
+    It does nothing until it is installed.
+    """
 
     def __init__(self) -> None:
         self._records = -1
         self._lock = -1
-        """A file that the shown worker has locked, and into which it has written its `_name`."""
+        """The descriptor of the lock file that decides whose output `backupsync run` shows. The worker that
+        holds the lock has written its `_name` into the file."""
         self._name = b""
         self._wants_lock = False
         self._is_starting = False
         self._is_evaluating = False
 
     def install(self, launch: WorkerLaunch, process: int, *, is_script: bool) -> None:
-        """Start copying in a worker's process, after its logging has been configured."""
+        """Start copying a worker process's output and warnings to `backupsync run`, if that started it.
+
+        `process` is the local rank; any but 0 copies only its warnings. `is_script` means that the program is
+        a script, which may print only in rank 0, so that only worker 0 asks to be shown. Call this after
+        logging has been configured.
+        """
         if self._start(launch, copies_streams=process == 0) and process == 0:
             self._is_starting = launch.rank == 0
             self._wants_lock = launch.rank == 0 or not is_script  # a script may print only in rank 0
 
     def install_in_loader(self) -> None:
-        """Start copying in a loader process, which is shown whenever its worker is."""
+        """Start copying a data loader process's output to `backupsync run` while its worker is shown."""
         if WORKER_VARIABLE in os.environ:
             self._start(from_environment(WorkerLaunch), copies_streams=True)
 
     def begin_step(self) -> None:
-        """Become the shown worker if there is none."""
+        """At the start of a step, try to become the one worker whose output `backupsync run` shows."""
         self._is_starting = False
         if self._wants_lock:
             with suppress(OSError):
@@ -60,7 +69,7 @@ class ShownOutput:
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        """Show the block's output, whichever worker this is."""
+        """Let `backupsync run` show the block's output, even if it otherwise shows another worker's."""
         self._is_evaluating = True
         try:
             yield
@@ -105,7 +114,10 @@ class ShownOutput:
 
 
 def _log_without_copying(*names: str) -> None:
-    """Send these loggers only to the log. The backend reports the worker's own errors and warnings itself."""
+    """Send these loggers' records to the worker's log only, and not to `backupsync run`'s terminal.
+
+    That command reports the worker's own errors and warnings itself.
+    """
     handler = logging.StreamHandler(lossy_stream(2))
     handler.setFormatter(next((ours.formatter for ours in logging.getLogger().handlers), None))
     for logger in map(logging.getLogger, names):

@@ -31,17 +31,24 @@ class StopRequest:
     def __init__(self) -> None:
         self.requested = False
         self.fatal = False
-        """SIGTERM kills the process at once, because no training loop is left to handle the request."""
+        """Whether SIGTERM kills the process at once, because no training loop is left to handle the
+        request."""
         self._pid = os.getpid()
         self._signals: int | None = None
-        """The pipe to which Python writes the number of each signal, whichever handler it then calls."""
+        """The read end of the pipe to which Python writes the number of each signal, whichever handler it
+        then calls; None until `watch` is called."""
         self._received = False
-        """The pipe has shown a SIGTERM."""
+        """Whether a SIGTERM has arrived according to Python's signal wakeup pipe, whichever handler then
+        ran."""
         self._handled_alone = False
-        """Our own handler was the installed one at the SIGTERM, so no handler of the script has run."""
+        """Whether BackupSync's own handler was the installed one when SIGTERM arrived, so that no handler of
+        the script has run."""
 
     def install(self) -> None:
-        """Handle SIGTERM and ignore SIGINT, which the backend handles. Call it from the main thread."""
+        """Install the worker's SIGTERM handler, and ignore SIGINT. Call it from the main thread.
+
+        Ctrl-C is handled by `backupsync run`, which started the worker.
+        """
         self._pid = os.getpid()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, self._on_terminate)
@@ -82,9 +89,10 @@ STOP = StopRequest()
 
 
 def with_next_start(launch: WorkerLaunch) -> WorkerLaunch:
-    """Return `launch` with a start number that no earlier process of this pod used, and store it.
+    """Return `launch` with a restart count (`start`) that no earlier process of this pod has used.
 
-    The file survives a container restart. Without a writable scratch directory only the environment counts.
+    The count is stored in a file that survives a container restart. Without a writable scratch directory,
+    only the count from the environment is used.
     """
     if launch.scratch_directory is None:
         return launch
@@ -108,14 +116,16 @@ class StartupState(NamedTuple):
 
     @classmethod
     def here(cls) -> "StartupState":
-        """Capture the current state. Call this before any user code runs."""
+        """Capture the current environment and working directory. Call this before any user code runs."""
         return cls(dict(os.environ), str(Path.cwd()))
 
     def restart(self, start: int) -> Exit:
-        """Restart in place with exec, unnoticed by the kubelet. Returns an exit code only if it does not.
+        """Restart this worker process with exec, unnoticed by the kubelet.
 
-        The session must be closed. Children, descriptors and signal handlers do not survive. SIGTERM stays
-        blocked across the exec, until the new process can handle it.
+        `start` is the new process's restart count. This returns, with an exit code, only if a stop was
+        requested or the exec has failed. The connection to the aggregator must already be closed. Children,
+        descriptors and signal handlers do not survive. SIGTERM stays blocked across the exec, until the new
+        process can handle it.
         """
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         if STOP.requested:

@@ -34,14 +34,14 @@ class HandledException(NamedTuple):
 
     kind: type[BaseException]
     frames: list[Frame]
-    """From where it was caught to where it was raised."""
+    """The frames from where the exception was caught to where it was raised."""
 
 
 class Stack(NamedTuple):
     """A copy of a thread's stack, which keeps none of the thread's variables alive."""
 
     frames: list[Frame]
-    """The innermost last."""
+    """The stack's frames, the innermost last."""
     exception: HandledException | None = None
 
 
@@ -66,7 +66,7 @@ def user_line(frames: Sequence[Frame]) -> str:
 
 
 def printable(text: str) -> str:
-    """Replace the characters of a file name that cannot be encoded."""
+    """Return `text`, such as a file name, with `?` for each character that UTF-8 cannot encode."""
     return text.encode(errors="replace").decode()
 
 
@@ -102,10 +102,12 @@ def _describe(handled: Any) -> HandledException | None:
 
 
 def _without_collection(read: Callable[[], T]) -> T:
-    """Call a built-in function while the garbage collector is off.
+    """Return the result of the built-in function `read`, called so that it starts no garbage collection.
 
-    The script may turn the collector on or off at any time, so no other thread may run between turning it off
-    and restoring it. Threads switch only between Python instructions, so one call of `list` runs all steps.
+    Before Python 3.12, that takes turning the collector off. The script may turn it on or off at any time, so
+    no other thread may run between turning it off and restoring it. Threads switch only between Python
+    instructions, so turning it off, reading and restoring it are chained as iterators, which a single call of
+    `list` consumes.
     """
     if sys.version_info >= (3, 12):  # allocations no longer start a collection
         return read()

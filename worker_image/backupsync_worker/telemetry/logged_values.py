@@ -14,7 +14,7 @@ from backupsync_worker.telemetry.metric_validation import MAX_METRICS, validate_
 
 
 class WeightedValues(NamedTuple):
-    """The values of one micro-batch, and the weight of its loss."""
+    """The metrics that were logged in one micro-batch, and the weight of its loss."""
 
     values: dict[str, float]
     weight: float
@@ -25,16 +25,19 @@ class ProcessLog(NamedTuple):
 
     ticket: int
     last_sent: int
-    """The ticket of the worker's previous gradient, or -1. Only the process that sends it knows this."""
+    """The ticket (mini-batch index) of the last gradient that the worker has sent, or -1. Only the process
+    that sends gradients knows it."""
     before_push: list[WeightedValues]
-    """From the micro-batches of this gradient."""
+    """The metrics that each micro-batch of this gradient logged before its loss was passed to `push()`."""
     after_push: dict[int, list[WeightedValues]]
-    """From earlier gradients, by ticket, which were complete before the last of these values was logged.
-    With several processes, a complete gradient may still be abandoned instead of sent."""
+    """The metrics that earlier gradients' micro-batches logged after their `push()`, by ticket (mini-batch
+    index). They came too late to be sent with their own gradient. The ticket shows whether that gradient was
+    sent, since a worker with several processes may still abandon a complete one."""
     outside: list[WeightedValues]
-    """From outside the training loop."""
+    """The metrics that the program logged outside the training loop."""
     outputs: Sequence[tuple[bytes, float]] = ()
-    """For a chief, the encoded output and the weight of each micro-batch."""
+    """The encoded output and the weight of each micro-batch, for the chief (the process that runs a script's
+    own optimizer). Empty in other jobs."""
 
 
 class LoggedValues:
@@ -45,33 +48,43 @@ class LoggedValues:
         self._export = export
         self._pending: list[dict[str, Any]] = []
         self._before_push: list[WeightedValues] = []
-        """What each micro-batch of the current ticket logged before its push."""
+        """The metrics that each micro-batch of the current gradient logged before its loss was passed to
+        `push()`."""
         self._after_push: list[WeightedValues] = []
-        """What each of them logged after its push."""
+        """The metrics that each micro-batch of the current gradient logged after its loss was passed to
+        `push()`."""
         self._earlier_after_push: dict[int, list[WeightedValues]] = {}
-        """The `_after_push` of earlier tickets."""
+        """The metrics that earlier gradients' micro-batches logged after their `push()`, by ticket
+        (mini-batch index). They are sent with the next gradient."""
         self._last_sent = -1
         self._outside: dict[str, float] = {}
-        """The values that belong to no micro-batch."""
+        """The metrics that were logged outside any micro-batch, such as before the training loop."""
         self._unpushed: dict[str, float] = {}
-        """The values of the current micro-batch, until its push."""
+        """The metrics that the current micro-batch has logged so far, until its loss is passed to
+        `push()`."""
         self._target = self._outside
         """The dictionary that receives the values that are logged now."""
         self._names: set[str] = set()
         self._outputs: list[tuple[bytes, float]] = []
         self.output: bytes | None = None
-        """What the current micro-batch passes to the chief."""
+        """The current micro-batch's encoded output for the chief (the process that runs a script's own
+        optimizer), if any."""
         self._undelivered: dict[str, float] = {}
-        """Values that are resent with every gradient until one is accepted."""
+        """Metrics that were logged outside the training loop or after a `push()`. They are sent again with
+        every gradient until the aggregator accepts one for an update."""
         self.late_weights: dict[str, float] = {}
-        """The weights of the values that `means` has taken from the previous gradient."""
+        """For each metric that was logged after an earlier gradient's `push()` and is sent with the current
+        gradient, its weight in averages: the total loss weight of that earlier gradient's micro-batches."""
 
     def append(self, metrics: dict[str, Any]) -> None:
-        """Queue metrics without reading their values, which is safe inside torch.compile."""
+        """Queue logged metrics for `flush` without reading their values, which is safe in torch.compile."""
         self._pending.append({n: v.detach() if isinstance(v, Tensor) else v for n, v in metrics.items()})
 
     def flush(self) -> None:
-        """Validate and record the queued metrics. Raises ProgramError."""
+        """Read, validate and record the metrics that `append` has queued.
+
+        Raises ProgramError if one is invalid, or if a step has more than `MAX_METRICS` different names.
+        """
         while self._pending:
             values = validate_metrics("log()", self._pending.pop(0))
             self._target.update(values)
@@ -85,26 +98,33 @@ class LoggedValues:
                 self._export(name, value)
 
     def begin_pass(self, *, first: bool) -> None:
-        """Start a pass of the training loop, which may be the `first` of its ticket."""
+        """Start collecting the metrics of one micro-batch; `first` means that it begins a new gradient."""
         self.end_pass()
         if first:
             self.discard()
         self._target = self._unpushed
 
     def discard(self) -> None:
-        """Drop the values and outputs of the ticket's micro-batches so far."""
+        """Drop the metrics and outputs that the current gradient's micro-batches have recorded so far."""
         self._before_push = []
         self._after_push = []
         self._outputs = []
 
     def end_pass(self) -> None:
-        """End the pass. If it pushed nothing, its values belong to no micro-batch."""
+        """Stop collecting metrics for the current micro-batch, at the end of the training loop's body.
+
+        If it has not passed a loss to `push()`, its metrics count as logged outside the loop.
+        """
         self._outside.update(self._unpushed)
         self._unpushed = {}
         self._target = self._outside
 
     def pushed(self, weight: float | None) -> None:
-        """Close the micro-batch. `weight` is None if it is skipped, or repeats another process's data."""
+        """Assign the metrics logged so far to the micro-batch whose loss was just passed to `push()`.
+
+        `weight` is that loss's weight, with which the metrics are averaged too. None discards them, for a
+        micro-batch that is skipped or that repeats another process's data.
+        """
         before = self._unpushed
         self._unpushed = {}
         self._target = {}
@@ -115,7 +135,10 @@ class LoggedValues:
                 self._outputs.append((self.output, float(weight)))
 
     def take(self, ticket: int) -> ProcessLog:
-        """Remove and return this process's values once its gradient is complete."""
+        """Remove and return this process's metrics for a finished gradient.
+
+        `ticket` is the index of its mini-batch.
+        """
         outside = [WeightedValues(self._outside, 1.0)]
         log = ProcessLog(
             ticket, self._last_sent, self._before_push, self._earlier_after_push, outside, self._outputs
@@ -127,14 +150,23 @@ class LoggedValues:
         return log
 
     def prune(self, sender: ProcessLog) -> None:
-        """Keep only the values that the next gradient may need, given the log of the process that sends."""
+        """Discard the metrics logged after old gradients' `push()`, once no gradient will carry them.
+
+        Such metrics are sent with the following gradient, so only those of the latest one and of the last
+        sent one are kept. `sender` is the log of the worker's process that sends the gradients.
+        """
         needed = sender.ticket, sender.last_sent
         self._earlier_after_push = {
             ticket: values for ticket, values in self._earlier_after_push.items() if ticket in needed
         }
 
     def means(self, logs: Sequence[ProcessLog], *, previous_accepted: bool) -> dict[str, float]:
-        """Return the values to send with the gradient, from the `logs` of all processes of the worker."""
+        """Return each logged metric's mean over the worker's processes, to be sent with the gradient.
+
+        `logs` has one entry per process. `previous_accepted` says whether the aggregator accepted the
+        worker's previous gradient. If not, the metrics that it carried from outside the training loop, or
+        from after an earlier `push()`, are sent again.
+        """
         late = [part for log in logs for part in log.after_push.get(self._last_sent, ())]
         if logs:
             self._last_sent = logs[0].ticket
@@ -153,7 +185,10 @@ class LoggedValues:
         return _newest(self._undelivered | own)
 
     def _mean(self, parts: list[WeightedValues]) -> dict[str, float]:
-        """Average the finite values. A metric with none stays NaN, and the aggregator reports it."""
+        """Return each logged metric's weighted mean over the micro-batches in which it was finite.
+
+        A metric that never was stays NaN, and the aggregator reports it.
+        """
         weights = [part.weight for part in parts]
         means = mean_of([part.values for part in parts], weights)
         not_finite = [name for name, value in means.items() if not math.isfinite(value)]

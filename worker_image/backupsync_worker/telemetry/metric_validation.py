@@ -14,7 +14,10 @@ _MAX_LISTED_PROBLEMS = 3
 
 
 def validate_metrics(source: str, values: object) -> dict[str, float]:
-    """Validate metrics from the program: a mapping of at most 64 names to numbers. Raises ProgramError."""
+    """Return the program's metrics as floats. They must be a mapping of at most 64 names to numbers.
+
+    Raises ProgramError otherwise, naming `source`, the call that supplied them.
+    """
     values = _require_mapping(source, values)
     if len(values) > MAX_METRICS:
         raise ProgramError(_too_many(source, len(values)))
@@ -22,9 +25,11 @@ def validate_metrics(source: str, values: object) -> dict[str, float]:
 
 
 def split_metrics(values: object, watched: Collection[str]) -> tuple[dict[str, float], dict[object, str]]:
-    """Return an evaluation's valid metrics, and what is wrong with each other one.
+    """Return an evaluation's valid metrics and, by name, what is wrong with the others.
 
-    Of too many metrics, the `watched` ones and the first are kept. Raises ProgramError if none is valid.
+    At most 64 are kept: those in `watched`, which early stopping and the best checkpoint depend on, and then
+    the first ones. The rest share one message. Raises ProgramError if `values` is not a mapping, or has only
+    invalid metrics.
     """
     source = "evaluate()"
     metrics: dict[str, float] = {}
@@ -45,7 +50,7 @@ def split_metrics(values: object, watched: Collection[str]) -> tuple[dict[str, f
 
 
 def summarize_problems(problems: Collection[str]) -> str:
-    """Return the first problems, and the number of the others."""
+    """Join the first three messages about invalid metrics into one, and say how many more there are."""
     listed = "; ".join(list(problems)[:_MAX_LISTED_PROBLEMS])
     unlisted = len(problems) - _MAX_LISTED_PROBLEMS
     return (f"{listed}; and {unlisted} more" if unlisted > 0 else listed)[:MAX_ERROR_LENGTH]
@@ -73,7 +78,10 @@ def _valid_name(source: str, name: object) -> str:
 
 
 def _to_number(source: str, name: str, value: Any) -> float:
-    """Convert a Python number, a NumPy scalar or a one-element tensor to a float."""
+    """Convert a Python number, a NumPy scalar or a one-element tensor to a float.
+
+    Raises ProgramError for anything else, with the metric's `name` and `source`, the call that supplied it.
+    """
     if not isinstance(value, str | bytes):
         try:
             return float(value.detach() if isinstance(value, torch.Tensor) else value)

@@ -107,23 +107,23 @@ class WorkerMetrics:
         self._parameters.observe(waited)
 
     def count_outcome(self, outcome: str) -> None:
-        """Count a gradient as accepted, dropped or refused."""
+        """Count a gradient by its `outcome`: accepted, dropped (too late) or refused (invalid)."""
         self._gradients_with(outcome).inc()
 
     def logged(self, name: str, value: float) -> None:
-        """Export a value that the program logged."""
+        """Export the latest value of a metric that the user's program logged, as a Prometheus gauge."""
         self._logged.labels(name).set(value)
 
     def joined(self) -> None:
-        """Count a join."""
+        """Count one connection of this worker to the aggregator, whether the first or a reconnection."""
         self._joins.inc()
 
     def sent(self, count: int) -> None:
-        """Count bytes sent."""
+        """Count bytes that the worker has sent to the aggregator or the shards."""
         self._sent.inc(count)
 
     def received(self, count: int) -> None:
-        """Count bytes received."""
+        """Count bytes that the worker has received from the aggregator or the shards."""
         self._received.inc(count)
 
 
@@ -150,7 +150,7 @@ class MetricsServer:
         _log.debug("serving Prometheus metrics on port %d", self.port)
 
     def close(self) -> None:
-        """Stop serving."""
+        """Stop the HTTP server for `/metrics`, and wait for its thread."""
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()

@@ -15,23 +15,31 @@ from backupsync.wire.messages import MAX_THREADS
 from backupsync_worker.runtime.stacks import Stack, read_stacks, user_line
 
 INTERVAL_SECONDS: Final = 0.5
-"""The least time between two measurements, so that they cost short steps no more than long ones."""
+"""The shortest time between two measurements of the CPU use of a script's threads, so that measuring costs
+short steps no more than long ones."""
 _RELEASE_SECONDS: Final = 0.0002
-"""A probe releases the GIL for this long, in which a thread that waits for it can wake up and take it."""
+"""How long the training loop sleeps to test whether another thread hogs the GIL. In that time, a thread that
+waits for the GIL can wake up and take it."""
 _SWITCHES_IF_HELD: Final = 3
-"""A probe that must force another thread to drop the GIL blocks to sleep, to wait, and after its request.
-Waiting for a CPU, as on a slow machine, is no voluntary context switch."""
+"""The voluntary context switches during a short sleep which show that another thread held the GIL: one to
+sleep, one to wait for the GIL, and one after requesting it. Waiting for a CPU, as on a slow machine, is no
+voluntary context switch."""
 _KEPT_PROBES: Final = 3
 _MIN_HELD_PROBES: Final = 2
-"""The GIL must have been held in two of three probes, because one can meet any thread at work."""
+"""The training loop periodically sleeps to test whether another thread hogs the GIL. This many of the last
+three tests must find a script's thread holding it before the latest holder counts as busy. One is not enough,
+because a single test can meet any thread at work."""
 _TRAINING_MODULES: Final = ("backupsync", "torch.utils.data.", "multiprocessing.queues")
-"""Threads that begin in these modules work for the training loop, as those of a DataLoader do."""
+"""The modules in which a thread begins if it works for the training loop, as those of a DataLoader do."""
 _THREAD_CLOCK: Final = 0b110
 """The lowest three bits in the ID of a thread's CPU clock on Linux."""
 
 
 class ScriptThreads:
-    """The Python threads that the script or its libraries have started. Native threads are not included."""
+    """Measures the CPU use of the Python threads that the script or its libraries have started.
+
+    Native threads are not included.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -42,9 +50,10 @@ class ScriptThreads:
         self._loads: tuple[ThreadLoad, ...] = ()
 
     def loads(self, training_thread: int | None = None) -> tuple[ThreadLoad, ...]:
-        """Return the threads that are not idle, the busiest first.
+        """Return the share of a CPU and the current line of each active script thread, the busiest first.
 
-        Call this from the training loop, and name its thread if that is waiting for the caller.
+        Call this from the training loop's thread. If that thread is instead waiting for the caller, pass its
+        identifier as `training_thread`, so that it is not counted.
         """
         now = self._clock()
         elapsed = now - self._measured_at
@@ -77,7 +86,9 @@ class ScriptThreads:
     def _probe_gil(self, shares: Mapping[Thread, float]) -> Thread | None:
         """Release the GIL, and return the script's thread that then keeps it, if any.
 
-        CPU time misses a thread that blocks while it holds the GIL, and understates one that lacks a CPU.
+        If several ran meanwhile, it is the busiest in `shares`, each thread's recent share of a CPU. This
+        test is needed because CPU time misses a thread that blocks while it holds the GIL, and understates
+        one that lacks a CPU.
         """
         before = _cpu_seconds(self._of_script)
         if not _is_gil_held():
@@ -108,7 +119,10 @@ def _is_of_script(thread: Thread, stack: Stack | None) -> bool:
 
 
 def _cpu_seconds(threads: Iterable[Thread]) -> dict[Thread, float]:
-    """Read the threads' CPU clocks. `pthread_getcpuclockid` may crash if a thread has just ended."""
+    """Return the CPU time that each thread has used, leaving out any that has ended.
+
+    It builds the clock's ID itself, because `pthread_getcpuclockid` may crash if a thread has just ended.
+    """
     seconds = {}
     for thread in threads:
         if thread.native_id is not None:
@@ -130,4 +144,4 @@ def _describe(shares: Mapping[Thread, float]) -> tuple[ThreadLoad, ...]:
 
 
 SCRIPT_THREADS: Final = ScriptThreads()
-"""Those of this process."""
+"""Measures how busy the threads are that the user's script has started in this process."""

@@ -21,7 +21,7 @@ _RESCAN_SECONDS: Final = 1.0
 
 @dataclass(frozen=True)
 class Usage:
-    """The kernel's cumulative counters for this process, in seconds; 0 where unavailable."""
+    """The seconds that this process has spent on a CPU, waiting for one, and throttled; 0 if unknown."""
 
     cpu: float
     run_queue: float
@@ -31,34 +31,38 @@ class Usage:
 
     @staticmethod
     def now() -> "Usage":
-        """Read the kernel's counters."""
+        """Return this process's CPU time, run-queue wait and throttled time so far, from the kernel."""
         system = resource.getrusage(resource.RUSAGE_SELF).ru_stime
         return Usage(time.process_time(), _run_queue.seconds(), throttled_seconds(), system)
 
 
 @dataclass
 class Stopwatch:
-    """Times one gradient. Time that is not spent on data or push counts as compute."""
+    """Times a worker's step, in which it computes and sends one gradient.
+
+    Time that is not spent on reading data or on sending counts as compute.
+    """
 
     began: float = field(default_factory=time.monotonic)
     injected: float = 0.0
-    """Step time that the injection profile asked for, in seconds."""
+    """In a test that slows workers down artificially, the duration in seconds to which this step was
+    stretched; 0 if it was not slowed."""
     _parts: dict[Part, float] = field(default_factory=lambda: {"data": 0.0, "push": 0.0})
     _usage: Usage = field(default_factory=Usage.now)
 
     @property
     def elapsed(self) -> float:
-        """Seconds since the parameters and the ticket arrived."""
+        """Seconds since work on this gradient began, without any waits for parameters during forward."""
         return time.monotonic() - self.began
 
     @property
     def compute(self) -> float:
-        """Seconds of forward and backward so far, injected slowness included."""
+        """Seconds of forward and backward so far, including any delay that simulates a straggler."""
         return max(0.0, self.elapsed - sum(self._parts.values()))
 
     @contextmanager
     def measure(self, part: Part) -> Iterator[None]:
-        """Count the time of the block towards `part`, also when it raises."""
+        """Count the block's time as reading data or as sending the gradient (`part`), even if it raises."""
         before = self.elapsed  # which leaves out any wait for parameters
         try:
             yield
@@ -66,7 +70,7 @@ class Stopwatch:
             self._parts[part] += self.elapsed - before
 
     def timing(self) -> Timing:
-        """Return the timing to send to the aggregator."""
+        """Return how the time for this gradient was spent, for the worker to send to the aggregator."""
         usage = Usage.now()
         return Timing(
             compute=self.compute,
@@ -91,7 +95,7 @@ class RunQueue:
         self._last_scan = float("-inf")
 
     def seconds(self) -> float:
-        """Return the total so far, or 0 if the kernel lacks CONFIG_SCHEDSTATS."""
+        """Return how long the current threads have waited for a CPU in total; 0 without CONFIG_SCHEDSTATS."""
         now = time.monotonic()
         if now - self._last_scan >= _RESCAN_SECONDS:
             self._last_scan = now
@@ -105,7 +109,7 @@ class RunQueue:
         return total / 1e9
 
     def _scan_threads(self) -> None:
-        """Open the files of new threads, and close those of threads that have ended."""
+        """Open the `schedstat` files of new threads, and close those of threads that have ended."""
         threads = set(os.listdir(self._tasks))  # noqa: PTH208 -- names only
         for ended in self._open.keys() - threads:
             os.close(self._open.pop(ended))

@@ -22,18 +22,18 @@ from backupsync_worker.tensors.seeding import seed_everything
 
 
 class Abandon(Exception):  # noqa: N818 -- a decision, not a fault
-    """Raised by `check` to abandon a stale mini-batch."""
+    """Raised to stop computing a gradient that is no longer needed, such as one that would be late."""
 
 
 class Skip(NamedTuple):
-    """Stands in for the loss of a micro-batch that is left out of the mean."""
+    """Stands in for the loss of a micro-batch that is left out of the mean gradient, and gives the cause."""
 
     cause: str
     loss: float = 0.0
 
 
 def skip_unless_finite(loss: object) -> Skip | None:
-    """Return a Skip for a loss that is NaN or infinite."""
+    """Return a `Skip`, which leaves the micro-batch out, if the loss is NaN or infinite; otherwise None."""
     value = loss.item() if isinstance(loss, Tensor) and loss.numel() == 1 else None
     if isinstance(value, float) and not math.isfinite(value):
         return Skip(f"its loss was {value}", value)
@@ -41,27 +41,27 @@ def skip_unless_finite(loss: object) -> Skip | None:
 
 
 def most_serious(skips: Iterable[Skip | None]) -> Skip | None:
-    """Return the first skip whose loss is not finite, or else the first skip."""
+    """Choose which skipped micro-batch to report: the first with a non-finite loss, or else the first."""
     return min(filter(None, skips), key=lambda skip: math.isfinite(skip.loss), default=None)
 
 
 @dataclass(frozen=True)
 class ComputedGradient(GradientSummary):
-    """A complete gradient."""
+    """The summary of a mini-batch's finished gradient, with its loss and its number of examples."""
 
     loss: float
-    """Mean over the mini-batch."""
+    """The mean loss over the mini-batch."""
     examples: int
     skipped: str | None = None
-    """Why there is no gradient, if every micro-batch was left out."""
+    """Why there is no gradient, if every micro-batch was left out; otherwise None."""
 
 
 class Accumulation:
     """Accumulates one gradient over its micro-batches.
 
-    The constructor discards the previous gradient, restores the loaded buffers and seeds the random
-    generators for the ticket. `check` is called between micro-batches and chunks; if it raises `Abandon`, the
-    caller must call `abandon`.
+    The constructor discards the previous gradient, restores the buffers to their last received values, and
+    seeds the random generators from `ticket`, the mini-batch's index. `check` is called between micro-batches
+    and between the gradient's chunks; if it raises `Abandon`, the caller must call `abandon`.
     """
 
     def __init__(
@@ -77,11 +77,16 @@ class Accumulation:
         stream: tuple[int, ...] = (),
         repeatable_in: int | None = None,
     ) -> None:
-        """With `half`, forward runs in float16, so the loss is scaled and no chunk is sent during backward.
+        """Begin the gradient of the mini-batch with index `ticket`, for the model in `flat`.
 
-        With `local`, backward sends nothing, because local steps or an all-reduce need the gradients first.
-        `stream` selects this process's random numbers. `repeatable_in` is the ticket's iteration if the
-        caller can compute it again: `add` then raises Overflow, instead of repeating backward.
+        `on_chunk` sends each chunk of the gradient, and `check` may raise `Abandon` to stop computing it. The
+        random numbers depend on the job's `seed`, on `ticket`, and on `stream`, which differs between a
+        worker's processes.
+
+        With `half`, forward runs in float16, so the loss is scaled and no chunk is sent during backward. With
+        `local`, backward sends nothing, because local optimizer steps or an all-reduce need the gradients
+        first. `repeatable_in` is the job's iteration if the caller can compute the mini-batch again: after an
+        overflow in float16, `add` then raises Overflow instead of repeating backward.
         """
         assert flat.changes is not None, "cannot compute a gradient on the evaluation copy of the model"
         self._flat = flat
@@ -93,9 +98,10 @@ class Accumulation:
         self._half = half
         self._local = local
         self._stepped = 0
-        """Examples of the local steps so far."""
+        """With `localSteps`, how many examples the worker's earlier local optimizer steps in this iteration
+        have trained on; otherwise 0."""
         self._left_out = 0
-        """The number of examples that are not part of the mean."""
+        """The number of examples in skipped micro-batches, which are not part of the mean gradient."""
         self.why_left_out: Skip | None = None
         self._seed = seed
         self._stream = stream
@@ -109,14 +115,17 @@ class Accumulation:
         self.seed_for(ticket)
 
     def seed_for(self, ticket: int) -> None:
-        """Seed the random generators for computing a ticket's mini-batch."""
+        """Seed the random generators for computing the mini-batch with index `ticket`."""
         seed_everything(self._seed, "compute", ticket, *self._stream)
 
     def add(self, loss: Tensor, examples: int, weight: float, last: bool) -> None:
-        """Run backward on a micro-batch's mean loss times `weight`; the `last` one sends the chunks.
+        """Run backward on `loss`, the mean over a micro-batch of `examples`, times `weight`.
+
+        The `last` micro-batch starts sending the gradient, unless the constructor was given `local`.
 
         Raises ProgramError if the loss is not a differentiable scalar, or if the program ran backward itself
-        or kept an old graph. Also raises whatever `check` raises.
+        or kept an old graph. Also raises whatever the constructor's callback `check` raises, such as
+        `Abandon`.
         """
         _require_scalar(loss)
         if self._loss is None:
@@ -137,28 +146,38 @@ class Accumulation:
 
     @property
     def kept(self) -> int:
-        """The examples that are part of the mean."""
+        """The number of examples so far that count towards the mean gradient: all but the skipped ones."""
         return self._examples - self._left_out
 
     def leave_out(self, skip: Skip, examples: int) -> None:
-        """Record that the examples of the next call of `skip` are not part of the mean."""
+        """Exclude a micro-batch of `examples` from the mean gradient, for the cause in `skip`.
+
+        The caller must then pass that micro-batch to the method `skip`.
+        """
         self._left_out += examples
         self.why_left_out = most_serious([self.why_left_out, skip])
 
     def leave_out_all(self) -> None:
-        """Discard the micro-batches so far."""
+        """Discard the gradient accumulated so far, and count all of its examples as skipped."""
         self.abandon()
         self._loss = None
         self._left_out = self._examples
 
     def renormalize(self, remaining: int) -> float:
-        """Make up for the left-out examples' share, and return the factor for the `remaining` examples."""
+        """Scale up the gradient so far, so that it becomes the mean over the examples that were not skipped.
+
+        `remaining` is the number of the mini-batch's examples that have not been computed yet. Returns the
+        factor, by which their losses must be multiplied too.
+        """
         factor = 1 + self._left_out / (self.kept - self._stepped + remaining or 1)
         self.rescale(factor)
         return factor
 
     def finish_if_empty(self) -> ComputedGradient | None:
-        """Return the summary of a mini-batch that was left out entirely; None for any other."""
+        """If every micro-batch was skipped, end the mini-batch and return a result without a gradient.
+
+        Otherwise do nothing, and return None.
+        """
         skip = self.why_left_out
         if skip is None or self.kept:
             return None
@@ -168,21 +187,32 @@ class Accumulation:
         )
 
     def rescale(self, factor: float) -> None:
-        """Rescale the gradient so far; the total weight is known only at the last micro-batch."""
+        """Multiply the gradient and loss accumulated so far by `factor`.
+
+        This is needed because the sum of the weights of the micro-batches' losses is known only at the last
+        one.
+        """
         if self._loss is not None and factor != 1.0:
             self._loss = self._loss * factor
             gradients = [p.grad for p in self._flat.model.parameters() if p.grad is not None]
             torch._foreach_mul_(gradients, factor)
 
     def skip(self, examples: int, last: bool) -> None:
-        """Skip a micro-batch with zero weight, whose loss may be NaN."""
+        """Count a micro-batch without running backward, as when its weight is 0 and its loss may be NaN.
+
+        `examples` is its size. If it is the mini-batch's `last` one, sending the gradient starts, unless the
+        constructor was given `local`.
+        """
         self._check()
         self._examples += examples
         if last and not self._local:
             self._flat.gradient.begin(self._deliver)
 
     def close_step(self) -> tuple[float, int]:
-        """End a local step's mini-batch, and return its loss and its kept examples. Raises like `finish`."""
+        """End the mini-batch of one local step; return its loss and its number of unskipped examples.
+
+        Raises ProgramError if no trainable parameter got a gradient.
+        """
         self._examples = self.kept
         self._left_out = 0
         examples = self._examples - self._stepped
@@ -194,12 +224,16 @@ class Accumulation:
         return loss, examples
 
     def finish_steps(self) -> ComputedGradient:
-        """Send the parameter differences that the local steps stored in place of the gradients."""
+        """With `localSteps`, send the worker's result after its last local optimizer step.
+
+        The caller has put the parameters' differences over those steps into `.grad`. They are sent in place
+        of a gradient, and their summary is returned.
+        """
         self._flat.gradient.begin(self._deliver)
         return self.finish()
 
     def finish(self) -> ComputedGradient:
-        """Send the remaining chunks and return a summary.
+        """Send the gradient's remaining chunks, and return its summary.
 
         Raises ProgramError if no trainable parameter got a gradient, or if the program created a new one.
         """
@@ -228,7 +262,10 @@ class Accumulation:
 
 
 def autocast_context(autocast: str, device: torch.device) -> AbstractContextManager[Any]:
-    """Return the autocast context for forward and loss. Raises ProgramError for an unusable dtype."""
+    """Return the autocast context for forward and loss, given the manifest's setting `autocast`.
+
+    The context does nothing if autocast is off. Raises ProgramError if `device` cannot use the dtype.
+    """
     dtype = autocast_dtype(autocast, device)
     return nullcontext() if dtype is None else torch.autocast(device.type, dtype)
 
@@ -239,7 +276,8 @@ def clip_scale(norm: float, clip_norm: float | None) -> float:
 
 
 _STALE_GRAPH_ERRORS: Final = ("modified by an inplace operation", "backward through the graph a second time")
-"""torch's messages for a graph that is left over from an earlier mini-batch, or was modified."""
+"""Parts of torch's error messages for a backward pass through an autograd graph that is left over from an
+earlier mini-batch, or whose tensors were modified in place."""
 
 
 def _backward(loss: Tensor, keep_graph: bool = False) -> None:

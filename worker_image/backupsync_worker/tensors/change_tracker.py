@@ -34,19 +34,30 @@ from backupsync_worker.tensors.write_detection import PostPushWrites, WatchedPar
 
 _NEEDS_GRADIENT: Final = attrgetter("requires_grad")
 _MAX_RESHAPES: Final = 16
-"""How often buffers may change shape; each change rebuilds the job's layout."""
+"""How many times the model's buffers may change shape or dtype during training before the worker raises an
+error. Each change rebuilds the job's tensor layout."""
 _PERMANENT_AFTER_TICKETS: Final = 6
-"""Tickets in a row after which freezing counts as permanent, not as alternating training as in a GAN."""
+"""For how many mini-batches in a row trainable parameters must be frozen before the worker warns. Shorter
+freezing is taken for alternating training, as in a GAN."""
 
 _log = logging.getLogger(__name__)
 _trackers: Final[list[weakref.ref["ChangeTracker"]]] = []
 
 
 class ChangeTracker:
-    """Checks the model for changes around every backward."""
+    """Notices when a program changes its model, such as by unfreezing or writing a parameter.
+
+    `FlatModel` creates it. The training thread calls it after loading parameters from the aggregator, and
+    around each backward pass. A change that it finds must either reach the aggregator or be reported to the
+    user, because the next parameters would otherwise undo it silently.
+    """
 
     def __init__(self, flat: ModelLayout, *, steps: bool = False) -> None:
-        """`steps` means that the job has local steps, which send changes to trainable parameters anyway."""
+        """Watch the model of `flat`.
+
+        `steps` means that workers take local optimizer steps, and so send changes of the trainable parameters
+        anyway.
+        """
         self._has_local_steps = steps
         self._owner = weakref.ref(flat)
         self._watched = WatchedParameters()
@@ -57,21 +68,25 @@ class ChangeTracker:
         self._parameters = dict(flat.model.named_parameters())
         self._post_push = PostPushWrites(self._watched)
         self.custom_loop = False
-        """Whether a custom loop may write to the model after its gradient was sent."""
+        """Whether the program runs its own training loop, and so may write to the model after a gradient was
+        sent."""
         self._absent: tuple[int, ...] = ()
         self._reshape_count = 0
         self._frozen_tickets = 0
         self._replaced = False
-        """Whether the program has replaced a module, and so may do it again."""
+        """Whether the program has ever replaced a frozen parameter with a new object, as by replacing its
+        module. If so, the model is checked for that after every mini-batch."""
         self._modules = {id(module) for module in flat.model.modules()}
         self._registered = False
         """Whether a parameter, buffer or submodule was registered since the last check."""
         _trackers.append(weakref.ref(self, _trackers.remove))
         _watch_registrations()
         self.on_schema_change: Callable[[Schema], None] = lambda _: None
-        """Called with the new schema when a tensor's role or shape changes."""
+        """Called with the model's new tensor layout when the program has unfrozen, written or reshaped a
+        tensor."""
         self.merge: Callable[[], None] = lambda: None
-        """Called at the end of a mini-batch to merge the writes of the worker's other processes."""
+        """Called at the end of a mini-batch. In a worker with several processes, it combines what their
+        forward passes have written to buffers and parameters."""
         self.notice: Notice = partial(_log.warning, "%s: %s; %s")
         self.on_layout_change()
 
@@ -82,7 +97,7 @@ class ChangeTracker:
         return flat
 
     def on_layout_change(self) -> None:
-        """Update the watched tensors after the schema or the modules changed."""
+        """Update which tensors are watched for writes, after the tensor layout or a module has changed."""
         flat = self._flat
         self._post_push.on_layout_change()
         self._untrained = {
@@ -97,18 +112,29 @@ class ChangeTracker:
         )
 
     def on_load(self, section: Section, source: ChunkedArray[Bytes]) -> None:
-        """Record a section that was just loaded; `source` must stay unchanged until the mini-batch ends."""
+        """Record that tensors from the aggregator were just loaded into the model, to detect later writes.
+
+        `section` is "moving" for those that are sent with every update, or "frozen" for those that are sent
+        once. `source` holds the loaded bytes, and must stay unchanged until the mini-batch ends.
+        """
         if section == "frozen" or not self._has_local_steps:
             self._watched.load(section, source)
         if section == "moving":
             self._post_push.restore(self._flat)
 
     def on_late_load(self, *, written: bool) -> None:
-        """Record that the parameters are complete now, and whether forward may have written any."""
+        """Restart watching the parameters for writes, once all have arrived from the aggregator.
+
+        This is for a forward pass that began while they were still arriving. `written` says whether it may
+        have written to any parameter meanwhile.
+        """
         self._watched.complete_load(written=written)
 
     def before_ticket(self) -> None:
-        """Warn about parameters that the program has frozen permanently, which other workers cannot know."""
+        """Before a mini-batch, warn if the program has kept trainable parameters frozen for several in a row.
+
+        Other workers cannot know of that, and may keep training them.
+        """
         trainable = self._flat.trainable
         if all(map(_NEEDS_GRADIENT, trainable)):
             self._frozen_tickets = 0
@@ -142,8 +168,8 @@ class ChangeTracker:
     def check_new_parameters(self, absent: tuple[int, ...] | None = None) -> None:
         """Raise ProgramError if the program created a parameter, which other workers would not have.
 
-        Checks only when that is likely, such as when the `absent` gradients have changed. A frozen parameter
-        may be replaced.
+        It checks only when that is likely, such as when `absent`, the positions of the parameters without a
+        gradient, has changed. A frozen parameter may be replaced.
         """
         absent_changed = absent is not None and absent != self._absent
         if not (self._watched.thorough or self._replaced or self._registered or absent_changed):
@@ -169,7 +195,11 @@ class ChangeTracker:
             self.on_layout_change()
 
     def settle(self, absent: tuple[int, ...]) -> None:
-        """Finish a mini-batch whose gradient is complete, and start synchronizing what the program wrote."""
+        """After a mini-batch's gradient, find the model's tensors that the program has written or reshaped.
+
+        They are synchronized between workers from now on. `absent` has the positions of the trainable
+        parameters that got no gradient.
+        """
         thorough = self._watched.thorough
         self.local.check(thorough=thorough)
         if self._absent != absent or self._registered:
@@ -186,16 +216,19 @@ class ChangeTracker:
             self._post_push.snapshot(self._flat, thorough=thorough)
 
     def frozen_is_intact(self) -> bool:
-        """Whether the frozen parameters on GPUs have the values that were loaded."""
+        """Whether the model's frozen parameters on GPUs are unchanged since they were loaded, by checksum."""
         return self._watched.frozen_is_intact()
 
     def follow(self, schema: Schema) -> None:
-        """Adopt the roles that another process of this worker has found."""
+        """Adopt the tensor layout of another process of this worker, such as one that unfroze a tensor."""
         if schema.hash != self._flat.schema.hash:
             self._update_schema({entry.name: entry for entry in schema.entries})
 
     def check_after_push(self) -> None:
-        """Check a custom loop's writes since its push. Raises ProgramError for trainable parameters."""
+        """Check what a custom training loop has written to the model since it sent its gradient.
+
+        Raises ProgramError if it has written to trainable parameters.
+        """
         if self.custom_loop:
             self._post_push.check(self._flat)
 
@@ -248,14 +281,17 @@ class ChangeTracker:
         self.on_schema_change(flat.schema)
 
     def _check_replacement(self, path: str, old: nn.Parameter, new: nn.Parameter) -> None:
-        """Raise ProgramError unless an untrained parameter replaced another of the same shape."""
+        """Raise ProgramError unless `old` and its replacement `new` are both frozen and have the same shape.
+
+        `path` is the parameter's name in the model.
+        """
         role = next((place.role for place in self._flat.places.values() if place.first is old), None)
         if role not in ("frozen", "written") or new.requires_grad or new.shape != old.shape:
             raise ProgramError(f"parameter {path!r}: was replaced during training; modify it in place")
 
 
 def _on_registration(module: nn.Module, *_: object) -> None:
-    """Flag the trackers of a module that registers a parameter, buffer or submodule."""
+    """Tell each `ChangeTracker` that watches `module` that it has a new parameter, buffer or submodule."""
     for reference in tuple(_trackers):
         if (tracker := reference()) is not None and id(module) in tracker._modules:
             tracker._registered = True
@@ -263,7 +299,10 @@ def _on_registration(module: nn.Module, *_: object) -> None:
 
 @cache
 def _watch_registrations() -> None:
-    """Add the hooks for good. A tracker's finalizer could remove one while torch iterates over them."""
+    """Install global torch hooks that tell the `ChangeTracker`s of new parameters, buffers and submodules.
+
+    They are never removed, because a tracker's finalizer could remove one while torch iterates over them.
+    """
     for register in (
         register_module_parameter_registration_hook,
         register_module_buffer_registration_hook,

@@ -15,22 +15,29 @@ from backupsync.errors import ProgramError
 from backupsync.wire.schema import ITEM_BYTES
 
 DTYPES: Final[dict[str, torch.dtype]] = {name: getattr(torch, name) for name in ITEM_BYTES}
-"""The wire's dtypes, by their names in `backupsync.wire.schema.ITEM_BYTES`."""
+"""The torch dtypes that workers and the aggregator can exchange, by their names in
+`backupsync.wire.schema.ITEM_BYTES`."""
 
 _LARGE_BYTES: Final = 1 << 20
-"""Copies of at least this many bytes use memmove instead of torch."""
+"""The size from which a CPU tensor is copied with the C library's `memmove` instead of torch's `copy_`, if it
+and its target are contiguous and have the same dtype and shape."""
 _PAGE_BYTES: Final = 4096
 _ALIASING_BYTES: Final = 1024
-"""A copy is slow if its target's page offset is less than this after its source's; see `copy_memory`."""
+"""A memory copy is slow if its target's offset within a page is less than this many bytes after its source's
+(4K aliasing); see `copy_memory`."""
 _NAMED_SHAPES: Final = 6
 _LONGEST_KEY: Final = 40
-"""These keep a batch's description short enough for a termination message, beside a traceback."""
+"""The most characters of a dict key that are shown when an error lists a batch's shapes. The list must fit
+into a pod's termination message beside a traceback."""
 
 Bytes = np.ndarray[tuple[int], np.dtype[np.uint8]]
 
 
 def autocast_dtype(autocast: str, device: torch.device) -> torch.dtype | None:
-    """Return the dtype for `spec.training.autocast`. Raises ProgramError for float16 without CUDA."""
+    """Return the dtype for `spec.training.autocast`, or None if autocast is off.
+
+    Raises ProgramError for float16 without CUDA.
+    """
     if autocast == "None":
         return None
     if autocast == "float16" and device.type != "cuda":
@@ -96,12 +103,12 @@ def _can_pin(value: object) -> bool:
 
 
 def _pin(tensor: Tensor) -> Tensor:
-    """Like `Tensor.pin_memory`, which raises an error for an expanded tensor."""
+    """Return the tensor in pinned memory, even an expanded one, for which `Tensor.pin_memory` raises."""
     return tensor if tensor.is_pinned() else torch.empty_like(tensor, pin_memory=True).copy_(tensor)
 
 
 def _apply(function: Callable[[Any], Any], data: Any) -> Any:
-    """Apply `function` to everything in nested `data` that has a method `to`."""
+    """Return nested `data` with `function` applied to every item that has a `.to()`, such as a tensor."""
     if hasattr(data, "to"):
         return function(data)
     if isinstance(data, Mapping):
@@ -114,7 +121,11 @@ def _apply(function: Callable[[Any], Any], data: Any) -> Any:
 
 
 def _mapping(like: Mapping[Any, Any], moved: dict[Any, Any]) -> Mapping[Any, Any]:
-    """Return `moved` in the mapping type of `like` if possible (a defaultdict keeps its factory)."""
+    """Return a copy of the mapping `like` with the values in `moved`, so that its type is kept.
+
+    A defaultdict also keeps its factory. For a plain dict or an immutable mapping, `moved` itself is
+    returned.
+    """
     if type(like) is dict or not isinstance(like, MutableMapping):
         return moved
     clone = copy.copy(like)
@@ -123,7 +134,7 @@ def _mapping(like: Mapping[Any, Any], moved: dict[Any, Any]) -> Mapping[Any, Any
 
 
 def bytes_of(tensor: Tensor) -> Bytes:
-    """Return the memory of a contiguous CPU tensor."""
+    """Return the memory of a contiguous CPU tensor as a NumPy array of bytes, without a copy."""
     flat = tensor.detach().view(-1)
     if flat.numel() == 1:
         flat = flat.as_strided(
@@ -133,7 +144,11 @@ def bytes_of(tensor: Tensor) -> Bytes:
 
 
 def is_plain(value: object) -> bool:
-    """Return whether `value` is a CPU tensor whose values are the `nbytes` bytes at its address."""
+    """Return whether `value` is an ordinary contiguous CPU tensor, whose memory can be read as its values.
+
+    Sparse, nested and quantized tensors are not, nor are conjugate or negative views, or subclasses other
+    than `nn.Parameter`.
+    """
     if type(value) is not Tensor and type(value) is not nn.Parameter:
         return False
     special = value.is_nested or value.is_quantized or value.is_conj() or value.is_neg()
@@ -195,7 +210,10 @@ class CudaCopier:
 
     @contextmanager
     def copying(self) -> Iterator[PendingCopy]:
-        """Run the block on the copy stream, after the noted gradients. Yields the event of its end."""
+        """Run the block on the copy stream, after the streams that `note_gradient` has recorded.
+
+        Yields a CUDA event that marks the end of the block's work.
+        """
         while self._producers:
             self._stream.wait_stream(self._producers.pop())
         event = torch.cuda.Event()  # type: ignore[no-untyped-call]
@@ -205,5 +223,5 @@ class CudaCopier:
 
 
 def copier_for(device: torch.device) -> HostCopier | CudaCopier:
-    """Return the copier for gradients on `device`."""
+    """Return the object that copies gradients from `device` to host memory, from where they are sent."""
     return CudaCopier(device) if device.type == "cuda" else HostCopier()

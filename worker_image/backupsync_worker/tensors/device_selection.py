@@ -21,7 +21,7 @@ CPU: Final = torch.device("cpu")
 _MAX_DESCRIPTION: Final = 128
 
 _selected: list[str] = []
-"""The name of this process's device, once `select_device` has been called."""
+"""Holds the name of this process's device as its only item; empty until `select_device` is called."""
 
 
 class GpuUnusableError(BackupSyncError):
@@ -49,10 +49,11 @@ def device() -> torch.device:
 
 
 def set_up_device(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> Remark | None:
-    """Check the GPU, select the device, and apply `training.deterministic`, once the worker has forked.
+    """Check the GPU, select the device, and apply `training.deterministic`, in each process of a worker.
 
-    A pod that was given a GPU must use it. Any other process with `device: auto` falls back to the CPU, and
-    gets a warning if a GPU was expected. Raises GpuUnusableError or BackupSyncError.
+    If the GPU is unusable, this raises GpuUnusableError in a pod that was given one. Any other process falls
+    back to the CPU with `device: auto`, and raises BackupSyncError if it asked for a GPU. Returns a warning
+    if it falls back although a GPU was expected, and otherwise None.
     """
     if spec.training.deterministic:
         _use_deterministic_algorithms()
@@ -76,7 +77,10 @@ def set_up_device(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) ->
 def _gpu_problem(
     name: str, launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank
 ) -> DeviceProblem | None:
-    """Check the GPUs of all processes of the worker, so that they all choose the same kind of device."""
+    """Return why the worker's GPUs cannot be used; None if they can, or if no GPU is expected.
+
+    It checks those of all the worker's processes, so that they all choose the same kind of device.
+    """
     if not (launch.gpus or gpus_in(spec.worker.template) or machine_has_gpu()):
         return None
     first = int(name.partition(":")[2] or 0)
@@ -92,10 +96,11 @@ def _use_deterministic_algorithms() -> None:
 
 
 def select_device(name: str, local_rank: LocalRank = SINGLE_PROCESS) -> None:
-    """Select the device for `spec.training.device`.
+    """Select this process's device for `name`, a value of `spec.training.device`.
 
-    A GPU that `name` or the local rank determines becomes torch's current device. Otherwise CUDA stays
-    uninitialized, so that a script can still configure it. Raises BackupSyncError if the GPU does not exist.
+    If a worker has several processes, each takes the GPU at its `local_rank`. That GPU, or else one whose
+    index is in `name`, becomes torch's current device. Otherwise CUDA stays uninitialized, so that a script
+    can still configure it. Raises BackupSyncError if the GPU does not exist.
     """
     if resolve_device(name).type == "cuda" and local_rank.processes > 1:
         gpu_count = torch.cuda.device_count()
@@ -138,7 +143,12 @@ def resolve_device(name: str) -> torch.device:
 
 
 def move_model(model: nn.Module, target: torch.device, processes: int) -> nn.Module:
-    """Move the model to `target`. If the program has spread it over GPUs, move only what is on the CPU."""
+    """Move the model to `target`, and return it.
+
+    If `target` is a GPU and the program has spread the model over several, move only what is on the CPU. If
+    the worker's number of `processes` is 1, a model that is partly on the CPU and partly on another GPU
+    counts as spread too.
+    """
     devices = {tensor.device for tensor in (*model.parameters(), *model.buffers()) if tensor.is_cuda}
     if processes == 1 and any(parameter.is_cpu for parameter in model.parameters()):
         devices.add(target)  # the program may have placed only the layers that belong on another GPU
@@ -149,7 +159,10 @@ def move_model(model: nn.Module, target: torch.device, processes: int) -> nn.Mod
 
 
 def describe_devices(model: nn.Module, processes: int) -> str:
-    """Name the devices of a worker for its status: `cpu`, `cuda:0 (NVIDIA L4)` or `cuda:0-7 (NVIDIA L4)`."""
+    """Name the devices of a worker for its status: `cpu`, `cuda:0 (NVIDIA L4)` or `cuda:0-7 (NVIDIA L4)`.
+
+    `processes` is the worker's number of processes. If there are several, each is taken to have one GPU.
+    """
     indexes = sorted({parameter.device.index for parameter in model.parameters() if parameter.is_cuda})
     if not indexes:
         return "cpu"

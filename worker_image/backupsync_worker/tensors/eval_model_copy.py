@@ -16,9 +16,12 @@ from backupsync_worker.tensors.references import GENERATORS, reachable
 _PLAIN: Final = (bool, int, float, complex, str, bytes, type(None))
 _MODULE_INTERNALS: Final = frozenset(vars(nn.Module()))
 _ALWAYS_COPIED: Final = (nn.Module, FunctionType, MethodType, partial, *GENERATORS)
-"""Callables must be bound to the copy, and an evaluation must not advance the model's generators."""
+"""The types that a copy for evaluation never shares with the model. Callables must be bound to the copy, and
+an evaluation must not advance the model's generators."""
 _MAX_OUTSIDE_OBJECTS: Final = 5000
-"""The search runs before every evaluation, and finds a program's attributes and globals before its data."""
+"""The most objects that are searched for what `evaluate` can reach outside the model, which the model's copy
+then shares. The limit is low, as the search runs before every evaluation. It finds a program's attributes and
+globals before its data."""
 
 
 class _NotPlain(Exception):  # noqa: N818 -- an answer, not a fault
@@ -36,11 +39,14 @@ HOOK_TABLES: Final = (
 )
 
 Objects = dict[str, dict[str, Any]]
-"""The attributes that are not plain values, by module name."""
+"""For each module of a model, by name, its attributes that hold more than numbers, strings and tensors."""
 
 
 def object_attributes(model: nn.Module) -> Objects:
-    """Return the model's non-plain attributes at the time of the copy, for `sync_copy`."""
+    """Return each module's attributes that hold more than numbers, strings and tensors.
+
+    Call it when the model is copied. `sync_copy` later uses the result to see which of them have changed.
+    """
     return {name: _objects(module) for name, module in model.named_modules()}
 
 
@@ -86,7 +92,10 @@ def copy_model(
 
 
 def _held_outside(model: nn.Module, evaluate: object) -> Iterator[Any]:
-    """Yield the objects with a state of their own that `evaluate` can reach without entering a module."""
+    """Yield the objects that `evaluate` can reach without going through an `nn.Module`.
+
+    The model's copy for evaluation shares these. Modules, functions and random generators are left out.
+    """
     attributes = [vars(module) for module in model.modules()]
     internals = {id(own.get(name)) for own in attributes for name in _MODULE_INTERNALS}
     internals.update(map(id, attributes))
@@ -96,7 +105,10 @@ def _held_outside(model: nn.Module, evaluate: object) -> Iterator[Any]:
 
 
 def module_pairs(model: nn.Module, twin: nn.Module) -> list[Pair]:
-    """Match the modules and parameters of `model` with those of an earlier copy, by name."""
+    """Return (original, copy) pairs of the modules and parameters of `model` and its earlier copy `twin`.
+
+    They are matched by name and type. The dicts that hold the submodules are paired too.
+    """
     copies = dict([*twin.named_modules(), *twin.named_parameters()])
     originals = [*model.named_modules(), *model.named_parameters()]
     pairs: list[Pair] = [
@@ -114,7 +126,11 @@ def _hook_tables(model: nn.Module) -> Iterator[dict[int, Any]]:
 
 
 def _rebind(function: FunctionType, copies: Mapping[int, Any], moved: dict[int, Any]) -> FunctionType:
-    """Return `function` with its closure rebound to the copies; itself if nothing changes."""
+    """Return `function` with its closure pointing at the model's copy; itself if nothing changes.
+
+    `copies` is the memo of `deepcopy`, which has each object's copy by the original's `id`. `moved` collects
+    the functions already visited, by `id`, so that a closure that refers to itself does not recurse forever.
+    """
     moved[id(function)] = function
     cells = function.__closure__ or ()
     new_cells = tuple(_cell(cell, copies, moved) for cell in cells)
@@ -128,7 +144,10 @@ def _rebind(function: FunctionType, copies: Mapping[int, Any], moved: dict[int, 
 
 
 def _cell(cell: CellType, copies: Mapping[int, Any], moved: dict[int, Any]) -> CellType:
-    """Return a cell with the copy's counterpart of the content; the same cell if there is none."""
+    """Return a closure cell whose content is rebound to the model's copy, or `cell` if nothing changes.
+
+    `copies` is the memo of `deepcopy`, and `moved` has the functions already visited, both by `id`.
+    """
     try:
         content = cell.cell_contents
     except ValueError:  # it is empty
@@ -152,7 +171,10 @@ def _counterpart(value: Any, copies: Mapping[int, Any], moved: dict[int, Any]) -
 
 
 def _in_use(value: Any, copies: Mapping[int, Any]) -> Any:
-    """Return the object that the model holds in place of `value` during an evaluation."""
+    """Return the evaluation copy of `value` from `copies` (by `id`), or `value` if it has none.
+
+    A container or namespace is returned itself, because it takes on its copy's state during an evaluation.
+    """
     takes_copied_state = type(value) in (*CONTAINERS, SimpleNamespace)
     return value if takes_copied_state else copies.get(id(value), value)
 
@@ -160,8 +182,9 @@ def _in_use(value: Any, copies: Mapping[int, Any]) -> Any:
 def sync_copy(twin: nn.Module, model: nn.Module, objects: Objects) -> None:
     """Update `twin`, a copy of `model`, with its current buffers, hooks and plain attributes.
 
-    This includes new and non-persistent buffers, but no parameters. Attributes are not copied from a module
-    whose `objects` have changed, because a flag might refer to an object that the copy lacks.
+    This includes new and non-persistent buffers, but no parameters. Plain attributes hold only numbers,
+    strings and tensors; `objects` has the others as they were when `twin` was made. A module in which those
+    have changed gets no attributes, because a flag might refer to an object that the copy lacks.
     """
     twin_modules = dict(twin.named_modules())
     for name, module in model.named_modules():
@@ -227,7 +250,10 @@ def _plain_copy(value: Any) -> Any:
 
 
 def _non_leaf_tensors(model: nn.Module, seen: set[int]) -> Iterator[Tensor]:
-    """Yield the non-leaf tensors that modules hold outside `seen`, which torch cannot deep-copy."""
+    """Yield the non-leaf tensors in the attributes of the model's modules, which torch cannot deep-copy.
+
+    Objects whose ids are in `seen` are skipped, and those that are visited are added to it.
+    """
     waiting: list[Any] = [vars(module) for module in model.modules()]
     while waiting:
         value = waiting.pop()

@@ -16,16 +16,17 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 Pair = tuple[Any, Any]
-"""An object that the model holds, and its copy."""
+"""An object that the model holds, and its counterpart in the model's copy for evaluation."""
 
 CONTAINERS: Final = (list, set, deque, dict, OrderedDict, defaultdict, Counter)
 _REFERENCES: Final = (partial, RemovableHandle)
-"""These only refer to other objects, so the originals serve during an evaluation too."""
+"""The types whose instances have no state but references to other objects. Where the model's copy for
+evaluation holds a copy of such an instance, the evaluation uses the model's original in its place."""
 _COPY_METHODS: Final = ("__new__", "__getstate__", "__setstate__", "__reduce__", "__deepcopy__")
 
 
 def is_plain_instance(value: Any) -> bool:
-    """Whether all of an object's state is in its `__dict__`, and is copied from there."""
+    """Whether all of an object's state is in its `__dict__`, and its class does not customize copying."""
     kind = type(value)
     is_default = all(getattr(kind, name, None) is getattr(object, name, None) for name in _COPY_METHODS)
     return is_default and bool(kind.__dictoffset__) and not getattr(kind, "__slots__", ())
@@ -33,7 +34,11 @@ def is_plain_instance(value: Any) -> bool:
 
 @contextmanager
 def use_copied_state(pairs: Iterable[Pair]) -> Iterator[None]:
-    """In the block, each original has the state of its copy. Afterwards only the copy keeps the changes."""
+    """Within the block, give each of the model's objects the state of its copy for evaluation.
+
+    `pairs` holds (original, copy). Afterwards the originals are as before, and only the copies keep the
+    block's changes.
+    """
     instances: list[Pair] = []
     containers: list[Pair] = []
     tensors: list[Pair] = []
@@ -72,7 +77,7 @@ def use_copied_state(pairs: Iterable[Pair]) -> Iterator[None]:
 
 
 def _fill(target: Any, source: Any, replacements: Mapping[int, Any]) -> None:
-    """Give a container the items of `source`, or their replacements by id."""
+    """Replace the items of `target` with those of `source`, swapping any whose id is in `replacements`."""
 
     def replace(item: Any) -> Any:
         return replacements.get(id(item), item)

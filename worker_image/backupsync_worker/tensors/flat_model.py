@@ -25,13 +25,19 @@ from backupsync_worker.tensors.tensor_memory import fill, slot_view
 from backupsync_worker.tensors.transfer import BUFFER_BYTES, Region, download, small_buffer_bytes, upload
 
 _LARGE_BUFFER_BYTES = 1 << 20
-"""From this many bytes on, buffers are sent only if they have changed."""
+"""The total size from which a model's buffers, such as BatchNorm statistics, are sent with a gradient only if
+they have changed."""
 
 _log = logging.getLogger(__name__)
 
 
 class FlatModel(ModelLayout):
-    """Serializes `model` to sections, loads sections into it, and sends its gradients."""
+    """Converts between a torch model's tensors and the flat byte arrays that are sent over the network.
+
+    `Session` creates one when a model is attached, and only the training thread uses it. Loading writes into
+    the model's existing tensors and never replaces them, so the program's references and tied weights stay
+    valid. It owns the `GradientPush` and the `ChangeTracker` of its model.
+    """
 
     def __init__(
         self,
@@ -43,9 +49,10 @@ class FlatModel(ModelLayout):
         steps: bool = False,
         local: Collection[str] = (),
     ) -> None:
-        """A model that `trains` is tracked for changes. `steps` means that the job has local steps.
+        """Wrap `model`, and track the program's changes to it if it `trains`.
 
-        `local` names the frozen parameters that each process loads itself.
+        Gradients are sent as `wire_dtype`, in chunks of `chunk_bytes`. `steps` means that workers take local
+        optimizer steps. `local` names the frozen parameters that each process loads itself.
         """
         super().__init__(model, local)
         self.device = next((p for p in model.parameters() if not p.is_cpu), self.trainable[0]).device
@@ -55,32 +62,38 @@ class FlatModel(ModelLayout):
         self._chunk_bytes = chunk_bytes
         self._mapped: MappedParameters | None = None
         self._outdated: MappedParameters | None = None
-        """The mapping of an earlier layout, which the next load releases."""
+        """The memory mapping of the aggregator's shared parameters from before the tensor layout changed, as
+        by unfreezing; None if there is none. It is released when parameters are next loaded."""
         self._push: GradientPush | None = None
         self._as_loaded = False
-        """Whether no mini-batch has begun since the last load, so that the buffers need no reset."""
+        """Whether no mini-batch has begun since parameters were last loaded, so that the model's buffers
+        still have the received values and need no reset."""
         self.first_schema = self.schema
-        """The schema with which the worker joins the job."""
+        """The model's tensor layout before any change during training, with which the worker joins the
+        job."""
         self.changes = ChangeTracker(self, steps=steps) if trains else None
 
     @property
     def gradient(self) -> GradientPush:
-        """The gradient sender, created on first use because an evaluation copy needs none."""
+        """The object that collects the model's gradient during backward, and emits it in chunks for sending.
+
+        It is created on first use, because a copy of the model for evaluation needs none.
+        """
         if self._push is None:
             slots = self.schema.gradient
             self._push = GradientPush(slots, self.trainable, self._wire_dtype, self._chunk_bytes)
         return self._push
 
     def initial(self) -> tuple[memoryview, memoryview]:
-        """Return copies of the current (moving, frozen) sections."""
+        """Return the model's state as bytes: (trainable parameters and buffers, frozen parameters)."""
         return self.moving(), self.frozen()
 
     def moving(self) -> memoryview:
-        """Return a copy of the moving section."""
+        """Return a flat copy of the tensors that are sent with every update: all but the frozen ones."""
         return _read_only(self._read(self.schema.moving))
 
     def frozen(self) -> memoryview:
-        """Return a copy of the frozen section."""
+        """Return a flat copy of the frozen parameters, which are sent only once."""
         return _read_only(self._read(self.schema.frozen, self._buffer_bytes("frozen")))
 
     def synchronize(self) -> None:
@@ -89,9 +102,10 @@ class FlatModel(ModelLayout):
             torch.cuda.synchronize(device)
 
     def buffers(self, *, whole: bool = False) -> memoryview | None:
-        """Return the payload of a COMMIT (layout `buffer_section`), or None for a model without buffers.
+        """Return the model's buffers as bytes to send with a gradient, or None if it has none.
 
-        Unless `whole` is set, also return None if the buffers are large and unchanged since the last `load`.
+        Parameters that forward writes are included, with NaN for each unchanged value. Unless `whole` is set,
+        it also returns None if the buffers total at least 1 MiB and are unchanged since the last `load`.
         """
         slots = self.schema.buffer_section
         if not slots:
@@ -110,9 +124,10 @@ class FlatModel(ModelLayout):
         return _read_only(flat) if changed else None
 
     def load(self, section: Section, *chunks: Buffer) -> None:
-        """Write a complete section into the model's tensors. Raises ValueError if its length is wrong.
+        """Write received bytes into the model's frozen tensors, or into all its others ("moving").
 
-        The chunks may be read-only. Shared memory must stay unchanged until the next load.
+        The chunks may be read-only. Shared memory must stay unchanged until the next load. Raises ValueError
+        if their total length is wrong.
         """
         slots = self.schema.moving if section == "moving" else self.schema.frozen
         expected = self.schema.section_bytes(slots)
@@ -136,7 +151,11 @@ class FlatModel(ModelLayout):
     def load_slots(
         self, source: ChunkedArray[Bytes], slots: Iterable[Slot], section: Section = "moving"
     ) -> None:
-        """Load a section, but copy only these tensors, which must include all that the program writes."""
+        """Copy only the tensors of the layout entries `slots` from `source`, received bytes, into the model.
+
+        These must include all that the program writes. The others are memory-mapped, or are loaded later.
+        `section` says whether `source` holds the "frozen" tensors or all others ("moving").
+        """
         if section == "moving":
             self._release_outdated()
         to_copy = [(slot, tensor) for slot in slots for tensor in self._reshaped(slot)]
@@ -156,7 +175,7 @@ class FlatModel(ModelLayout):
                 self.changes.on_load(section, source)
 
     def adopt(self, schema: Schema) -> None:
-        """Switch to `schema`, keeping the existing gradients."""
+        """Switch to a new tensor layout, as after a parameter was unfrozen, and keep the gradients."""
         same_trainable = [entry.name for entry in schema.trainable] == [
             entry.name for entry in self.schema.trainable
         ]
@@ -182,14 +201,17 @@ class FlatModel(ModelLayout):
         )
 
     def prepare(self) -> None:
-        """Start a mini-batch: clear the gradients and restore the loaded buffers."""
+        """Start a mini-batch: clear the gradients, and reset the buffers to their last received values."""
         self.gradient.abort()
         if not self._as_loaded:
             self.reset_buffers()
         self._as_loaded = False
 
     def reset_buffers(self) -> None:
-        """Restore the buffers from the last `load`, so that an abandoned gradient has no effect."""
+        """Restore the model's buffers, such as BatchNorm statistics, to the values that were last received.
+
+        The forward pass of an abandoned gradient then has no effect.
+        """
         with torch.no_grad():
             for slot in self.schema.buffer_section:
                 saved = self.clean[slot.entry.name]
@@ -202,13 +224,14 @@ class FlatModel(ModelLayout):
     def _arrange(self, schema: Schema) -> None:
         super()._arrange(schema)
         self._received = torch.zeros(schema.section_bytes(schema.buffer_slots), dtype=torch.uint8)
-        """The most recently received buffers, for a model on the CPU."""
+        """The bytes of the model's buffers as they were last received from the aggregator. It is filled only
+        for a model on the CPU."""
         self._received_views = {
             slot.entry.name: slot_view(self._received, slot) for slot in schema.buffer_slots
         }
 
     def _reshaped(self, slot: Slot) -> list[Tensor]:
-        """Return the tensors for `slot`, reallocating buffers whose shape or dtype currently differs."""
+        """Return the model's tensors for the layout entry `slot`, reallocated if shape or dtype differ."""
         tensors = self.tensors(slot)
         shape = slot.entry.shape
         dtype = DTYPES[slot.entry.dtype]
@@ -221,7 +244,11 @@ class FlatModel(ModelLayout):
     def _fill(
         self, section: Section, source: ChunkedArray[Bytes], tensors: list[tuple[Slot, Tensor]]
     ) -> None:
-        """Copy a section into contiguous CPU tensors, without a staging buffer."""
+        """Copy the received bytes in `source` directly into contiguous CPU `tensors`.
+
+        If `section` is "moving" (the tensors that are not frozen), it also keeps a copy of the model's
+        buffers.
+        """
         if section == "moving" and self._received_views:
             fill(self._received.numpy(), source, len(source) - len(self._received))
         buffers: list[tuple[Tensor, Tensor]] = []
@@ -239,12 +266,19 @@ class FlatModel(ModelLayout):
         return flat
 
     def _buffer_bytes(self, section: Section) -> int:
-        """Frozen weights may fill the GPU, but a copy of the others fits where their gradients will be."""
+        """Return the staging buffer size for GPU copies of the "frozen" tensors, or all others ("moving").
+
+        Frozen weights get small buffers, as they may fill the GPU. The others get the full size, which fits
+        into the memory that their gradients will need.
+        """
         frozen = self.schema.section_bytes(self.schema.frozen)
         return BUFFER_BYTES if section == "moving" else small_buffer_bytes(frozen)
 
     def _map(self, section: ReadOnlyMapping) -> MappedParameters | None:
-        """Map `section` into the parameters that allow it; None if mapping fails."""
+        """Memory-map `section`, the aggregator's shared parameters, into the model's tensors where possible.
+
+        Returns the mapping, which lists the tensors that must still be copied; None on failure.
+        """
         try:
             if self._mapped is None:
                 tensors = [(slot, self.places[slot.entry.name]) for slot in self.schema.moving]

@@ -14,23 +14,27 @@ from backupsync_worker.tensors.references import GENERATORS, Reference, attribut
 
 
 class FoundGenerator(NamedTuple):
-    """A generator, and where it is kept."""
+    """A random generator that was found among the program's objects, and its attribute path."""
 
     path: str
     generator: Any
     source: Any
-    """The generator from which its seed was drawn, if that is known; otherwise the generator itself."""
+    """The random generator from which this one's seed was drawn, as MONAI's `Compose` does for its
+    transforms; otherwise this generator itself."""
 
 
 def find_generators(roots: Mapping[str, Any]) -> Iterator[FoundGenerator]:
-    """Yield each generator that can be reached from `roots` once, without running any of their code."""
+    """Yield each random generator that `roots` refer to, directly or not, without running their code."""
     for reference in reachable(roots):
         if issubclass(type(reference.value), GENERATORS):
             yield FoundGenerator(reference.path, reference.value, _seed_source(reference))
 
 
 def _seed_source(reference: Reference) -> Any:
-    """Return the generator of the outermost MONAI transform, from which `Compose` draws its parts' seeds."""
+    """Return the random generator from which the referenced one got its seed, or else that one itself.
+
+    The source is known only inside a MONAI transform: the outermost one, such as `Compose`, seeds its parts.
+    """
     source = reference.value
     holder = reference.holder
     while holder is not None and not issubclass(type(holder.value), type | ModuleType):

@@ -21,7 +21,8 @@ _AMD_DRIVER_FILE: Final = Path("/dev/kfd")
 _AMD_GPU_DIRECTORY: Final = Path("/dev/dri")
 _NO_DEVICES: Final = ("", "-1")
 _CAPABILITY_ATTRIBUTES: Final = (75, 76)
-"""CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR and _MINOR."""
+"""The CUDA driver's codes for CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR and _MINOR, with which a GPU's
+compute capability is queried."""
 _ARCHITECTURE: Final = re.compile(r"(sm|compute)_(\d+)(\d)[a-z]?")
 
 Version = tuple[int, int]
@@ -37,7 +38,10 @@ def machine_has_gpu() -> bool:
 
 
 def find_amd_access_problem() -> DeviceProblem | None:
-    """Return why a ROCm build of torch may not open the GPUs, which usually belong to the group `render`."""
+    """Return why this process may not open AMD's GPUs; None if it may, or if torch is not built for ROCm.
+
+    Their device files usually belong to the group `render`.
+    """
     if torch.version.hip is None:
         return None
     problem = find_access_problem([_AMD_DRIVER_FILE, *sorted(_AMD_GPU_DIRECTORY.glob("renderD*"))])
@@ -45,9 +49,10 @@ def find_amd_access_problem() -> DeviceProblem | None:
 
 
 def find_gpu_problem(indexes: range, given: int) -> DeviceProblem | None:
-    """Return what keeps torch from using the GPUs with these indexes, or None.
+    """Return what keeps torch from using the GPUs with these indexes, or None if nothing does.
 
-    A missing index counts only if it is among the GPUs `given` to a pod; otherwise the manifest is wrong.
+    `given` is the pod's number of GPUs. An index beyond that is not reported here, as it is an error in the
+    manifest.
     """
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")
@@ -109,7 +114,7 @@ def _explain_no_gpu(torch_warnings: list[str]) -> DeviceProblem:
 
 
 def _versions() -> str:
-    """Describe the build of torch and the driver."""
+    """Describe, for an error message, torch's build and the CUDA version that the NVIDIA driver supports."""
     if torch.version.hip is not None:
         return f"torch {torch.__version__} is built for ROCm {torch.version.hip}"
     build = "the CPU" if torch.version.cuda is None else f"CUDA {torch.version.cuda}"
@@ -119,7 +124,7 @@ def _versions() -> str:
 
 
 def _driver_version() -> Version | None:
-    """Return the newest CUDA version that the driver supports."""
+    """Return the newest CUDA version that the driver supports, as (major, minor); None without a driver."""
     version = _ask_driver("cuDriverGetVersion")
     return (version // 1000, version % 1000 // 10) if version else None
 
@@ -135,7 +140,7 @@ def _compute_capability(index: int) -> Version | None:
 
 
 def _ask_driver(function: str, *arguments: int) -> int | None:
-    """Call a function of CUDA's driver API whose first argument receives an int. Return None if it fails."""
+    """Call a function of CUDA's driver API, and return the int that it outputs; None if it fails."""
     answer = ctypes.c_int()
     try:
         error = getattr(ctypes.CDLL("libcuda.so.1"), function)(ctypes.byref(answer), *arguments)

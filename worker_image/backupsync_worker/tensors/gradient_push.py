@@ -31,31 +31,34 @@ from backupsync_worker.tensors.device import DTYPES, Bytes, CudaCopier, PendingC
 from backupsync_worker.tensors.tensor_memory import owns_storage
 
 OnChunk = Callable[[int, memoryview], None]
-"""Receives a chunk's byte offset and data. On CUDA it runs on autograd's thread while backward blocks."""
+"""A callback that gets each chunk of a gradient to send: its byte offset in the flat gradient, and its data.
+On CUDA it runs on autograd's thread, while the call of backward blocks."""
 Encode = Callable[[int, Tensor], tuple[Tensor, Callable[[memoryview], None]]]
-"""Takes a chunk's first element and its values on a GPU. Returns their encoded bytes, still on the GPU, and
-the function that sends the host's copy of those bytes."""
+"""A function that compresses a gradient chunk on its GPU, given the index of its first element and its
+values. It returns the encoded bytes, still on the GPU, and a function that sends the host's copy of those
+bytes."""
 
 _EMPTY: Final = memoryview(b"")
 _SMALL_BYTES: Final = 64 * 1024
-"""Gradients under this many bytes are written to shared memory together, after backward.
-
-In between the large ones, each would cost as much Python time as a large one, with a cold cache.
-"""
+"""The size below which a parameter's gradient is not written to shared memory during backward, but together
+with the other small ones afterwards. Written singly, each would cost as much Python time as a large one, with
+a cold cache."""
 _PROGRESS_SECONDS: Final = 0.05
-"""Minimum seconds between `on_chunk` calls while writing to shared memory."""
+"""The shortest interval between `on_chunk` calls while gradients are written to shared memory. Those calls
+carry no data, and only let the worker check for messages during backward."""
 
 
 @dataclass(frozen=True)
 class GradientSummary:
-    """The properties of a gradient that a COMMIT reports."""
+    """The properties of a complete gradient that a worker reports to the aggregator in its COMMIT message."""
 
     norm: float
     """Global 2-norm before the cast to the wire dtype and before clipping."""
     finite: bool
-    """Whether `norm`, and thus every element, is finite in the wire dtype."""
+    """Whether the gradient's norm, and thus every element, is finite in the dtype in which it is sent."""
     absent: tuple[int, ...]
-    """Positions of the trainable tensors whose gradient is None; they are sent as zeros."""
+    """The indices, among the model's trainable tensors, of those whose gradient is None; they are sent as
+    zeros."""
 
 
 def norm_of(gradient: Tensor) -> float:
@@ -68,7 +71,13 @@ def norm_of(gradient: Tensor) -> float:
 
 
 class GradientPush:
-    """Collects the gradients of `parameters` (one per slot, in slot order) and emits them in chunks."""
+    """Collects the gradients of `parameters` during backward, and passes them on in chunks to be sent.
+
+    `FlatModel` creates it. `slots[i]` says where the gradient of `parameters[i]` lies in the flat gradient.
+    The training thread calls `begin` before a mini-batch's last backward pass, and `finish` or `abort` after
+    it. In between, autograd calls this object's hooks on the parameters, on a GPU from its own thread. A
+    chunk's memory must not be reused while a view of it exists, because it may still be on its way.
+    """
 
     def __init__(
         self,
@@ -95,21 +104,26 @@ class GradientPush:
         self._norms = torch.zeros(len(slots), dtype=self._norm_dtype)
         self._norm_views = self._norms.unbind()
         self._host_norms = self._norms.numpy()
-        """A NumPy view of `_norms`, which is ten times faster to write to."""
+        """The norm of each parameter's gradient, as a NumPy view of `_norms`, which is ten times faster to
+        write to than the tensor."""
         self._gpu_norms: dict[torch.device, list[tuple[list[int], Tensor]]] = {}
-        """Norms that are still on a GPU, with the indices of their parameters."""
+        """For each GPU, the gradient norms that are still on it, as (parameter indices, tensor of their
+        norms)."""
         self.encode: Encode | None = None
-        """If set, buckets that are on one GPU are encoded there, and do not pass through `on_chunk`."""
+        """An optional function that compresses gradient chunks on their GPU and sends them. Those chunks then
+        do not pass through `on_chunk`."""
         self._free: deque[_Flat] = deque()
         self._memory: mmap | None = None
         self._shared: list[Tensor] | None = None
         """Views into the shared memory that the aggregator reads; None if gradients are sent."""
         self._on_chunk: OnChunk | None = None
         self._places: list[Tensor] = []
-        """Where each parameter's gradient is written: a view of the flat array or of the shared memory."""
+        """Where each parameter's gradient is written: a view of the array that holds all gradients for
+        sending, or of the memory shared with the aggregator."""
         self._flat = torch.empty(0)
         self._ready: deque[_Bucket] = deque()
-        """The buckets whose gradients are final, but not sent yet."""
+        """The buckets (groups of adjacent parameters) whose gradients backward has finished, but which are
+        not sent yet."""
         copiers = {device: copier_for(device) for device in {p.device for p in self._parameters}}
         self._on_gpu = any(isinstance(copier, CudaCopier) for copier in copiers.values())
         self._copiers = [copiers[parameter.device] for parameter in self._parameters]
@@ -118,7 +132,7 @@ class GradientPush:
 
     @property
     def shared(self) -> bool:
-        """Whether gradients are written to shared memory; `on_chunk` then receives no data."""
+        """Whether gradients are written to memory shared with the aggregator, instead of being sent."""
         return self._shared is not None
 
     def write_into(self, memory: mmap | None) -> None:
@@ -133,7 +147,11 @@ class GradientPush:
         self._shared = None if memory is None or self._on_gpu else self._places_in(memory)
 
     def begin(self, on_chunk: OnChunk) -> None:
-        """Make the hooks collect gradients, for the last backward of a mini-batch."""
+        """Start collecting gradients. Call this before the last backward pass of a mini-batch.
+
+        `on_chunk` gets the byte offset and the data of each chunk that is ready to be sent. If gradients are
+        written to shared memory, it is only called now and then, without data.
+        """
         self._stop_collecting()
         self._move_hooks_last()
         self._on_chunk = on_chunk
@@ -147,7 +165,7 @@ class GradientPush:
         return _hook(self._parameters[index], functools.partial(self._accumulated, index))
 
     def _move_hooks_last(self) -> None:
-        """Re-register our hooks if needed, so that they run after the program's own."""
+        """Re-register the hooks that collect gradients if needed, so that they run after the user's hooks."""
         for index, parameter in enumerate(self._parameters):
             hooks = getattr(parameter, "_post_accumulate_grad_hooks", None)
             if hooks and next(reversed(hooks)) != self._hooks[index].id:
@@ -155,7 +173,11 @@ class GradientPush:
                 self._hooks[index] = self._hook(index)
 
     def finish(self) -> GradientSummary:
-        """Emit the remaining gradients, set all to None, and return a summary. Raises ProgramError."""
+        """After backward, send the gradients not sent yet, and set each `.grad` to None.
+
+        Returns the whole gradient's norm, whether it is finite, and which parameters had no gradient. Raises
+        ProgramError for a gradient that cannot be sent, such as a sparse one.
+        """
         absent = []
         if self._shared is not None:
             self._take_small()
@@ -176,13 +198,13 @@ class GradientPush:
         return GradientSummary(norm, norm <= torch.finfo(self._dtype).max, tuple(sorted(absent)))
 
     def abort(self) -> None:
-        """Stop collecting, and discard all gradients."""
+        """Give up sending the current backward pass's gradients, and set each parameter's `.grad` to None."""
         self._stop_collecting()
         for parameter in self._parameters:
             parameter.grad = None
 
     def close(self) -> None:
-        """Remove the hooks, leaving the gradients in place."""
+        """Remove the hooks that collect gradients from the parameters, leaving each `.grad` as it is."""
         self._stop_collecting()
         for hook in self._hooks:
             hook.remove()
@@ -211,7 +233,10 @@ class GradientPush:
         return places
 
     def _choose_memory(self) -> None:
-        """Choose unused memory for the next gradient; pinned if it comes from a GPU."""
+        """Choose where the next gradient is written: shared memory, or a flat array that is not in use.
+
+        The array is pinned if the gradient comes from a GPU.
+        """
         if self._shared is not None:  # the aggregator reads it only between COMMIT and the next ticket
             self._places = self._shared
             return
@@ -265,7 +290,7 @@ class GradientPush:
             self._drain(wait=False)
 
     def _take_small(self) -> None:
-        """Write the small gradients to shared memory, with two calls of torch for all of them."""
+        """After backward, write the gradients below `_SMALL_BYTES` to shared memory in one torch call."""
         indices = []
         gradients = []
         for index, parameter in compress(enumerate(self._parameters), self._is_small):
@@ -283,7 +308,7 @@ class GradientPush:
             self._parameters[index].grad = None
 
     def _measure(self, index: int, grad: Tensor) -> None:
-        """Record the gradient's 2-norm."""
+        """Record the 2-norm of the gradient of parameter `index`."""
         plain = grad.dtype is torch.float32 and grad.is_contiguous()
         if plain and grad.nbytes >= _SMALL_BYTES:
             self._host_norms[index] = norm_of(grad)
@@ -291,7 +316,10 @@ class GradientPush:
             torch.linalg.vector_norm(grad, dtype=self._norm_dtype, out=self._norm_views[index])
 
     def _add_late(self, index: int, contribution: Tensor) -> Tensor:
-        """Add a contribution that came after the gradient was final, if it is unsent and was not cast."""
+        """Add `contribution` to parameter `index`'s gradient in shared memory, and return the sum.
+
+        Raises ProgramError if the gradient was sent over the network instead, or was cast to another dtype.
+        """
         place = self._places[index]
         if self._shared is None or contribution.dtype is not place.dtype:
             raise self._refuse(
@@ -305,7 +333,7 @@ class GradientPush:
         return ProgramError(f"parameter {self._slots[index].entry.name!r}: its gradient {why}")
 
     def _can_send_in_place(self, index: int, grad: Tensor) -> bool:
-        """Whether the gradient can be sent from its own memory, because nothing else will write there.
+        """Whether `grad`, of parameter `index`, can be sent without a copy, as nothing else will write to it.
 
         The program may hold a gradient from earlier micro-batches, and autograd lets tensors that were summed
         through views share their gradient's memory.
@@ -330,7 +358,7 @@ class GradientPush:
 
     @torch.no_grad()
     def _start_copies(self, bucket: "_Bucket") -> None:
-        """Start one copy for each run of the bucket's parameters that is on one GPU."""
+        """Start copying a bucket's gradients to the host, with one copy for adjacent ones on the same GPU."""
         for copier, run in groupby(bucket.members, self._copiers.__getitem__):
             if isinstance(copier, CudaCopier):
                 with copier.copying() as done:
@@ -358,7 +386,10 @@ class GradientPush:
             bucket.encoded.append(functools.partial(send, host.numpy().data))
 
     def _drain(self, wait: bool) -> None:
-        """Emit the ready buckets. Those with pending GPU copies are kept, unless `wait` is set."""
+        """Send, in order, the buckets (groups of adjacent parameters) whose gradients backward has finished.
+
+        It stops at one whose copy from a GPU is unfinished, unless `wait` is set.
+        """
         while self._ready:
             bucket = self._ready[0]
             if bucket.copies:
@@ -389,7 +420,7 @@ class GradientPush:
             self._on_chunk(offset, data[offset - first : offset - first + size])
 
     def _norm(self) -> float:
-        """Sum in slot order, so that the result does not depend on the order of the hooks."""
+        """Return the whole gradient's 2-norm, summed in a fixed order, whatever order backward ran in."""
         for runs in self._gpu_norms.values():
             indices = [index for run, _ in runs for index in run]
             self._host_norms[indices] = torch.cat([norms for _, norms in runs]).tolist()
@@ -397,7 +428,7 @@ class GradientPush:
 
 
 def _hook(parameter: nn.Parameter, call: Callable[[Tensor], None]) -> Any:
-    """Register a post-accumulate hook, even if the parameter is currently frozen."""
+    """Register `call` as a post-accumulate-grad hook, even on a frozen parameter, and return its handle."""
     requires_grad = parameter.requires_grad
     parameter.requires_grad_(True)
     try:
@@ -407,14 +438,14 @@ def _hook(parameter: nn.Parameter, call: Callable[[Tensor], None]) -> Any:
 
 
 class _Flat:
-    """A flat array with a view for each gradient."""
+    """One flat array for the gradients of all parameters, with a view of it for each."""
 
     def __init__(self, whole: Tensor, slots: Sequence[GradientSlot]) -> None:
         self.whole = whole
         self.places = [whole[s.offset : s.offset + s.size].view(s.entry.shape) for s in slots]
 
     def array(self) -> Bytes:
-        """Return a new array over all its bytes, which lives as long as any view of it."""
+        """Return a new NumPy view of the flat gradient's bytes. The view lives while a slice of it does."""
         return self.whole.view(torch.uint8).numpy()
 
 
@@ -424,20 +455,24 @@ class _Bucket:
 
     members: range
     chunks: tuple[tuple[int, int], ...]
-    """Offset and size, in bytes."""
+    """The chunks in which this bucket's gradients are sent: each one's offset and size, in bytes, within the
+    concatenated gradients of all parameters."""
     missing: int = 0
-    """Number of members whose gradient is not final yet."""
+    """The number of the bucket's parameters whose gradient backward has not finished yet."""
     in_place: memoryview | None = None
-    """The gradient's own memory, if it is sent without a copy."""
+    """If this bucket has a single parameter, whose gradient is sent without a copy, that gradient's own
+    memory; otherwise None."""
     copies: list[PendingCopy] = field(default_factory=list)
-    """Pending copies from a GPU."""
+    """The unfinished copies of this bucket's gradients from a GPU to the host."""
     on_gpu: dict[int, Tensor] = field(default_factory=dict)
-    """The gradients that those copies read, by parameter index."""
+    """The bucket's gradients on a GPU, by parameter index. They are kept alive here until their copy to the
+    host has finished."""
     encoded: list[Callable[[], None]] = field(default_factory=list)
-    """A function that sends each chunk, if the GPU has encoded them."""
+    """For each chunk of this bucket's gradients that the GPU has compressed, a function that sends it; empty
+    without compression."""
 
     def reset(self) -> None:
-        """Prepare for the next gradient."""
+        """Wait for this bucket's unfinished GPU copies, and clear its state for the next gradient."""
         for copy in self.copies:  # of an abandoned gradient, whose memory is about to be reused
             copy.synchronize()
         self.missing = len(self.members)

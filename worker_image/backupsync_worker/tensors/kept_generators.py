@@ -20,13 +20,18 @@ from backupsync_worker.tensors.generator_search import find_generators
 from backupsync_worker.tensors.references import is_library
 
 _TORCH_UNSEEDED: Final = torch.Generator().initial_seed() >> 32
-"""The upper half of torch's default seed. Our seeds keep it, which tells them from a program's own."""
+"""The upper 32 bits of a new `torch.Generator`'s default seed. The seeds that BackupSync assigns keep these
+bits, which tells them from a seed that the program has chosen."""
 _PYTHON_UNSEEDED: Final = "_backupsync_unseeded"
-"""The attribute that marks a `random.Random`."""
+"""The name of the attribute that is set on a `random.Random` to record whether the program has left it
+without a seed of its own."""
 
 
 class Entropy(int):
-    """A seed that the job has chosen. NumPy keeps the object, also in the generators that it spawns."""
+    """A seed that BackupSync has chosen, whose type marks a generator as not seeded by the program.
+
+    NumPy keeps this very object as the generator's entropy, also in the generators that it spawns.
+    """
 
     def __deepcopy__(self, _: object) -> Self:
         return self
@@ -36,7 +41,10 @@ class Entropy(int):
 
 
 class KeptGenerators:
-    """The unseeded generators of this process, by name."""
+    """A registry of the random generators that the program has created without a seed, and holds on to.
+
+    They are seeded along with the global generators, so that each mini-batch gets its own random numbers.
+    """
 
     def __init__(self) -> None:
         self._generators: dict[str, Any] = {}
@@ -45,10 +53,15 @@ class KeptGenerators:
         self._enabled = False
         self._patches = ExitStack()
         self.digest = b""
-        """Determines the seed of the next `random.Random()`."""
+        """The bytes from which the seed is derived when the program next calls `random.Random()` without
+        one."""
 
     def enable(self) -> None:
-        """Start before the program is imported. A job with a chief does not, and nothing here affects it."""
+        """Start tracking the random generators that the program creates without a seed.
+
+        It patches `random.Random` for that. Call it before the program is imported. A job with a chief, where
+        the script runs its own optimizer, never calls it, so its generators are left alone.
+        """
         if not self._enabled:
             self._enabled = True
             hooks: dict[str, Callable[..., Any]] = {
@@ -78,15 +91,24 @@ class KeptGenerators:
         self.seeded = {}
 
     def reseeded(self) -> list[Any]:
-        """Return the generators that `seed_everything` seeds, which a copy of a dataset must share."""
+        """Return the random generators that the job seeds: the global ones, and the program's unseeded ones.
+
+        A copy of a dataset must share these instead of copying them.
+        """
         return [*self._generators.values(), *global_generators()]
 
     def forget_seeded(self) -> None:
-        """Forget the generators that the program has seeded itself since the last `seed`."""
+        """Stop reseeding the registered generators that the program has since given a seed of its own."""
         self._generators = {name: kept for name, kept in self._generators.items() if _is_unseeded(kept)}
 
     def names_in(self, value: Any) -> dict[str, str] | None:
-        """Return the names of the generators in `value` by path, for `adopt` in a loader process."""
+        """Map the attribute path of each unseeded or global random generator in `value` to a name.
+
+        The name is the generator's key in this registry, or for a global one its path, and its seed is
+        derived from it. A data loader process that gets a copy of `value` passes the result to `adopt`, so
+        that it seeds its generators as the worker would. Returns None if the job does not track the program's
+        generators.
+        """
         if not self._enabled:
             return None
         names = {id(generator): name for name, generator in self._generators.items()}
@@ -98,16 +120,21 @@ class KeptGenerators:
         }
 
     def own_names_in(self, value: Any) -> dict[str, str]:
-        """Return the names of the kept generators in `value` by path, which also finds them in a copy."""
+        """Map the attribute path of each unseeded random generator in `value` to its key in this registry.
+
+        Unlike `names_in`, it leaves out the global generators of torch, NumPy and Python. The same paths lead
+        to the generators in a copy of `value`.
+        """
         names = {id(generator): name for name, generator in self._generators.items()}
         found = find_generators({"": value})
         return {path: names[id(generator)] for path, generator, _ in found if id(generator) in names}
 
     @contextmanager
     def including(self, generators: dict[str, Any]) -> Iterator[None]:
-        """Keep these generators for a while, in place of any with the same names.
+        """Within the block, have the job seed these random `generators` too, by their names.
 
-        `generators` gains those that are collected meanwhile, and loses those that the program seeds.
+        They replace any registered ones with the same names. On exit, `generators` gains those that were
+        registered meanwhile, and loses those that the program has seeded itself.
         """
         own = self._generators
         replaced = own.keys() & generators.keys()
@@ -125,7 +152,12 @@ class KeptGenerators:
             }
 
     def adopt(self, value: Any, names: dict[str, str] | None) -> None:
-        """Keep the generators in an unpickled `value` under the names that they have in the worker."""
+        """Make the job seed the random generators in `value` instead of those registered so far.
+
+        `value` is an unpickled copy of the worker's data, as in a loader process. `names`, from `names_in`,
+        gives the unseeded generators the names that they have in the worker, and so the same seeds. If it is
+        None, nothing changes.
+        """
         if names is not None:
             self.enable()
             self._generators = {}
@@ -140,7 +172,11 @@ class KeptGenerators:
 
     @contextmanager
     def adopting(self, value: Any, names: dict[str, str] | None) -> Iterator[None]:
-        """Keep the generators of a copy for a while, in place of this process's own."""
+        """Within the block, have the job seed the random generators in `value` in place of all others.
+
+        `value` is an unpickled copy of the worker's data, and `names` the result of `names_in` for the
+        original.
+        """
         generators = self._generators
         seeded = self.seeded
         self.adopt(value, names)
@@ -152,7 +188,7 @@ class KeptGenerators:
 
     @contextmanager
     def forking_seeded(self) -> Iterator[None]:
-        """Restore the generators that have a seed of their own on exit."""
+        """On exit from the block, restore the states of the generators that the program has seeded itself."""
         restorers = list(map(save_generator, self.seeded.values()))
         try:
             yield
@@ -161,18 +197,25 @@ class KeptGenerators:
                 restore()
 
     def seed(self, digest: bytes) -> None:
-        """Seed the kept generators, and the next `random.Random()`."""
+        """Seed the random generators that the program has created without a seed.
+
+        Each gets its own seed, derived by hashing the bytes `digest`. So does any `random.Random()` that the
+        program creates later.
+        """
         self.digest = digest
         self.seed_existing(digest)
 
     def seed_existing(self, digest: bytes) -> None:
-        """Seed each generator from `digest` and its name."""
+        """Seed the random generators that the program has already created without a seed.
+
+        Each gets its own seed, a hash of the bytes `digest` and of its name.
+        """
         for name, generator in list(self._generators.items()):
             own_digest = hashlib.sha256(digest + name.encode(errors="replace")).digest()
             _seed(generator, Entropy.from_bytes(own_digest[:16]))
 
     def save(self) -> Callable[[], None]:
-        """Return a function that restores the generators to their current state."""
+        """Return a function that restores the program's unseeded random generators to their current state."""
         digest = self.digest
         restorers = {name: save_generator(generator) for name, generator in list(self._generators.items())}
 
@@ -187,7 +230,11 @@ class KeptGenerators:
     def _seed_python_generator(
         self, seed: Callable[..., None], generator: random.Random, a: Any = None, version: int = 2
     ) -> None:
-        """Replaces `Random.seed`. A library keeps the system's entropy, since it may need unique names."""
+        """Stand in for `Random.seed`, so that the program's `random.Random()` gets a reproducible seed.
+
+        `seed` is the original method, and `a` and `version` are its arguments. A library's generator keeps
+        the system's entropy, since it may be used to make unique names.
+        """
         vars(generator)[_PYTHON_UNSEEDED] = a is None or isinstance(a, Entropy)
         if a is None and _is_created_by_program():
             self.digest = hashlib.sha256(self.digest).digest()
@@ -196,14 +243,17 @@ class KeptGenerators:
 
 
 def _is_created_by_program() -> bool:
-    """Whether the program's own code has called `random.Random()`, which is now seeding itself."""
+    """Whether the current `Random.seed` call comes from a `random.Random()` in the program, not a library."""
     constructor = sys._getframe(3)
     caller = constructor.f_back
     return constructor.f_globals is vars(random) and caller is not None and not is_library(caller.f_globals)
 
 
 def _reduce_python_generator(reduce: Callable[..., Any], generator: random.Random) -> Any:
-    """Construct the copy of a seeded generator with a seed, so that it counts as seeded too."""
+    """Stand in for `Random.__reduce__`, so that the copy of a seeded generator counts as seeded too.
+
+    `reduce` is the original method. BackupSync reseeds only the generators that count as unseeded.
+    """
     if type(generator) is random.Random and not _is_unseeded(generator):
         return random.Random, (0,), generator.getstate()
     return reduce(generator)

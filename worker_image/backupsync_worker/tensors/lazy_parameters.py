@@ -39,17 +39,25 @@ _HAS_FAST_PATH: Final = frozenset(
     module.forward.__code__
     for module in (nn.MultiheadAttention, nn.TransformerEncoderLayer, nn.TransformerEncoder)
 )
-"""Each of these calls `dim()` before it looks for modes, which turn off its fast path in eval mode."""
+"""The code of the `forward` methods of torch's attention modules, whose fast path in eval mode is turned off
+by any active `TorchFunctionMode`. Each method calls `dim()` before it checks for a mode, so a mode that
+intercepts that call can remove itself in time."""
 CALLS_PER_CHECK: Final = 32
-"""Intercepted calls between two checks whether all parameters have arrived. A check costs a few calls."""
+"""How many torch calls a `FirstUseGuard` intercepts between two checks whether all parameters have arrived. A
+check costs as much as a few calls."""
 _SMALLEST_BUCKET: Final = 1 / 64
-"""As a share of the model."""
+"""The smallest target size of a bucket of parameters that is loaded during a forward pass, as a fraction of
+the model."""
 _GROWTH: Final = 1 / 3
-"""A bucket's size over that of all earlier ones. It can then arrive while forward uses those."""
+"""The target size of each bucket of parameters that is loaded during a forward pass, as a fraction of all
+earlier buckets together. It can then arrive while the forward pass uses those."""
 
 
 def storage_of(tensor: Tensor) -> int | None:
-    """Return the address that a tensor shares with its views; None if it wraps another, as under `vmap`."""
+    """Return the address of a tensor's storage, which its views share.
+
+    It is 0 for a sparse tensor, and None for one that wraps another, as under `vmap`.
+    """
     try:
         return tensor.untyped_storage().data_ptr() if tensor.layout is torch.strided else 0
     except RuntimeError:
@@ -57,11 +65,14 @@ def storage_of(tensor: Tensor) -> int | None:
 
 
 class FirstUseGuard(TorchFunctionMode):
-    """Calls `on_use` before the first torch function that takes a tensor in one of these storages.
+    """Intercepts torch functions, so that parameters can be loaded just before their first use.
 
-    It passes None before a function that may read any of them. Module hooks would miss a parameter that is
-    used outside its own module. A guard that waits for parameters also has a `check_arrival`, which it calls
-    every `CALLS_PER_CHECK` calls. Either callback may `release` the guard.
+    Before the first function that takes a tensor in one of the given `storages`, it calls `on_use` with that
+    storage's address. It passes None before a function that may read any of them. Module hooks would miss a
+    parameter that is used outside its own module.
+
+    While parameters are still arriving, it also calls `check_arrival` once every `CALLS_PER_CHECK` torch
+    calls. Either callback may `release` the guard.
     """
 
     def __init__(
@@ -76,11 +87,13 @@ class FirstUseGuard(TorchFunctionMode):
         self._check_arrival = check_arrival
         self._released = False
         self._traced: set[FrameType] = set()
-        """The frames in which the guard waits for the end of a statement."""
+        """The frames whose `f_trace` is set, so that this mode can remove itself from torch's stack when one
+        of them reaches its next line. It cannot do so during a call that it intercepts."""
         self.calls = 0
-        """The number of intercepted calls."""
+        """The number of torch calls that this guard has intercepted."""
         self.changed_attention = False
-        """Whether attention ran in eval mode. Any mode turns off its fast path, whose results differ."""
+        """Whether an attention module ran in eval mode under this guard. Any `TorchFunctionMode` turns off
+        attention's fast path, so the results may differ from those without the guard."""
 
     def __enter__(self) -> Self:
         if not self._released:
@@ -113,17 +126,17 @@ class FirstUseGuard(TorchFunctionMode):
 
     @property
     def is_active(self) -> bool:
-        """Whether it intercepts the calls of this thread."""
+        """Whether this guard intercepts the current thread's torch calls."""
         return self in _get_current_function_mode_stack()  # type: ignore[no-untyped-call]
 
     def release(self) -> None:
-        """Stop guarding for good, so that torch functions run at full speed again."""
+        """Stop watching for the first use of parameters, so that torch functions run at full speed again."""
         self._unused.clear()
         self._released = True
         self._leave()
 
     def _leave(self) -> None:
-        """Leave torch's stack of modes, on which the program may have put modes of its own since."""
+        """Remove this mode from torch's stack of function modes, keeping any others above it."""
         while self._traced:
             self._traced.pop().f_trace = None
         if sys.gettrace() is _trace_no_call:
@@ -134,7 +147,7 @@ class FirstUseGuard(TorchFunctionMode):
                 _push_mode(mode)  # type: ignore[no-untyped-call]
 
     def _leave_after_statement(self, caller: FrameType) -> None:
-        """Leave when the caller reaches its next line, unless a debugger is tracing this thread.
+        """Remove this mode from torch's stack at the caller's next line, unless a debugger is tracing.
 
         A mode cannot leave during a call that it intercepts, because torch puts it back afterwards.
         """
@@ -164,18 +177,24 @@ class FirstUseGuard(TorchFunctionMode):
 
 
 def _trace_no_call(*_: object) -> None:
-    """Trace no new frame. Python calls a frame's own `f_trace` only while the thread has a trace function."""
+    """A trace function for `sys.settrace` that traces nothing.
+
+    It is needed because Python calls a frame's own `f_trace` only while the thread has a trace function.
+    """
 
 
 def _may_take_fast_path(caller: FrameType) -> bool:
-    """Whether this is the forward pass of one of torch's attention modules, in eval mode."""
+    """Whether `caller` is the `forward` of a torch attention module that may use its eval-mode fast path."""
     if caller.f_code not in _HAS_FAST_PATH:
         return False
     return not caller.f_locals["self"].training and torch.backends.mha.get_fastpath_enabled()
 
 
 def in_buckets(slots: Sequence[Slot]) -> list[list[Slot]]:
-    """Divide tensors that are in the order of their use into buckets of growing size."""
+    """Group tensors into buckets of growing size, each of which is loaded at once during a forward pass.
+
+    `slots` must be in the order in which the forward pass uses them.
+    """
     buckets = list[list[Slot]]()
     total = sum(slot.size for slot in slots)
     before = 0
@@ -190,7 +209,10 @@ def in_buckets(slots: Sequence[Slot]) -> list[list[Slot]]:
 
 
 class Bucket:
-    """Parameters that are loaded together. A GPU copies them on one of the `streams`, while it computes."""
+    """Parameters that are loaded together during a forward pass, just before the first of them is used.
+
+    `streams` gives each GPU a separate CUDA stream for the copies, so that they overlap with its computation.
+    """
 
     def __init__(
         self, parameters: Iterable[tuple[Slot, Tensor]], streams: dict[torch.device, torch.cuda.Stream]
@@ -198,7 +220,7 @@ class Bucket:
         self._parameters = sorted(parameters, key=lambda pair: pair[0].offset)
         self._streams = streams
         self.size = sum(slot.size for slot, _ in self._parameters)
-        """In bytes."""
+        """The bucket's size in bytes."""
         self._detector = WriteDetector({slot.entry.name: tensor for slot, tensor in self._parameters})
         self._arrays: list[tuple[Bytes, int]] = []
         self._regions: dict[torch.device, list[Region]] = {}
@@ -206,7 +228,10 @@ class Bucket:
         self._in_use = False
 
     def clear(self) -> list[int]:
-        """Fill the parameters with NaN, to reveal a read that the guard misses. Returns their storages."""
+        """Fill the parameters with NaN, so that any use before they are loaded shows in the result.
+
+        Returns the addresses of their storages.
+        """
         self._arrays = []
         self._regions = {}
         self._in_use = False
@@ -221,7 +246,10 @@ class Bucket:
         return [storage_of(parameter) or 0 for _, parameter in self._parameters]
 
     def load(self, source: ChunkedArray[Bytes]) -> None:
-        """Copy the values. On a GPU, the copies are only started, and `use` waits for them."""
+        """Copy the bucket's parameters from the received bytes in `source`.
+
+        On a GPU, the copies are only started, and `use` waits for them.
+        """
         self._in_use = False
         for array, offset in self._arrays:
             fill(array, source, offset)
@@ -234,7 +262,10 @@ class Bucket:
             self._copies.append(stream.record_event())
 
     def use(self) -> None:
-        """Wait for the copies on the host, as the program may use any stream, and watch for writes."""
+        """Wait until the bucket's parameters are copied to their GPU, and start watching them for writes.
+
+        It blocks the host, because the program may use any CUDA stream.
+        """
         if not self._in_use:
             while self._copies:
                 self._copies.pop().synchronize()
@@ -242,5 +273,8 @@ class Bucket:
             self._in_use = True
 
     def was_written(self) -> bool:
-        """Whether the program has written one of the parameters since `use`."""
+        """Whether the user's program has modified one of the bucket's parameters since they were loaded.
+
+        Writes are watched from the call of `use` on.
+        """
         return bool(self._detector.written())

@@ -19,7 +19,7 @@ InnerState = dict[nn.Parameter, dict[str, Any]]
 
 
 class KeptState:
-    """The optimizer's state between tickets, with `aggregation.localState: Keep`."""
+    """The local optimizer's state, kept from one round of local steps to the next (`localState: Keep`)."""
 
     def __init__(self) -> None:
         self.current: InnerState = {}
@@ -27,7 +27,11 @@ class KeptState:
         self._before_ticket: list[tuple[nn.Parameter, str, Any, torch.device | None]] = []
 
     def begin_repeatable(self, ticket: int) -> None:
-        """Save the state in host memory. If the last ticket has come again, undo its steps instead."""
+        """Back up the optimizer's state in host memory, before the local steps on mini-batch `ticket`.
+
+        If the previous call had the same `ticket`, those steps are being repeated, as after a float16
+        overflow, and it restores that backup instead.
+        """
         if ticket == self._ticket:
             self.current.clear()
             for parameter, name, value, device in self._before_ticket:
@@ -46,23 +50,30 @@ def _copied_to(value: Any, device: torch.device | None) -> Any:
 
 
 class InnerOptimizer:
-    """Steps the model in place, and tracks its distance from the parameters that it received."""
+    """The optimizer for the steps that a worker takes on its own between two updates (local steps).
+
+    It also tracks how far they move the parameters.
+    """
 
     def __init__(self, flat: FlatModel, training: TrainingSpec, state: InnerState) -> None:
-        """Start a ticket from `state`, which is updated in place."""
+        """Prepare the local steps between two updates of the job. The optimizer `state` changes in place."""
         self._flat = flat
         self._training = training
         self._state = state
         self._optimizer: torch.optim.Optimizer | None = None
         self._masters: dict[nn.Parameter, Tensor] = {}
-        """The tensor that is stepped: the parameter, or its float32 copy if it is half precision."""
+        """The tensor that the optimizer updates for each parameter: the parameter itself, or a float32 copy
+        if it has half precision."""
         self._received: dict[nn.Parameter, Tensor] = {}
         self._stepped: set[nn.Parameter] = set()
         self._track_parameters()
 
     @torch.no_grad()
     def step(self, rates: Sequence[Mapping[str, Any]]) -> bool:
-        """Clip the gradients, step, and clear them. If they are not finite, skip and return False."""
+        """Clip the gradients, step, and clear them; return False, without a step, if they are not finite.
+
+        `rates` has this step's settings, such as the learning rate, for each parameter group.
+        """
         optimizer = self._track_parameters()
         raw_gradients = {p: p.grad for p in self._masters if p.grad is not None and p.numel()}
         if any(gradient.layout != torch.strided for gradient in raw_gradients.values()):
@@ -92,7 +103,7 @@ class InnerOptimizer:
 
     @torch.no_grad()
     def store_difference(self) -> None:
-        """Store received minus current parameters in each `grad`."""
+        """Set each `grad` to the parameter's value before the local steps minus its value now."""
         # Free the optimizer before the differences need memory.
         self._optimizer = None
         self._state = {}
@@ -106,7 +117,10 @@ class InnerOptimizer:
 
     @torch.no_grad()
     def _track_parameters(self) -> torch.optim.Optimizer:
-        """Snapshot each trainable parameter before its first step; some are unfrozen during a ticket."""
+        """Return the optimizer, after saving the starting value of each newly trainable parameter.
+
+        The optimizer is built again if the program has unfrozen a parameter between local steps.
+        """
         parameters = self._flat.trainable[::-1]
         if self._optimizer is None or len(parameters) > len(self._masters):
             for parameter in parameters:
@@ -122,7 +136,10 @@ class InnerOptimizer:
         return self._optimizer
 
     def _master(self, parameter: nn.Parameter) -> Tensor:
-        """Return the parameter's master copy, updated with whatever the program wrote."""
+        """Return the tensor that the optimizer updates for `parameter`, with any writes of the program.
+
+        It is a float32 copy for a half-precision parameter, and otherwise the parameter itself.
+        """
         master = self._masters[parameter]
         if master is not parameter:
             master.copy_(torch.where(master.to(parameter.dtype) == parameter, master, parameter))
@@ -141,7 +158,10 @@ class InnerOptimizer:
 
 
 def _like(gradient: Tensor, master: Tensor) -> Tensor:
-    """Return the gradient in unshared memory with the master's dtype and layout, as a fused step needs."""
+    """Return the gradient with the dtype and strides of `master`, the tensor that the optimizer updates.
+
+    The result shares its storage with no other tensor. A fused optimizer step needs all of that.
+    """
     if gradient.dtype is master.dtype and gradient.stride() == master.stride() and owns_storage(gradient):
         return gradient
     return torch.empty_like(master).copy_(gradient)

@@ -13,39 +13,43 @@ import torch
 from torch import Tensor, nn
 
 SCALES: Final = (2.0**15, 2.0**10, 2.0**5, 1.0)
-"""Powers of two, which scale exactly."""
+"""The loss scales to try. They are powers of two, which scale exactly."""
 _GROWTH_INTERVAL: Final = 2000
-"""Micro-batches without an overflow after which a larger scale is tried, as in torch's GradScaler."""
+"""After how many micro-batches without a float16 overflow a larger loss scale is tried, as in torch's
+GradScaler."""
 
 Backward = Callable[[Tensor, bool], None]
 """Runs one backward pass on a loss, and keeps the graph if the second argument is true."""
 
 
 class Overflow(Exception):  # noqa: N818 -- a state, not a fault
-    """A gradient has overflowed. Its mini-batch must be computed again, and then gets a smaller scale."""
+    """A float16 gradient has overflowed, so its mini-batch must be recomputed with a smaller loss scale."""
 
 
 class LossScaler:
-    """Remembers the scale that worked, so that most micro-batches need only one backward pass.
+    """Scales float16 losses, and remembers the scale that worked, so that backward is rarely repeated.
 
     With deterministic algorithms it always starts with the largest scale. The scale decides which values
-    underflow, and a replay needs gradients that depend only on their parameters and mini-batch.
+    underflow, and reproducing a recorded run needs gradients that depend only on their parameters and
+    mini-batch.
     """
 
     def __init__(self) -> None:
         self._first = 0
-        """The index of the scale to start with."""
+        """The index in `SCALES` of the loss scale that the next backward pass tries first."""
         self._successes = 0
         self._overflowed: tuple[int, int] | None = None
-        """The iteration and the ticket of the latest overflow."""
+        """The iteration and the mini-batch index of the latest float16 overflow; None if there was none."""
         self._before_overflows = 0
-        """The index with which that ticket was first tried."""
+        """The index in `SCALES` with which the current mini-batch was first tried. The scaler returns to it
+        if no scale makes the gradient finite."""
         self._current = (0, 0)
         self._is_lost = False
-        """Whether the current ticket is not finite at any scale."""
+        """Whether the current mini-batch's gradient is not finite at any loss scale, so that a further
+        overflow does not lower the scale."""
 
     def begin(self, iteration: int, ticket: int) -> None:
-        """Choose the scale with which `backward_once` computes a ticket."""
+        """Choose the loss scale with which `backward_once` computes the mini-batch with index `ticket`."""
         self._current = (iteration, ticket)
         self._is_lost = False
         if self._current != self._overflowed:
@@ -54,7 +58,10 @@ class LossScaler:
             self._before_overflows = self._first
 
     def backward_once(self, loss: Tensor, parameters: Sequence[nn.Parameter], backward: Backward) -> None:
-        """Accumulate the gradients of `loss`. Raises Overflow if a smaller scale may keep them finite."""
+        """Accumulate the gradients of `loss` in `parameters`, with one `backward` at the current loss scale.
+
+        Raises Overflow if they are not finite, but may be with a smaller loss scale.
+        """
         if backward_scaled(loss, parameters, backward, [SCALES[self._first]]) is not None:
             self._successes += 1
         elif self._is_lost or self._first == len(SCALES) - 1 or not loss.isfinite():
@@ -74,7 +81,10 @@ class LossScaler:
             self._successes = 0
 
     def backward(self, loss: Tensor, parameters: Sequence[nn.Parameter], backward: Backward) -> None:
-        """Accumulate the gradients of `loss`, with as many backward passes as it takes to find a scale."""
+        """Accumulate the gradients of `loss`, repeating `backward` with smaller loss scales on overflow.
+
+        If no scale keeps them finite, `parameters` are left with non-finite gradients.
+        """
         self._try_larger_scale()
         scale = backward_scaled(loss, parameters, backward, SCALES[self._first :])
         if scale == SCALES[self._first]:
@@ -85,7 +95,10 @@ class LossScaler:
 
 
 def allow_repeated_backward() -> None:
-    """Keep the models that are compiled from now on from overwriting their saved tensors during backward."""
+    """Let backward run more than once on a graph of the models that torch.compile compiles from now on.
+
+    They would otherwise overwrite their saved tensors during backward.
+    """
     import torch._functorch.config  # noqa: PLC0415 -- most jobs do not need it
 
     torch._functorch.config.donated_buffer = False
@@ -94,7 +107,10 @@ def allow_repeated_backward() -> None:
 def backward_scaled(
     loss: Tensor, parameters: Sequence[nn.Parameter], backward: Backward, scales: Sequence[float] = SCALES
 ) -> float | None:
-    """Accumulate the gradients of `loss` with the first scale that keeps them finite, and return it."""
+    """Accumulate the gradients of `loss` with the first of the loss `scales` that keeps them finite.
+
+    Returns that scale, or None if there is none. The gradients are unscaled afterwards.
+    """
     if len(scales) > 1:
         allow_repeated_backward()
     before = [parameter.grad for parameter in parameters]
@@ -118,7 +134,7 @@ def backward_scaled(
 
 
 def _all_finite(gradients: Sequence[Tensor]) -> bool:
-    """Check all gradients with a single wait for the GPU."""
+    """Whether all gradients are free of NaN and infinity. It waits for the GPU only once."""
     return bool(nn.utils.get_total_norm(gradients, float("inf")).isfinite())
 
 
@@ -158,7 +174,7 @@ def saved_tensor_names(node_type: type) -> list[str]:
 
 
 def _discard(_: Tensor) -> None:
-    """Pack a saved tensor into nothing."""
+    """A pack hook for autograd's saved tensors that keeps nothing, so that their memory is freed."""
 
 
 def _refuse(_: None) -> NoReturn:

@@ -21,15 +21,19 @@ from backupsync_worker.tensors.model_layout import TensorRef
 from backupsync_worker.tensors.tensor_memory import owns_storage
 
 _ENTRY: Final = np.dtype(np.uint64)
-"""One page's entry in /proc/self/pagemap."""
+"""The dtype of one page's entry in /proc/self/pagemap."""
 _IN_USE: Final = np.uint64(3 << 62)
-"""The bits of a page that is in memory or swapped out."""
+"""The bits of a /proc/self/pagemap entry which say that its page is in memory or swapped out."""
 _OF_A_FILE: Final = np.uint64(1 << 61)
-"""The bit of a page that belongs to a file or to shared memory, and so is not a private copy."""
+"""The bit of a /proc/self/pagemap entry which says that its page belongs to a file or to shared memory, and
+so is not a private copy."""
 
 
 class _Mapped(NamedTuple):
-    """A mapped parameter, its module, and its properties when it was moved."""
+    """A parameter that was moved into the address range at which the aggregator's parameters are mapped.
+
+    Its address, shape and dtype at that time show whether the program has replaced it since.
+    """
 
     slot: Slot
     module: nn.Module
@@ -41,14 +45,18 @@ class _Mapped(NamedTuple):
 
 
 class MappedParameters:
-    """An address range for a section of `size` bytes, and the parameters stored in it."""
+    """Moves a model's parameters into one address range, at which shared memory can then be mapped.
+
+    Mapping the aggregator's `size` bytes of parameters there loads them without a copy.
+    """
 
     def __init__(self, size: int, tensors: Iterable[tuple[Slot, TensorRef]]) -> None:
         self._range = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         self._begin = torch.frombuffer(self._range, dtype=torch.uint8).data_ptr()
         self._section: ReadOnlyMapping | None = None
         self._faults = -1
-        """The process's page fault count at the last check for writes."""
+        """The process's page fault count when it last checked for writes to the mapped parameters; -1 before
+        that."""
         self._unmoved: list[Slot] = []
         self._parameters_moved: list[_Mapped] = []
         for slot, place in tensors:
@@ -76,7 +84,7 @@ class MappedParameters:
             self._section = section
 
     def release(self) -> None:
-        """Copy the parameters back into private memory."""
+        """Move the model's parameters out of the memory-mapped address range, back into private memory."""
         for moved in self._parameters_moved:
             if moved.parameter.data_ptr() == moved.address:
                 moved.parameter.data = moved.parameter.data.clone()
@@ -100,7 +108,9 @@ class MappedParameters:
         return bool((in_use & private).any())
 
     def unmapped_slots(self) -> list[Slot]:
-        """Return the slots that must be copied: those that could not move, or that the program replaced.
+        """Return the tensors that must be loaded by copying, because they lie outside the mapped memory.
+
+        They could not be moved into the mapped address range, or the program has replaced them.
 
         This runs in every iteration, so it avoids a Python call per tensor.
         """
@@ -120,7 +130,7 @@ def _page_faults() -> int:
 
 
 def _can_move(parameter: nn.Parameter) -> bool:
-    """Whether the parameter is in ordinary CPU memory and has no views."""
+    """Whether the parameter is contiguous, not empty, in ordinary CPU memory, and has no views."""
     storage = parameter.untyped_storage()
     usual = parameter.device.type == "cpu" and storage.resizable() and not storage.is_shared()
     return usual and parameter.is_contiguous() and parameter.numel() > 0 and owns_storage(parameter)

@@ -15,19 +15,26 @@ from backupsync.reasons import Notice
 
 _REMEDY: Final = "add it to the module that model() returns, or freeze it with requires_grad_(False)"
 _CHECK_EVERY: Final = 32
-"""The first 32 mini-batches are checked, then every 32nd; a check costs a microsecond per operation."""
+"""How often the loss's graph is searched for parameters outside the model: in each of the first 32
+mini-batches, and then in every 32nd. A search costs a microsecond per operation."""
 _MAX_DEPTH: Final = 32
-"""The most parent modules in a tensor's name. The limit ends the search if modules contain each other."""
+"""The most parent modules that are looked up to name a tensor in a message. The limit ends the search if
+modules contain each other."""
 _MAX_BUFFER_BYTES = 1 << 20
-"""A larger buffer is not checked for changes, because that needs a copy of it."""
+"""The largest unsynchronized buffer of a model that is checked for changes during training. The check needs a
+copy of it."""
 _CHECKED_BATCHES = 2
-"""The buffers are checked only after this many mini-batches at the start, and after a registration."""
+"""For how many of the first mini-batches the unsynchronized buffers are checked for changes. One more check
+follows whenever the model registers a tensor or module."""
 
 _log = logging.getLogger(__name__)
 
 
 class UnregisteredParameterCheck:
-    """Finds leaves of the loss that are outside the model and, unlike inputs, recur between mini-batches."""
+    """Finds tensors that get a gradient but are not part of the model, and so would not be trained.
+
+    Such a tensor differs from an input in that it is a Parameter, or recurs between mini-batches.
+    """
 
     def __init__(self) -> None:
         self._seen: list[weakref.ref[Tensor]] = []
@@ -35,9 +42,11 @@ class UnregisteredParameterCheck:
         self._warned = False
 
     def check(self, loss: Tensor, parameters: Iterable[Tensor], notice: Notice) -> None:
-        """Raise ProgramError for an unregistered parameter or scalar. Call this in every mini-batch.
+        """Raise ProgramError if `loss` depends on a Parameter or a recurring scalar outside the model.
 
-        A larger recurring tensor only causes one warning, because derivatives at fixed points need one.
+        `parameters` are the model's own. Call this in every mini-batch; after the first ones, only some are
+        checked. A larger tensor that recurs between mini-batches only causes one warning through `notice`,
+        because it may be a fixed input with respect to which the program takes derivatives.
         """
         self._batches += 1
         if self._batches > _CHECK_EVERY and self._batches % _CHECK_EVERY:
@@ -99,7 +108,7 @@ def name_of(tensor: Tensor) -> str:
 
 
 def _parent_module(held: Any, modules: list[nn.Module]) -> tuple[nn.Module, str] | None:
-    """Return the module that has `held` as a parameter or submodule, and its name there."""
+    """Return which of `modules` has `held` as a parameter or submodule, and its name there; or None."""
     for module in modules:
         # A module lacks both before its __init__ has run, as after a failed deepcopy or in another thread.
         parameters = vars(module).get("_parameters", {})
@@ -111,7 +120,7 @@ def _parent_module(held: Any, modules: list[nn.Module]) -> tuple[nn.Module, str]
 
 
 def _attribute(held: Any) -> str:
-    """Return `Class.attribute` of the object, or the name of the global, that refers to `held`; else ''."""
+    """Return the name of an attribute (as `Class.attribute`) or a global whose value is `held`; else ''."""
     for referrer in gc.get_referrers(held):
         names = referrer if isinstance(referrer, dict) else getattr(referrer, "__dict__", {})
         name = next(
@@ -147,7 +156,8 @@ def to_training(model: nn.Module) -> nn.Module:
 class EvalModeCheck:
     """Warns if a model, or a backbone within it, trains in eval mode.
 
-    A single layer, a frozen submodule, and one that the program switches after `attach` count as deliberate.
+    Eval mode counts as deliberate for a single layer, a frozen submodule, and a submodule that the program
+    switches after this check was created.
     """
 
     def __init__(self, model: nn.Module, notice: Notice) -> None:
@@ -157,7 +167,7 @@ class EvalModeCheck:
         self._whole_checked = False
 
     def check(self, loss: object) -> None:
-        """Check the modes in which `loss` was computed."""
+        """Warn if `loss` was computed with the model, or a trained backbone in it, in eval mode."""
         parts = self._parts
         self._parts = []
         if not self._model.training and not self._whole_checked:  # also after a validation in the loop
@@ -177,7 +187,10 @@ class EvalModeCheck:
 
 
 def _parts_in_eval_mode(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
-    """Yield the outermost submodules that are in evaluation mode and consist of several layers."""
+    """Yield the outermost submodules that are in evaluation mode and consist of several layers.
+
+    Each comes with its dotted name, which starts with `prefix`.
+    """
     for name, child in module.named_children():
         if child.training:
             yield from _parts_in_eval_mode(child, f"{prefix}{name}.")
@@ -186,7 +199,7 @@ def _parts_in_eval_mode(module: nn.Module, prefix: str = "") -> Iterator[tuple[s
 
 
 def _depends_on_mode(part: nn.Module) -> bool:
-    """Whether a layer that is in evaluation mode would compute something else in training mode."""
+    """Whether `part` has a layer in evaluation mode that would compute something else in training mode."""
     for layer in part.modules():
         forwards = (vars(kind)["forward"] for kind in type(layer).__mro__ if "forward" in vars(kind))
         code = getattr(next(forwards, None), "__code__", None)
@@ -206,7 +219,10 @@ class UnsyncedBufferCheck:
     """
 
     def __init__(self, model: nn.Module, synced: Collection[int]) -> None:
-        """`synced` holds the ids of the tensors in the schema."""
+        """Start to watch for changes in the buffers of `model` that are not synchronized between workers.
+
+        `synced` has the ids of the tensors that the job does synchronize.
+        """
         self._model = model
         self._synced = synced
         self._checks = 0
@@ -214,11 +230,17 @@ class UnsyncedBufferCheck:
         self._known_names = {name for name, _ in model.named_buffers()}
 
     def check_again(self) -> None:
-        """Schedule one more check, because something was registered."""
+        """Have the buffers that are not synchronized between workers checked after one more mini-batch.
+
+        Call this when the model has registered a new tensor or module.
+        """
         self._checks = min(self._checks, _CHECKED_BATCHES - 1)
 
     def check(self) -> None:
-        """Warn, after a mini-batch, about buffers that seem to learn from the data."""
+        """After one of the first mini-batches, warn of unsynchronized buffers that are new or have changed.
+
+        They may learn from the data, and would then differ between workers.
+        """
         if self._checks == _CHECKED_BATCHES:
             return
         self._checks += 1
@@ -251,5 +273,5 @@ class UnsyncedBufferCheck:
 
 
 def _differs(before: Tensor, now: Tensor) -> bool:
-    """Whether the values changed; a new shape only means that a cache was rebuilt."""
+    """Whether a buffer has changed its values but not its shape; a new shape means a rebuilt cache."""
     return before.shape == now.shape and not torch.equal(before, now.to(before.device))

@@ -28,24 +28,32 @@ class TensorRef:
     names: list[str]
     role: Role
     first: Tensor = field(repr=False)
-    """The tensor that its first owner held when it was found, or last looked up."""
+    """The parameter or buffer itself, as it was at the latest lookup in the model; if it is tied, that of the
+    first module that holds it. The user's program may have reassigned a buffer since."""
     paths: list[str]
-    """Its attribute paths in the model, which a wrapper can make longer than its names."""
+    """The tensor's attribute paths in the model. They differ from its `state_dict` keys if a wrapper module
+    removes its own prefix from those."""
 
     def tensors(self) -> list[Tensor]:
-        """Return the current tensors; there are several if tied buffers were reassigned."""
+        """Return this parameter or buffer as the model's modules now hold it, in a list.
+
+        The list has several tensors if a buffer was tied between modules, and has since been reassigned.
+        """
         tensors = [getattr(module, name) for module, name in self.owners]
         return tensors if len(tensors) == 1 else list({id(tensor): tensor for tensor in tensors}.values())
 
     def entry(self) -> TensorEntry:
-        """Return its schema entry."""
+        """Return the tensor's entry in the job's layout: its names, dtype, shape and role, such as frozen."""
         name, *aliases = self.names
         dtype = DTYPE_NAMES[self.first.dtype]
         shape = tuple(self.first.shape)
         return TensorEntry(name, dtype, shape, self.role, tuple(aliases))  # type: ignore[arg-type]
 
     def look_up(self, model: nn.Module) -> None:
-        """Find the tensor again after the program replaced a module. Raises ProgramError."""
+        """Find this parameter or buffer in `model` again, after the user's program has replaced a module.
+
+        Raises ProgramError if it is gone.
+        """
         try:
             parts = [path.rpartition(".") for path in self.paths]
             self.owners = [(model.get_submodule(parent), name) for parent, _, name in parts]
@@ -57,14 +65,18 @@ class TensorRef:
 
 
 class ModelLayout:
-    """A model's tensors and their schema. Raises ProgramError for a model that cannot be trained.
+    """A model's tensors and their schema, which lists the name, dtype, shape and role of each.
 
     A parameter is trainable if it requires a gradient, and frozen otherwise; these roles can change during
-    training. Tied weights count once, under their first name.
+    training. Tied weights count once, under their first name. Raises ProgramError for a model that cannot be
+    trained.
     """
 
     def __init__(self, model: nn.Module, local: Collection[str] = ()) -> None:
-        """The schema leaves out the parameters named in `local`."""
+        """Find the model's parameters and buffers, and describe them in `schema` for the aggregator.
+
+        The parameters named in `local` are left out, because each process loads them itself.
+        """
         self.model = model
         refuse_modules(model)
         self.places = {place.names[0]: place for place in tensor_refs(model)}
@@ -77,7 +89,10 @@ class ModelLayout:
         self._arrange(Schema(tuple(place.entry() for place in self.places.values())))
 
     def adopt(self, schema: Schema) -> None:
-        """Switch to `schema`, which has the same tensors, some with a new role or shape."""
+        """Switch this worker's model to `schema`, the job's new description of its tensors.
+
+        In it, a tensor may have been unfrozen, reshaped, or marked as one that the forward pass writes.
+        """
         for entry in schema.entries:
             place = self.places[entry.name]
             if place.role in ("frozen", "written") and entry.role in TRAINED:
@@ -91,21 +106,25 @@ class ModelLayout:
         self.schema = schema
         self.trainable = [self.parameter(slot.entry.name) for slot in schema.gradient]
         self.clean = self._snapshot({})
-        """The tensors of the `buffer_section` as the last `load` left them, by name."""
+        """Copies of the buffers, and of the parameters that forward writes, as they were last loaded from the
+        aggregator, by name. The program's changes are measured against them."""
 
     def _snapshot(self, existing: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Return copies of the tensors of the `buffer_section`, reusing the `existing` ones."""
+        """Return copies of the buffers and the parameters that forward writes, reusing `existing` ones."""
         slots = [slot for slot in self.schema.buffer_section if slot.entry.name not in existing]
         return existing | {slot.entry.name: self.tensors(slot)[0].detach().clone() for slot in slots}
 
     def parameter(self, name: str) -> nn.Parameter:
-        """Return a parameter by its name in the schema."""
+        """Return a parameter by its `state_dict` key; for tied weights, that is the first of their keys."""
         parameter = self.places[name].first
         assert isinstance(parameter, nn.Parameter)
         return parameter
 
     def tensors(self, slot: Slot) -> list[Tensor]:
-        """Return the current tensors for `slot`. Raises ProgramError if they no longer match it."""
+        """Return the model's current tensor for `slot` in a list, or several if tied ones were reassigned.
+
+        Raises ProgramError if a parameter no longer matches `slot`, its entry in the layout.
+        """
         place = self.places[slot.entry.name]
         tensors = place.tensors()
         if place.role == "buffer":
@@ -125,7 +144,11 @@ class ModelLayout:
 
 
 def local_parameter_names(model: nn.Module, training: TrainingSpec) -> list[str]:
-    """Return the frozen parameters if the manifest leaves them to each process. Raises ProgramError."""
+    """Return the names of the parameters that each process loads itself, and that are never sent.
+
+    These are the frozen ones with `frozenParameters: Local`, and otherwise none. Raises ProgramError for an
+    unsupported model.
+    """
     if training.frozen_parameters != "Local":
         return []
     return [place.names[0] for place in tensor_refs(model) if place.role == "frozen"]
@@ -180,7 +203,7 @@ class _Keys:
             self._free.setdefault(id(tensor), []).append(key)
 
     def name(self, path: str, tensor: Tensor) -> str | None:
-        """Return the key of the tensor at `path`, or None if it is not in the `state_dict`."""
+        """Return the `state_dict` key of the model's tensor at the attribute `path`; None if it has none."""
         keys = self._free.get(id(tensor), [])
         if path in self._all:
             if path in keys:
@@ -190,7 +213,7 @@ class _Keys:
 
 
 def _owners_of(model: nn.Module) -> dict[int, list[tuple[nn.Module, str]]]:
-    """Return the modules and attribute names that hold each tensor."""
+    """Return, by the `id` of each parameter and buffer, the modules and attribute names that hold it."""
     owners: dict[int, list[tuple[nn.Module, str]]] = {}
     for module in model.modules():
         for name, tensor in [*module._parameters.items(), *module._buffers.items()]:
@@ -238,13 +261,13 @@ def refuse_modules(model: nn.Module) -> None:
 
 
 def _buffer_remedy(tensor: Tensor) -> str:
-    """Return the alternative remedy for a buffer."""
+    """Return the advice to use `persistent=False` for an error about a buffer; "" for a parameter."""
     remedy = ", or register it with persistent=False so that each worker keeps its own"
     return "" if isinstance(tensor, nn.Parameter) else remedy
 
 
 def warn_of_rounding(model: nn.Module, spec: JobSpec, notice: reasons.Notice) -> None:
-    """Warn if float64 gradients would be sent in a lower precision."""
+    """Report a warning through `notice` if float64 gradients would be sent in a lower precision."""
     wire_dtype = spec.aggregation.wire.dtype
     if wire_dtype != "float64" and any(
         p.requires_grad and p.dtype == torch.float64 for p in model.parameters()

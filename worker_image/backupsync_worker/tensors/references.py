@@ -18,9 +18,11 @@ import numpy as np
 import torch
 
 MAX_ITEMS: Final = 1000
-"""The items of a container that are searched. A longer one holds examples, of which there may be millions."""
+"""The most items of one container that a search through the program's objects follows. A longer container
+holds examples, of which there may be millions."""
 MAX_OBJECTS: Final = 50_000
-"""This many take under a second. A model has about a dozen for each of its modules."""
+"""The most objects that one search through the program's references visits, as for random generators. So many
+take under a second. A model has about a dozen for each of its modules."""
 _ARRAY_GENERATORS: Final = (
     np.random.Generator,
     np.random.RandomState,
@@ -37,7 +39,7 @@ _Members = Iterator[tuple[object, Any]]
 
 
 class Reference(NamedTuple):
-    """An object, and how it was reached."""
+    """An object found by following references, with its attribute path and the object that holds it."""
 
     path: str
     value: Any
@@ -47,7 +49,11 @@ class Reference(NamedTuple):
 def reachable(
     roots: Mapping[str, Any], ends: tuple[type, ...] = (), limit: int = MAX_OBJECTS
 ) -> Iterator[Reference]:
-    """Yield up to about `limit` objects once each, without looking into instances of `ends`.
+    """Yield the values of `roots` and the objects that they refer to, directly or not, up to about `limit`.
+
+    Each has an attribute path, which starts with its root's key or with a module's name. Strings, numbers,
+    tensors and loggers are left out unless they are roots, and it does not look into arrays, random
+    generators or instances of `ends`.
 
     The items of large and nested containers come last, so that data does not use up the limit.
     """
@@ -101,7 +107,11 @@ def _members(value: Any) -> _Members:
 
 
 def _variables(namespace: Mapping[str, Any], *, of_library: bool) -> _Members:
-    """A library is not searched any deeper. Its `random.Random` is left out, because it may name files."""
+    """Yield the variables of a module or class that may lead to a random generator.
+
+    Of a library, only NumPy's and torch's generators are yielded. Its `random.Random` is left out, because it
+    may be used to name files.
+    """
     for name, value in list(namespace.items()):
         if issubclass(type(value), _ARRAY_GENERATORS) or not (of_library or name in _IMPORT_MACHINERY):
             yield name, value
@@ -143,7 +153,7 @@ def attributes_of(value: Any) -> dict[str, Any]:
 
 
 def fields_of(value: Any) -> dict[str, Any]:
-    """Return an object's attributes, also those of a dataclass with slots."""
+    """Return the fields of a dataclass, even one with slots, or else an object's `__dict__`."""
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
     return attributes_of(value)

@@ -24,19 +24,24 @@ Stream = str | int
 
 _to_json = functools.lru_cache(typed=True)(json.dumps)
 _scratch: list[np.random.MT19937] = []
-"""Spare NumPy generators; creating one costs more than everything else here."""
+"""Spare NumPy bit generators that `fork_rng` swaps in for the global one. They are reused, because creating
+one costs more than all the rest of `fork_rng`."""
 
 # Since Python 3.13, the first seed of bytes imports a module, which a file of the program could later shadow.
 random.Random(b"")
 
 
 def stream_seed(seed: int, *stream: Stream) -> int:
-    """Return the 63-bit seed of one stream, derived from the job's seed with SHA-256."""
+    """Return a 63-bit seed: the SHA-256 of the job's seed and labels such as ("permutation", epoch)."""
     return _torch_seed(_digest(seed, stream))
 
 
 def seed_everything(seed: int, *stream: Stream) -> None:
-    """Seed Python's `random`, NumPy's global state and torch (CPU and every CUDA device) for one stream."""
+    """Seed Python's `random`, NumPy's global state and torch (CPU and every CUDA device).
+
+    The seed is derived from the job's `seed` and the labels in `stream`, such as ("compute", ticket).
+    Generators that the program has created without a seed are seeded too.
+    """
     digest = _digest(seed, stream)
     _seed_python(digest)
     if _cuda_available():
@@ -47,12 +52,15 @@ def seed_everything(seed: int, *stream: Stream) -> None:
 
 
 def seed_kept_generators(seed: int, *stream: Stream) -> None:
-    """Seed only the generators that the program keeps."""
+    """Seed the generators that the program has created without a seed, but not the global ones.
+
+    The seed is derived from the job's `seed` and the labels in `stream`, such as ("compute", ticket).
+    """
     KEPT_GENERATORS.seed_existing(_digest(seed, stream))
 
 
 def seed_script(seed: int) -> None:
-    """Seed Python and NumPy for what a script does before it joins, such as splitting its data."""
+    """Seed Python and NumPy for what a script does before it joins the job, such as splitting its data."""
     _seed_python(_digest(seed, ("script",)))
 
 
@@ -71,7 +79,7 @@ def _draw_entropy(bits: int) -> Entropy:
 
 @contextmanager
 def fork_rng() -> Iterator[None]:
-    """Restore the global and the kept generators on exit, like `torch.random.fork_rng`."""
+    """Restore the global generators and the program's unseeded ones on exit, like torch's `fork_rng`."""
     python = random.getstate()
     numpy = numpy_generator()
     cpu = torch.get_rng_state()
@@ -112,7 +120,7 @@ def save_rng_state() -> Callable[[], None]:
 
 
 def _digest(seed: int, stream: tuple[Stream, ...]) -> bytes:
-    """Hash the JSON list of the arguments. `json.dumps` takes several times as long to write it."""
+    """Return the SHA-256 of `[seed, *stream]` as JSON, which is written by hand as `json.dumps` is slow."""
     parts = [str(part) if type(part) is int else _to_json(part) for part in (seed, *stream)]
     return hashlib.sha256(f"[{', '.join(parts)}]".encode()).digest()
 

@@ -41,7 +41,10 @@ def load_starting_weights(
 
 
 def _copies_of(model: nn.Module) -> list[tuple[Tensor, Tensor]]:
-    """Return (matrix, copy) for each parameter outside `model` that equals its last weight matrix."""
+    """Find copies of the model in this process, by looking for parameters that equal its last weight matrix.
+
+    Returns a pair of that matrix and its copy for each such parameter outside `model`.
+    """
     parameters = list(model.parameters())
     probe = next(filter(_is_random_matrix, reversed(parameters)), None)
     if probe is None:
@@ -59,7 +62,10 @@ def _copies_of(model: nn.Module) -> list[tuple[Tensor, Tensor]]:
 
 
 def _is_random_matrix(weight: Tensor) -> bool:
-    """Whether an equal tensor must be a copy, which is not true of a constant one."""
+    """Whether `weight` is a dense float Parameter with two or more dimensions and differing values.
+
+    A tensor that equals such a weight is taken to be its copy.
+    """
     if type(weight) is not nn.Parameter or weight.dim() <= 1 or weight.numel() <= 1:
         return False
     return weight.layout == torch.strided and weight.is_floating_point() and bool(weight.min() < weight.max())
@@ -97,7 +103,10 @@ def _load(model: nn.Module, fetched: FetchedWeights, field: str, may_lack_frozen
 
 
 def warn_of_missing_weights(field: str, notice: Notice) -> None:
-    """Warn that the model receives the weights of `field` only at the first step of the loop."""
+    """Warn that the model gets the job's starting weights only at the training loop's first step.
+
+    `field` is the manifest's field that names those weights, and `notice` reports the warning.
+    """
     notice(
         reasons.STARTING_WEIGHTS_MISSING,
         f"attach() could not load the starting weights from {field}, because the aggregator has no copy of "
@@ -108,7 +117,10 @@ def warn_of_missing_weights(field: str, notice: Notice) -> None:
 
 
 def warn_of_compiled_keys(model: nn.Module, notice: Notice) -> None:
-    """Warn if the model files will have keys that the uncompiled model does not accept."""
+    """Warn if torch.compile has changed the `state_dict` keys with which the job will save `model`.
+
+    The uncompiled model does not accept such keys. `notice` reports the warning.
+    """
     key = next((key for key in model.state_dict(keep_vars=True) if COMPILED in key.split(".")), None)
     if key is not None:
         notice(
@@ -125,7 +137,7 @@ def _tensor(entry: TensorEntry, data: bytearray) -> Tensor:
 
 
 def _tied_keys(state: Mapping[str, Any]) -> list[list[str]]:
-    """Group the keys that share memory, in the order in which torch loads them."""
+    """Return each group of `state_dict` keys that share memory, in the order in which torch loads them."""
     groups: dict[object, list[str]] = {}
     for key, value in state.items():
         has_memory = isinstance(value, Tensor) and not nn.parameter.is_lazy(value) and not value.is_sparse
@@ -155,7 +167,7 @@ def _copy_by_name(model: nn.Module, tensors: Mapping[str, Tensor]) -> bool:
 
 
 def _reason(error: Exception) -> str:
-    """Shorten torch's message, which can list thousands of keys, to one line."""
+    """Shorten an error from `load_state_dict`, which can list thousands of keys, to one line."""
     lines = [line for line in str(error).splitlines() if line.strip()] or [type(error).__name__]
     shown = " ".join(textwrap.shorten(line, _LINE_LENGTH) for line in lines[:_SHOWN_LINES]).rstrip(".")
     return shown + (f", and {len(lines) - _SHOWN_LINES} more" if len(lines) > _SHOWN_LINES else "")

@@ -23,20 +23,20 @@ def fill(target: Bytes, source: ChunkedArray[Bytes], begin: int) -> None:
 
 
 def slot_view(flat: Tensor, slot: Slot) -> Tensor:
-    """Return a view of the tensor at `slot` in a flat section."""
+    """Return a view of one tensor in a flat array of bytes; `slot` has its offset, dtype and shape."""
     part = flat[slot.offset : slot.offset + slot.size]
     return part.view(DTYPES[slot.entry.dtype]).view(slot.entry.shape)
 
 
 def read_slot(source: ChunkedArray[Bytes], slot: Slot) -> Tensor:
-    """Return a copy of the tensor at `slot` in a chunked section."""
+    """Return a copy of one tensor from received bytes; `slot` has its offset, dtype and shape."""
     flat = torch.empty(slot.size, dtype=torch.uint8)
     fill(flat.numpy(), source, slot.offset)
     return flat.view(DTYPES[slot.entry.dtype]).view(slot.entry.shape)
 
 
 def equals_slot(source: ChunkedArray[Bytes], slot: Slot, tensor: Tensor) -> bool:
-    """Whether `tensor` is bit-identical to the one at `slot`."""
+    """Whether `tensor` is bit-identical to the bytes of `source` at the offset and size in `slot`."""
     tensor_bytes = bytes_of(tensor.detach().cpu().contiguous())
     return all(
         _memcmp(tensor_bytes[start - slot.offset : stop - slot.offset], part)
@@ -45,7 +45,7 @@ def equals_slot(source: ChunkedArray[Bytes], slot: Slot, tensor: Tensor) -> bool
 
 
 def fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, int]:
-    """Return the `fingerprint` of each tensor. They are computed on its device, which is waited for once."""
+    """Return a checksum of each tensor's bits, computed on its device, synchronizing once per device."""
     checksums: dict[str, int] = {}
     for device in {tensor.device for tensor in tensors.values()}:
         sums = {name: fingerprint(tensor) for name, tensor in tensors.items() if tensor.device == device}
@@ -54,7 +54,10 @@ def fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, int]:
 
 
 def fingerprint(tensor: Tensor) -> Tensor:
-    """Return a checksum of the tensor's bits, as 64-bit words: a narrower type would be cast as a whole."""
+    """Return a checksum of the tensor's bits, on its device: their sum as 64-bit words.
+
+    To sum a narrower type, torch would first cast the whole tensor.
+    """
     if not tensor.numel():
         return tensor.new_zeros((), dtype=torch.int64)
     data = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
@@ -72,7 +75,7 @@ def _load_memcmp() -> Callable[[int, int, int], int]:
 
 
 def _memcmp(first: Bytes, second: Bytes) -> bool:
-    """Compare with the C library; NumPy would allocate a result array first."""
+    """Whether two equally long byte arrays are equal, by `memcmp`; NumPy would allocate a result array."""
     return _load_memcmp()(first.ctypes.data, second.ctypes.data, len(first)) == 0
 
 

@@ -18,16 +18,19 @@ from backupsync_worker.tensors.device import Bytes, copy_memory, is_plain
 from backupsync_worker.tensors.tensor_memory import fill
 
 BUFFER_BYTES: Final = (1 << 24) - ALIGNMENT
-"""torch rounds pinned memory up to a power of two, and aligning a buffer's start can make it longer."""
+"""The size of a pinned staging buffer for copies to and from a GPU. It is just below a power of two, because
+torch rounds pinned memory up to one, and aligning a buffer's start can make it longer."""
 _SMALLEST_BUFFER: Final = 1 << 16
 _BUFFERS_IN_FLIGHT: Final = 8
-"""The buffers whose copies to a GPU may be pending, which bounds the pinned memory."""
+"""How many pinned staging buffers of the full size may have pending copies to a GPU, which bounds the pinned
+memory."""
 _SMALL_BUFFERS_IN_FLIGHT: Final = 2
-"""The same for smaller buffers, which are meant to save memory."""
+"""How many pinned buffers may have pending copies to a GPU when they are smaller than `BUFFER_BYTES`. They
+are few, as small buffers are meant to save memory."""
 
 
 class Region(NamedTuple):
-    """A tensor, and the byte offset and dtype of its values in the flat array."""
+    """A tensor, and the byte offset and dtype of its values in a flat host array that holds many tensors."""
 
     tensor: Tensor
     offset: int
@@ -35,21 +38,30 @@ class Region(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The offset after its last byte."""
+        """The offset in the flat array just after this tensor's last byte."""
         return self.offset + self.tensor.numel() * self.dtype.itemsize
 
     def view(self, flat: Tensor, start: int = 0) -> Tensor:
-        """Return its values in `flat`, which holds the array's bytes from `start` on."""
+        """Return the bytes of `flat` that belong to this region's tensor, viewed with its shape and dtype.
+
+        `flat` may be a slice of the whole flat array that begins at the byte offset `start`.
+        """
         return flat[self.offset - start : self.end - start].view(self.dtype).view(self.tensor.shape)
 
 
 def small_buffer_bytes(total: int) -> int:
-    """Return a buffer size that adds at most a few percent to the memory of `total` bytes of tensors."""
+    """Return a staging buffer size that adds little to the GPU memory of `total` bytes of tensors.
+
+    It is 1/32 of `total`, but at least 64 KiB and at most `BUFFER_BYTES`.
+    """
     return max(_SMALLEST_BUFFER, min(BUFFER_BYTES, total // 32))
 
 
 def upload(source: ChunkedArray[Bytes], regions: Iterable[Region], buffer_bytes: int = BUFFER_BYTES) -> None:
-    """Copy `source` into the tensors. On a GPU, the copies are queued on its current stream."""
+    """Copy values from `source`, a flat byte array on the host, into the tensors of `regions`.
+
+    On a GPU, the copies are queued on its current stream.
+    """
     in_flight: deque[torch.cuda.Event] = deque()
     limit = _BUFFERS_IN_FLIGHT if buffer_bytes == BUFFER_BYTES else _SMALL_BUFFERS_IN_FLIGHT
     for group in _groups(regions, buffer_bytes):
@@ -62,7 +74,7 @@ def upload(source: ChunkedArray[Bytes], regions: Iterable[Region], buffer_bytes:
 
 
 def download(regions: Iterable[Region], flat: Tensor, buffer_bytes: int = BUFFER_BYTES) -> None:
-    """Copy the tensors into `flat`, a 1-D array of bytes on the CPU. It is complete when this returns."""
+    """Copy the tensors of `regions` into `flat`, a 1-D byte array on the CPU, and wait until that is done."""
     for on_cpu, run in groupby(regions, lambda region: region.tensor.is_cpu):
         if on_cpu:
             _download_from_cpu(run, flat)
@@ -72,7 +84,10 @@ def download(regions: Iterable[Region], flat: Tensor, buffer_bytes: int = BUFFER
 
 
 def _download_from_cpu(regions: Iterable[Region], flat: Tensor) -> None:
-    """Copy by address where possible, because a view of `flat` costs more than copying a small tensor."""
+    """Copy CPU tensors to their offsets in the byte array `flat`.
+
+    It copies by address where possible, because a view of `flat` costs more than copying a small tensor.
+    """
     address = flat.data_ptr()
     length = flat.nbytes
     for region in regions:
@@ -107,12 +122,15 @@ def _download_group(group: Sequence[Region], flat: Tensor) -> None:
 
 
 def _span(group: Sequence[Region]) -> tuple[int, int]:
-    """Return the bytes of a buffer for `group`. Its start is aligned, so that any dtype can view it."""
+    """Return the byte range of the flat host array that holds the tensors of `group`, as (start, end).
+
+    One staging buffer covers this range. The start is aligned, so that any dtype can view the buffer.
+    """
     return group[0].offset // ALIGNMENT * ALIGNMENT, group[-1].end
 
 
 def _by_kind(group: Sequence[Region]) -> Iterable[list[Region]]:
-    """Split `group` into lists that torch can copy with one kernel each."""
+    """Split the regions in `group` by dtypes and contiguity, so that one kernel can copy each list."""
     kinds = defaultdict[object, list[Region]](list)
     for region in group:
         kinds[region.dtype, region.tensor.dtype, region.tensor.is_contiguous()].append(region)
@@ -120,7 +138,10 @@ def _by_kind(group: Sequence[Region]) -> Iterable[list[Region]]:
 
 
 def _groups(regions: Iterable[Region], limit: int) -> Iterator[list[Region]]:
-    """Yield runs of consecutive regions that are on one device and fit into `limit` bytes."""
+    """Yield lists of consecutive tensors that are on one device and fit one buffer of `limit` bytes.
+
+    A larger tensor is cut into pieces first.
+    """
     group: list[Region] = []
     for piece in (piece for region in regions for piece in _pieces(region, limit)):
         if group and not (
@@ -136,7 +157,11 @@ def _groups(regions: Iterable[Region], limit: int) -> Iterator[list[Region]]:
 
 
 def _pieces(region: Region, limit: int) -> Iterator[Region]:
-    """Cut a region that exceeds `limit` bytes along its first dimension, and skip an empty one."""
+    """Yield a tensor's `region`, cut into pieces if it exceeds `limit` bytes.
+
+    A non-contiguous tensor is cut only along its first dimension, so one row may still exceed the limit. An
+    empty tensor yields nothing.
+    """
     tensor = region.tensor.detach()
     size = region.end - region.offset
     if size <= limit:

@@ -1,4 +1,4 @@
-"""Detects which tensors the program writes, during a mini-batch or after its push.
+"""Detects which tensors the program writes, during a mini-batch or after its gradient was sent.
 
 torch's version counters miss writes through `.data`, so the detector also compares a sample of each tensor's
 bytes. A write to a whole tensor shows in any sample, and small tensors are compared in full.
@@ -20,11 +20,13 @@ from backupsync_worker.tensors.model_layout import ModelLayout
 from backupsync_worker.tensors.tensor_memory import equals_slot, fingerprints, read_slot
 
 _TOTAL_SAMPLE_BYTES: Final = 1 << 16
-"""Approximate bytes sampled over all tensors."""
+"""About how many bytes a `WriteDetector` compares, over all its tensors, to notice writes to them."""
 _MIN_SAMPLE_BYTES: Final = 64
-"""Minimum bytes sampled per tensor."""
+"""The fewest bytes of each tensor that a `WriteDetector` compares to notice a write, however many tensors it
+watches. Fewer are compared only if the tensor is smaller, or has gaps in memory."""
 _SAMPLE_RANGES: Final = 4
-"""Sampled ranges per CPU tensor, because a program may write only some rows. A GPU tensor has one."""
+"""How many separate byte ranges of a CPU tensor are compared to notice a write, because a program may write
+only some rows. A GPU tensor has one."""
 _ADDRESS: Final = Tensor.data_ptr
 _VERSION: Final = attrgetter("_version")
 _Views = list[memoryview] | list[Tensor]
@@ -40,7 +42,7 @@ class WriteDetector:
         self._addresses: list[int] = []
         self._views: dict[torch.device, _Views] = {}
         self._owners: dict[torch.device, list[str]] = {}
-        """The name of each view's tensor."""
+        """For each device, the name of the tensor that each sampled byte range in `_views` belongs to."""
         self.snapshot()
 
     def snapshot(self, tensors: Sequence[Tensor] | None = None) -> None:
@@ -55,7 +57,11 @@ class WriteDetector:
         self._before = {device: _read(views) for device, views in self._views.items()}
 
     def written(self, current: Sequence[Tensor] | None = None) -> list[str]:
-        """Return the tensors that `changed`, have a new version, or were replaced in `current`."""
+        """Return the names of the tensors that were written since the snapshot.
+
+        A write shows in the sampled bytes, the address or torch's version counter. `current` has the tensors
+        that now go by the same names, in the same order; one that is another object counts as written.
+        """
         now = self._tensors if current is None else current
         changed = self.changed()
         versions = _versions(now)
@@ -69,7 +75,11 @@ class WriteDetector:
         ]
 
     def changed(self) -> list[str]:
-        """Return the tensors whose sample differs, or whose memory moved, as after `p.data = ...`."""
+        """Return the names of the tensors whose sampled bytes or address differ from the snapshot.
+
+        If any address has changed, as after `p.data = ...`, no bytes are compared, and only the tensors with
+        a new address are named.
+        """
         addresses = list(map(_ADDRESS, self._tensors))
         if addresses != self._addresses:  # the old memory may be gone, so do not read it
             moved = zip(self._names, addresses, self._addresses, strict=True)
@@ -84,7 +94,10 @@ class WriteDetector:
         return list(names)
 
     def values_changed(self) -> list[str]:
-        """Like `changed`, but ignore tensors that only moved, such as a restored copy."""
+        """Return the names of the tensors whose sampled bytes differ from the snapshot.
+
+        Unlike `changed`, it leaves out those that have only moved in memory, such as a restored copy.
+        """
         changed = self.changed()
         if not changed:
             return []
@@ -97,11 +110,11 @@ class WriteDetector:
         return self.changed()
 
     def _sample_layout(self) -> tuple[object, object]:
-        """Return which tensors are sampled, and the size of each sample."""
+        """Return, each by device, the tensor names and the sizes of the byte ranges that are compared."""
         return self._owners, {device: list(map(len, views)) for device, views in self._views.items()}
 
     def _choose_samples(self) -> None:
-        """Choose the bytes to sample."""
+        """Choose the byte ranges of each tensor that are compared to notice a write."""
         self._views = {}
         self._owners = {}
         sample_bytes = max(_MIN_SAMPLE_BYTES, _TOTAL_SAMPLE_BYTES // max(len(self._tensors), 1))
@@ -116,7 +129,7 @@ class WriteDetector:
 
 
 def _versions(tensors: Sequence[Tensor]) -> list[int]:
-    """Return torch's version counters; inference tensors have none."""
+    """Return each tensor's version counter, or -1 for an inference tensor, which has none."""
     try:
         return list(map(_VERSION, tensors))
     except RuntimeError:
@@ -124,7 +137,10 @@ def _versions(tensors: Sequence[Tensor]) -> list[int]:
 
 
 def _dense_bytes(tensor: Tensor) -> int:
-    """Return the bytes that can be read from the tensor's start; one element if it has gaps."""
+    """Return how many consecutive bytes from a tensor's address on are sure to belong to it.
+
+    That is its whole size, or one element if its strides leave gaps or overlap.
+    """
     last = sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
     return tensor.nbytes if last + 1 == tensor.numel() else min(tensor.itemsize, tensor.nbytes)
 
@@ -145,7 +161,7 @@ def _sample_ranges(size: int, sample_bytes: int, count: int) -> Iterator[tuple[i
 
 
 def _view(tensor: Tensor, begin: int, end: int) -> memoryview | Tensor:
-    """Return a view of some bytes of a tensor.
+    """Return a view of a tensor's bytes from `begin` to `end` (exclusive); on a GPU, as a uint8 tensor.
 
     On the CPU this uses ctypes: torch reads six times slower, and a NumPy view would prevent resizing.
     """
@@ -181,17 +197,18 @@ def _differing(owners: list[str], sizes: Iterable[int], now: bytes, before: byte
 
 
 class _Loaded(NamedTuple):
-    """The watched tensors of one section, and the bytes that they were loaded from."""
+    """The watched parameters of one group (frozen or updated), and the bytes that they were loaded from."""
 
     tensors: Sequence[tuple[Slot, Tensor]]
     source: ChunkedArray[Bytes]
 
 
 class WatchedParameters:
-    """Watches the parameters that only the optimizer is known to change.
+    """Finds out whether the program writes to parameters that only the optimizer should change.
 
-    Their values are compared with the loaded bytes when the detector sees a write, and in `thorough` checks.
-    A parameter on a GPU is copied back for that only if its checksum or the detector shows a write.
+    All their values are compared with the bytes that the worker has received from the aggregator when a cheap
+    check of samples sees a write, and in the 1st, 2nd, 4th, 8th... mini-batch. A parameter on a GPU is copied
+    back for that only if its checksum or its sample shows a write.
     """
 
     def __init__(self) -> None:
@@ -199,19 +216,25 @@ class WatchedParameters:
         self._tensors: dict[Section, Sequence[tuple[Slot, Tensor]]] = {}
         self._loaded: dict[Section, _Loaded] = {}
         self._unchecked: set[Section] = set()
-        """Sections whose detector was replaced after the load, and so may have missed a write."""
+        """The groups of parameters ("moving" or "frozen") that need a full comparison, because their
+        `WriteDetector` was reset after they were loaded and may have missed a write."""
         self._batches = 0
         self._fingerprints: dict[Section, dict[str, int]] = {"moving": {}, "frozen": {}}
-        """The checksums of the parameters on GPUs as they were loaded, if a full check may need them."""
+        """The checksums of the parameters on GPUs as they were loaded, by group and name. Those of the
+        trained group ("moving") are taken only for a mini-batch in which all values are checked for
+        writes."""
 
     @property
     def thorough(self) -> bool:
-        """Whether this mini-batch gets a full check: the 1st, 2nd, 4th, 8th and so on."""
+        """Whether all values are checked for writes in this mini-batch: the 1st, 2nd, 4th, 8th and so on."""
         number = self._batches + 1
         return number.bit_count() == 1
 
     def watch(self, section: Section, tensors: Sequence[tuple[Slot, Tensor]]) -> None:
-        """Watch only these tensors of `section` from now on."""
+        """Set which tensors are watched for writes in one group: the "frozen" or the trained ("moving").
+
+        Each comes with its `Slot`, which has its name and its place in the bytes from the aggregator.
+        """
         named = {slot.entry.name: tensor for slot, tensor in tensors}
         self.detectors[section] = WriteDetector(named)
         self._tensors[section] = tensors
@@ -221,21 +244,29 @@ class WatchedParameters:
             self._unchecked.add(section)
 
     def load(self, section: Section, source: ChunkedArray[Bytes]) -> None:
-        """Record that `section` was loaded from `source`, which must stay unchanged until `settle`."""
+        """Record that the "frozen" or the trained ("moving") parameters were just loaded from `source`.
+
+        Writes are found by comparing with `source`, so it must stay unchanged until `settle` ends the
+        mini-batch.
+        """
         self._loaded[section] = _Loaded(self._tensors[section], source)
         self._unchecked.discard(section)
         self.detectors[section].snapshot()
         self._fingerprints[section] = self._checksums(section) if section == "frozen" or self.thorough else {}
 
     def complete_load(self, *, written: bool) -> None:
-        """Watch the `moving` section anew, as parts of it were loaded after `load`."""
+        """Restart watching the trained parameters for writes, once all have arrived from the aggregator.
+
+        This is for a forward pass that began while they were still arriving. If it may have `written` any
+        meanwhile, they are compared in full after the mini-batch.
+        """
         self.detectors["moving"].snapshot()
         self._fingerprints["moving"] = {}
         if written:
             self._unchecked.add("moving")
 
     def frozen_is_intact(self) -> bool:
-        """Whether the frozen parameters on GPUs still have the checksums of the values that were loaded."""
+        """Whether the frozen parameters on GPUs still have the checksums of the aggregator's values."""
         return self._checksums("frozen").items() <= self._fingerprints["frozen"].items()
 
     def _checksums(self, section: Section) -> dict[str, int]:
@@ -243,7 +274,10 @@ class WatchedParameters:
         return fingerprints(on_gpus)
 
     def settle(self) -> dict[str, Tensor]:
-        """Finish a mini-batch. Return the loaded value, on the CPU, of each parameter that was written."""
+        """Finish a mini-batch, and return the parameters that the program is found to have written.
+
+        Each name maps to the value before the write, as it was received from the aggregator, on the CPU.
+        """
         written: dict[str, Tensor] = {}
         for section in self._loaded:
             if self.thorough or section in self._unchecked or self.detectors[section].written():
@@ -253,7 +287,10 @@ class WatchedParameters:
         return written
 
     def compare(self, section: Section) -> dict[str, Tensor]:
-        """Compare every value of `section`, and return the loaded value of each parameter that differs."""
+        """Compare the "frozen" or the trained ("moving") parameters in full with the aggregator's values.
+
+        Returns, by name, the value that was last loaded from the aggregator for each one that differs.
+        """
         if section not in self._loaded:
             return {}
         tensors, source = self._loaded[section]
@@ -267,31 +304,40 @@ class WatchedParameters:
 
 
 class PostPushWrites:
-    """Handles writes after the push, which in plain PyTorch would follow `optimizer.step()`.
+    """Handles a custom loop's writes to the model after it has sent its gradient with `push()`.
 
-    Writes to buffers and frozen parameters, such as an EMA teacher, are preserved across the next load.
-    Writes to trainable parameters are rejected, because the pending update would undo them.
+    In plain PyTorch, such writes would follow `optimizer.step()`.
+
+    Writes to buffers and frozen parameters, such as an EMA teacher, are preserved when the aggregator's next
+    values are loaded into the model. Writes to trainable parameters are rejected, because the pending update
+    would undo them.
     """
 
     def __init__(self, watch: WatchedParameters) -> None:
         self._watched = watch
         self._expects_writes = False
-        """Whether the program has written after a push; from then on buffers are compared in full."""
+        """Whether the program has ever written to the model after sending a gradient. From then on, buffers
+        are compared in full instead of sampled."""
         self._pending = False
-        """Whether there is a snapshot that has not been checked yet."""
+        """Whether `snapshot` has recorded the model's state, and `check` has not yet compared the model with
+        it."""
         self._places: dict[str, tuple[Mapping[str, Any], str]] = {}
-        """The dictionary and key of each buffer, which is faster than `getattr` on its module."""
+        """For each of the model's buffers, by name, the dictionary in its module that holds it, and its key
+        there. That lookup is faster than `getattr`."""
         self._detector: WriteDetector | None = None
         self._fingerprints: dict[str, int] = {}
         self._copies: list[Tensor] = []
         self._kept: dict[str, Tensor] = {}
 
     def on_layout_change(self) -> None:
-        """Forget the buffers' locations after the schema or the modules changed."""
+        """Forget which module holds each buffer, after the model's tensors or modules have changed."""
         self._detector = None
 
     def snapshot(self, layout: ModelLayout, *, thorough: bool) -> None:
-        """Record the model's state at the end of a mini-batch; if `thorough`, every value."""
+        """Record the model's state after a gradient was sent, so that `check` can find later writes.
+
+        If `thorough`, it covers every value, and otherwise it may take only samples.
+        """
         self._fingerprints = _trainable_fingerprints(layout) if thorough else {}
         if self._detector is None:
             self._places = {slot.entry.name: _place(layout, slot) for slot in layout.schema.buffer_slots}
@@ -304,7 +350,10 @@ class PostPushWrites:
         self._pending = True
 
     def check(self, layout: ModelLayout) -> None:
-        """Keep what was written since `snapshot`. Raises ProgramError for a trainable parameter."""
+        """Save the buffers and frozen parameters that were written since `snapshot`, for `restore`.
+
+        Raises ProgramError if a trainable parameter was written.
+        """
         if not self._pending:  # the mini-batch was abandoned
             return
         written = self._watched.detectors["moving"].values_changed() or self._changed_fingerprints(layout)
@@ -323,7 +372,10 @@ class PostPushWrites:
         self._pending = False
 
     def restore(self, layout: ModelLayout) -> None:
-        """Write the kept values over those that were just loaded."""
+        """Reapply the writes to buffers and frozen parameters that followed the program's last gradient.
+
+        Call it after the aggregator's values were loaded into the model, whose tensors `layout` lists.
+        """
         if not self._kept:
             return
         kept = self._kept
@@ -363,7 +415,10 @@ class PostPushWrites:
 
 
 def _trainable_fingerprints(layout: ModelLayout) -> dict[str, int]:
-    """Leave out the parameters that any forward pass writes, even in validation."""
+    """Return a checksum of each trainable parameter, by name.
+
+    Those that a forward pass is known to write are left out, as it does so even in validation.
+    """
     rows = zip(layout.schema.gradient, layout.trainable, strict=True)
     return fingerprints({slot.entry.name: tensor for slot, tensor in rows if slot.entry.role == "trainable"})
 

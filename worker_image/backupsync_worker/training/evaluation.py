@@ -36,19 +36,22 @@ from backupsync_worker.training.evaluation_hooks import EvaluationHooks
 _HOOK_KEY = -1
 
 _check: ContextVar[Callable[[], None]] = ContextVar("check", default=lambda: None)
-"""Not part of the hook that calls it, so that `evaluate` can copy or pickle its model."""
+"""The function that runs before each module's forward during an evaluation, to handle the aggregator's
+messages and abort if asked. It is kept here and not in the modules' forward pre-hook, so that `evaluate` can
+copy or pickle its model."""
 _log = logging.getLogger(__name__)
 
 
 class Interrupted(BaseException):  # a program's `except Exception` must not swallow it
-    """Raised to abort a running evaluation."""
+    """Aborts the program's running `evaluate`, as when the aggregator cancels it or the worker must stop."""
 
 
 class Evaluator:
     """Runs the program's `evaluate` on a copy of the model, in eval mode and without gradients.
 
-    The copy shares the memory of the frozen parameters that are on a GPU or local to this process.
-    While `evaluate` runs, the training model's objects have the copy's state too.
+    The copy shares the memory of the frozen parameters that are on a GPU or local to this process. While
+    `evaluate` runs, the training model's modules and tensors temporarily take on the copy's state, so that
+    code that refers to them also sees the weights being evaluated.
     """
 
     def __init__(
@@ -81,7 +84,10 @@ class Evaluator:
 
     @property
     def shares_frozen(self) -> bool:
-        """Whether loading frozen parameters, or an `evaluate` that writes them, changes the trained model."""
+        """Whether the evaluation copy shares frozen parameters on a GPU with the training model.
+
+        If so, loading them into the copy, or an `evaluate` that writes them, changes the training model too.
+        """
         return bool(self._frozen_on_gpu())
 
     def _frozen_on_gpu(self) -> list[torch.Tensor]:
@@ -89,7 +95,10 @@ class Evaluator:
         return [place.first for place in places if place.role == "frozen" and not place.first.is_cpu]
 
     def _refresh_copy(self) -> list[Pair]:
-        """Copy the model again: training may have changed it, and evaluation may have changed the copy."""
+        """Copy the model again: training may have changed it, and evaluation may have changed the copy.
+
+        Returns (original, copy) pairs of the objects that the model holds.
+        """
         local = self._trained.local
         objects = object_attributes(self._model)
         pairs: list[Pair] = []
@@ -150,7 +159,10 @@ class Evaluator:
         check: Callable[[], None],
         schema: Schema | None = None,
     ) -> Evaluated:
-        """Evaluate the parameters in `moving`. Errors are returned in the result, not raised.
+        """Load the received parameters into the model's copy, and run the program's `evaluate` on it.
+
+        `moving` has the tensors that are sent with every update, and `frozen` the others, if they need
+        loading. Errors other than MemoryError are returned in the result, not raised.
 
         `check` is called before every submodule's forward and may raise Interrupted. `schema` gives the
         tensor layout if it has changed since the start.
@@ -183,7 +195,10 @@ class Evaluator:
         return Evaluated(iteration, metrics, time.monotonic() - began, self._report_invalid(problems))
 
     def _report_invalid(self, problems: Mapping[object, str]) -> str | None:
-        """Warn about the invalid metrics; return an error if `stopWhen` or `best` needs one of them."""
+        """Warn about the invalid metrics of an evaluation.
+
+        Returns an error message if the manifest's `stopWhen` or `best` needs one of them, and otherwise None.
+        """
         if not problems:
             return None
         fact = f"{summarize_problems(problems.values())}; the other metrics are recorded"

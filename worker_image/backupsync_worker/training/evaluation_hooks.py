@@ -24,7 +24,7 @@ class _Registration:
 
     @property
     def identity(self) -> tuple[object, ...]:
-        """Equal for the hooks that the same code registers on a module again and again."""
+        """A key that recognises a hook when it is registered again: its module, its type and its code."""
         return id(self.module), self.table, _code(self.hook)
 
     def install(self, hook: _Hook) -> None:
@@ -37,14 +37,20 @@ class _Registration:
             vars(self.module)[table].pop(self.key, None)
 
     def observe(self, *arguments: Any) -> None:
-        """Call the hook unless it was registered again. Its result must not change a later evaluation."""
+        """Call a module hook from an earlier evaluation, unless the program has registered it again since.
+
+        Its result is discarded, because it must not change a later evaluation.
+        """
         hooks = vars(self.module)[self.table]
         if not any(key > self.key and _code(hook) is _code(self.hook) for key, hook in hooks.items()):
             self.hook(*arguments)
 
 
 class EvaluationHooks:
-    """A program may register a hook in its first evaluation only, and read what it records in all."""
+    """Carries module hooks from one call of the user's `evaluate` to later ones, but not to training.
+
+    A program may register a hook in its first evaluation only, and read what it records in every evaluation.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
@@ -53,7 +59,10 @@ class EvaluationHooks:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Add the hooks of earlier evaluations in the block. The model must have the state of its copy."""
+        """Install the module hooks of earlier evaluations for the block, and keep any that it registers.
+
+        All are removed from the model afterwards. Use it inside `use_copied_state`.
+        """
         modules = list(self._model.modules())
         members = {id(module): _member_names(module) for module in modules}
         before = _registrations(modules)
@@ -78,7 +87,10 @@ class EvaluationHooks:
                 hook.remove()
 
     def renew_training_hooks(self) -> None:
-        """Follow an `evaluate` that removed a hook and registered it again, so that the new handle works."""
+        """Replace each hook of the training model that the user's `evaluate` removed and registered again.
+
+        The new hook's handle, which the program now holds, then works in training too.
+        """
         for old, new in self._renewed:
             old.remove()
             new.install(new.hook)

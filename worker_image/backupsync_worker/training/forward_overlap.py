@@ -32,29 +32,44 @@ from backupsync_worker.tensors.write_detection import WriteDetector
 from backupsync_worker.training.gradient_task import GradientTask, TaskPhase
 
 COPIED_PER_CALL: Final = 64 << 10
-"""Bytes that can be copied to a GPU in the time that the guard adds to one call: 8 µs at 8 GB/s."""
+"""The bytes that can be copied to a GPU in the time that intercepting one torch call costs: 8 µs at 8 GB/s.
+It decides when overlapping the remaining copies with the forward pass no longer pays."""
 _MIN_LATE_SHARE: Final = 1 / 4
-"""The share of the trainable bytes that the guard must see in use. Forward waits for all the others before
-it begins, so a smaller share leaves little to overlap."""
+"""The fraction of the trainable bytes that a forward pass must be seen to use in torch calls, or
+`overlapForward` is turned off. Forward waits for all other parameters before it begins, so a smaller fraction
+leaves little to overlap."""
 
 
 class ForwardAbandoned(BaseException):
-    """Ends a `Program`'s forward pass, because the rest of its parameters cannot arrive."""
+    """Interrupts a `Program`'s forward pass that began before all of its parameters had arrived.
+
+    It is raised once the rest of them cannot arrive any more.
+    """
 
 
 class _Plan(NamedTuple):
-    """The order in which the tensors of one layout are loaded."""
+    """The order in which parameters are loaded during a forward pass.
+
+    It is valid only while the schema, which describes the model's tensors, has the hash `layout`.
+    """
 
     layout: bytes
     slots: list[list[Slot]]
-    """First the tensors that forward waits for, and then the tensors of each bucket."""
+    """The tensors in the order of loading. The first list is loaded before the forward pass begins, and each
+    further list is one bucket that is loaded during it."""
     buckets: list[Bucket]
     detector: WriteDetector
-    """Watches the parameters that are in no bucket."""
+    """Detects writes to the trainable parameters that are loaded before the forward pass begins, rather than
+    in a bucket during it."""
 
 
 class ForwardOverlap:
-    """Loads the parameters of each ticket as its forward pass needs them."""
+    """Lets a gradient's first forward pass begin while the new parameters are still arriving.
+
+    Each parameter is loaded just before it is used. `WorkerLoop` creates it, and only the training thread
+    calls it. A gradient must never be computed from parameters that had not arrived: if the program may have
+    read one too early, the mini-batch is computed again without the overlap.
+    """
 
     def __init__(self, member: Membership, flat: FlatModel, processes: int) -> None:
         assert flat.changes is not None
@@ -63,28 +78,39 @@ class ForwardOverlap:
         self._changes = flat.changes
         self._enabled = True
         self._has_run = False
-        """Whether a forward pass has ended, and the connection at that time allowed an overlap."""
+        """Whether this worker has completed a forward pass, and at that time its connection supported
+        `overlapForward` (starting forward while parameters still arrive). That needs a recent enough
+        aggregator, and no shared memory."""
         self._plan: _Plan | None = None
         self._ranges: list[list[Piece]] = []
-        """Where the senders have the tensors of `_Plan.slots`."""
+        """For each group of tensors in the loading order, its byte ranges in what the aggregator or the
+        shards send."""
         self._ordered_after = 0
-        """The last iteration that was sent before the senders knew the order."""
+        """The iteration in which the worker asked to be sent the parameters in the order in which its forward
+        pass uses them. Only in later iterations do they arrive in that order, so that forward can begin
+        before all have arrived."""
         self._arriving: ArrivingSection | None = None
-        """The current ticket's parameters, while only some of them are loaded."""
+        """The incoming parameters for the current forward pass, while only some of them are loaded into the
+        model; None at other times."""
         self._loaded_buckets = 0
-        """The number of buckets that have the current ticket's values."""
+        """How many buckets of parameters have been loaded so far for the current forward pass."""
         self._task: GradientTask | None = None
         self._repeated_ticket: int | None = None
-        """The ticket whose result was not finite, while it is computed again without overlap."""
+        """The index of a mini-batch that is being computed again with all parameters loaded first, because it
+        failed or was not finite when its forward pass overlapped with their arrival; otherwise None."""
         self._guard: FirstUseGuard | None = None
         self._used_storages: list[int | None] = []
-        """The storages in the order in which the observed forward pass used them."""
+        """The addresses of the parameters' storages, in the order in which a recorded forward pass first used
+        them. None stands for a call that may read any."""
         self._last_bucket: dict[int, int] = {}
-        """For each storage, how many buckets must be loaded before it is complete."""
+        """For each parameter storage, by address, how many buckets of parameters must be loaded before it has
+        all its values."""
         self._interruptible = False
-        """Whether ForwardAbandoned may be raised in the code that is running."""
+        """Whether the program's running code may be interrupted with ForwardAbandoned if its remaining
+        parameters cannot arrive. That is so only in a `Program`'s forward pass."""
         self._failed_reads = 0
-        """How many overlapped tickets in a row could not read their mini-batch."""
+        """How many times in a row reading a mini-batch has raised an error while parameters were still
+        arriving."""
         _call_before_fork(self._load_before_fork)
         if processes > 1:
             self._disable("each worker has several processes", "run one worker per GPU")
@@ -115,7 +141,11 @@ class ForwardOverlap:
         return self._arriving is not None
 
     def begin(self, task: GradientTask) -> None:
-        """Load what forward needs first, and clear the rest."""
+        """Prepare the model for a forward pass that may begin before all parameters have arrived.
+
+        It loads the parameters that are needed from the start, and fills the others with NaN. If the order of
+        their use is not known yet, it prepares to record that instead.
+        """
         self._task = task
         self._guard = None
         plan = self._plan
@@ -136,7 +166,11 @@ class ForwardOverlap:
 
     @contextmanager
     def guard_reading(self) -> Iterator[None]:
-        """Guard the dataset and collate. If the ticket ends here, the model gets all its parameters."""
+        """Let the enclosed code read and collate a mini-batch while the new parameters are still arriving.
+
+        Any parameter that it uses is loaded just before that use. If it raises an error, or the work on the
+        mini-batch ends meanwhile, all remaining parameters are loaded.
+        """
         if self._arriving is None:
             yield
             return
@@ -154,14 +188,22 @@ class ForwardOverlap:
             self._finish_loading()
 
     def guard(self, step: ExitStack) -> None:
-        """Guard the ticket's first forward pass, at most until `step` is closed."""
+        """Intercept torch calls in a gradient's first forward pass, to load each parameter before its use.
+
+        The interception is entered on the exit stack `step`. Closing that ends it at the latest, and loads
+        all remaining parameters.
+        """
         if self._guard is not None:
             self._interruptible = not self._changes.custom_loop
             step.callback(self._finish_loading)
             step.enter_context(self._guard)
 
     def end_forward(self, step: ExitStack) -> None:
-        """Load the parameters that forward has not used, or plan the order after the pass that showed it."""
+        """After a forward pass, stop intercepting torch calls, and load the parameters it has not used.
+
+        This closes `step`, the exit stack that was passed to `guard`, if the pass was intercepted. If the
+        pass only recorded the order in which parameters are used, plan the loading order from it.
+        """
         guard = self._guard
         self._guard = None
         self._has_run = self._member.protocol >= OVERLAP and self._member.gradient_memory is None
@@ -191,9 +233,10 @@ class ForwardOverlap:
             self._finish_loading()
 
     def _check_arrival(self) -> None:
-        """Load the rest and release the guard if all parameters have arrived.
+        """If all parameters have arrived, load the remaining ones and stop intercepting torch calls.
 
-        Copies to a GPU go on overlapping until the guard has cost as much time as the rest of them takes.
+        On a GPU, their copies go on overlapping with forward until intercepting has cost as much time as the
+        remaining copies take.
         """
         assert self._plan is not None and self._arriving is not None
         assert self._task is not None and self._guard is not None
@@ -214,10 +257,13 @@ class ForwardOverlap:
             self._on_use(None)
 
     def _fetch_again(self) -> ArrivingSection | None:
-        """Reconnect and wait for the next ticket's parameters. None if the worker has other things to do.
+        """Reconnect to the aggregator during a forward pass, and return the next complete parameters.
 
-        A script's loop cannot be interrupted, and may print its loss or save its model before `push`. Nor can
-        a stream, which keeps the examples that it has made.
+        Returns None if the worker must instead exit, evaluate, or change the layout of its tensors.
+
+        This is for user code that cannot be interrupted when its parameters stop arriving. A script's loop
+        may print its loss or save its model before `session.push()`, and a streamed dataset keeps the
+        examples that it has made.
         """
         member = self._member
         while member.inbox.leave is None:
@@ -240,7 +286,10 @@ class ForwardOverlap:
         return None
 
     def _load(self, count: int) -> bool:
-        """Wait for the first `count` buckets. Returns False if the ticket had to be given up."""
+        """Wait for the first `count` buckets of parameters, and load them into the model.
+
+        Returns False if the work on the mini-batch was given up before they arrived.
+        """
         assert self._plan is not None and self._task is not None
         ahead = min(count + 1, len(self._plan.buckets))  # a GPU copies the next one while it computes
         arrived = self._loaded_buckets >= ahead or self._task.await_parameters(
@@ -258,7 +307,11 @@ class ForwardOverlap:
         return self._loaded_buckets
 
     def _load_missing(self, source: ArrivingSection | None = None) -> None:
-        """Complete the model of a ticket that was given up, by default with the last values received."""
+        """Fill the parameters that are not loaded yet, once the worker has stopped waiting for them.
+
+        They have held NaN since `begin`. Their values come from `source`, or by default from the last values
+        that were received.
+        """
         assert self._plan is not None and self._arriving is not None
         self._arriving.or_previous = True
         for bucket in self._plan.buckets[self._loaded_buckets :]:
@@ -280,7 +333,11 @@ class ForwardOverlap:
         self._member.inbox.overlaps = None
 
     def _by_storage(self) -> dict[int, list[Slot]]:
-        """Return the parameters that may be loaded late: plain ones, which only the optimizer changes."""
+        """Return the parameters that may be loaded during forward, grouped by their storage's address.
+
+        These are the plain `nn.Parameter`s that only the optimizer changes. Each is given as a `Slot`, its
+        position in the flat array of the model's tensors.
+        """
         slots_by_storage: dict[int, list[Slot]] = {}
         for slot in self._trainable():
             parameter = self._flat.parameter(slot.entry.name)
@@ -351,7 +408,10 @@ class ForwardOverlap:
 
 
 def is_worth_overlapping(late_bytes: int, trainable_bytes: int) -> bool:
-    """Whether enough of the trainable parameters can be loaded during the forward pass."""
+    """Whether enough parameters can be loaded during the forward pass for `overlapForward` to pay.
+
+    `late_bytes` is their size, and `trainable_bytes` that of all trainable parameters.
+    """
     return late_bytes > _MIN_LATE_SHARE * trainable_bytes
 
 

@@ -62,7 +62,10 @@ JOB_ERRORS = (BackupSyncError, RestartRequired, Abandon, Stopped, ConnectionLost
 
 
 def size_in_mini_batches(spec: JobSpec, assign: Assign) -> float:
-    """Return an assignment's size over `batchSize`. `minBatchSize` and missing workers can change it."""
+    """Return an assignment's examples divided by `batchSize`.
+
+    That is 1 unless `minBatchSize` or covering for missing workers has changed its size.
+    """
     if not assign.batches:
         return spec.share_of(assign.ticket)
     ranges = assign.ranges or {}
@@ -72,28 +75,36 @@ def size_in_mini_batches(spec: JobSpec, assign: Assign) -> float:
 
 
 class TaskPhase(Enum):
-    """How far a task is. It begins as COMPUTING, and each of the other phases ends it."""
+    """The state of one gradient's computation. It begins as COMPUTING, and every other state is final."""
 
     COMPUTING = auto()
-    """The ticket still has micro-batches to compute."""
+    """The gradient is not complete: micro-batches remain to be computed."""
     SENT = auto()
     """The complete gradient was sent."""
     ABANDONED = auto()
-    """The ticket was given up: it was late or unreadable, the connection was lost, or the worker stops."""
+    """The gradient was given up, for example because it would be late, its data was unreadable, the
+    connection was lost, or the worker is stopping."""
     REPEAT_REQUESTED = auto()
-    """The ticket was given up, and the worker has asked for it again, because of overlap or an overflow."""
+    """The gradient was given up, and the worker has asked to compute the same mini-batch again. Either
+    float16 overflowed, or forward may have used parameters that had not arrived."""
     FAILED = auto()
     """The task raised `GradientTask.error`, which ends training even if the program catches it."""
 
 
 class GradientTask:
-    """Computes the gradient for one ticket and sends it in chunks.
+    """Computes one gradient that the aggregator has assigned, and sends it in chunks.
 
-    It checks for messages before each micro-batch and between chunks. It abandons the ticket if the worker
-    has to stop, or if the gradient would be late and the ticket is not marked `to_the_end`.
+    The worker's loop creates one for each assignment, and only the training thread calls it. A task ends
+    once, and its `TaskPhase` says how. The aggregator uses none of the chunks until the task has sent the
+    final message, COMMIT.
 
-    While other workers are missing, the task may be a share: several batches that are read one at a time,
-    and weighted by their examples. `ticket`, `batches`, `count` and `pushed` are about the current one.
+    The task checks for messages before each micro-batch and between chunks. It abandons the gradient if the
+    worker has to stop, or if the gradient would be late, unless the aggregator wants it finished to measure
+    its compute time (`to_the_end`).
+
+    While it takes over the examples of missing workers, the task may have several batches that are read one
+    at a time, and weighted by their examples. `ticket` (the batch's index), `batches`, `count` and `pushed`
+    are about the current one.
     """
 
     def __init__(
@@ -107,24 +118,32 @@ class GradientTask:
         self.assign = assign
         self.phase = TaskPhase.COMPUTING
         self.error: BaseException | None = None
-        """The exception that made the phase FAILED."""
+        """The exception with which this gradient's computation has failed; None unless the phase is
+        FAILED."""
         self.result_is_finite = True
-        """False if the complete gradient or its loss has NaN or infinity, even if sending it then fails."""
+        """Whether the complete gradient and its loss are free of NaN and infinity. It is set even if sending
+        then fails."""
         self.has_overflowed = False
-        """The ticket is repeated because of its loss scale."""
+        """Whether the gradient overflowed in float16, so that the mini-batch is computed again with a smaller
+        loss scale."""
         self.began_with_overlap = False
-        """The ticket began before all parameters were loaded. This stays true in every later phase."""
+        """Whether the forward pass began before all parameters were loaded (`overlapForward`). It stays true
+        after they have arrived, and after the task has ended."""
         self.can_skip = spec.has_chief and member.protocol >= SKIPPING
-        """Whether a skipped mini-batch counts as one of the N, and errors and NaN can be skipped too."""
+        """Whether a mini-batch that the script skips still counts as one of the update's N gradients. If so,
+        micro-batches with an error or a NaN loss can be skipped too. It requires a job with a chief (the
+        process that runs a script's own optimizer), and an aggregator that is recent enough."""
         self.backward_failed = False
-        """The current micro-batch must be skipped, because its backward pass has raised an error."""
+        """Whether the current micro-batch must be skipped, because its backward pass has raised an error."""
         self.estimate: FinishEstimate | None = None
-        """Set if the aggregator wants to know when the gradient will be complete."""
+        """Predicts when this gradient will be complete, for the aggregator's `adaptiveWait`; None if the
+        aggregator needs no prediction."""
         self.watch = Stopwatch()
         self.batches: list[MicroBatch] | None = None
-        """The mini-batch, or None until it is read."""
+        """This process's micro-batches of the current mini-batch; None until they are read, or if the program
+        loads its data itself."""
         self.source: Batches | None = None
-        """Where the mini-batch was read from."""
+        """The reader that the mini-batch came from; None until one has been read."""
         self._member = member
         self._attempt = attempt
         self._injected = injected
@@ -136,7 +155,8 @@ class GradientTask:
         """The micro-batches of one mini-batch, over all processes of the worker."""
         self._accumulation: Accumulation | None = None
         self._weights: WeightedMean | None = None
-        """None if the program passes no weights."""
+        """Averages the micro-batches by the weights of their losses, such as token counts; None until one is
+        weighted."""
         self._stashed: list[tuple[nn.Parameter, Tensor]] = []
         """Gradients of earlier micro-batches, kept where the program's zero_grad() cannot clear them."""
         self._taken = 0
@@ -146,26 +166,30 @@ class GradientTask:
         self._tickets = assign.batches or (assign.ticket,)
         self._finished_batches = 0
         self._has_loss = False
-        """Whether a micro-batch of the current batch has not been skipped."""
+        """Whether the program has given `push` a loss for any micro-batch of the current mini-batch, rather
+        than skipping them all."""
 
     @property
     def is_share(self) -> bool:
-        """Whether it is anything else than one whole mini-batch, because other workers are missing."""
+        """Whether the task has a share of an update's examples instead of one whole mini-batch.
+
+        The aggregator assigns such shares while other workers are missing. A share may have several batches.
+        """
         return bool(self.assign.batches)
 
     @property
     def ticket(self) -> int:
-        """The ticket of the current batch."""
+        """The ticket (mini-batch index) of the batch that is being computed; a task may have several."""
         return self._tickets[self._finished_batches]
 
     @property
     def next_ticket(self) -> int | None:
-        """The ticket to prefetch."""
+        """The ticket (mini-batch index) that this worker will probably read next, to prefetch; or None."""
         return self.assign.next_ticket if self._is_last_batch else self._tickets[self._finished_batches + 1]
 
     @property
     def is_first_batch(self) -> bool:
-        """Whether the current batch begins the gradient."""
+        """Whether the current batch is the task's first; it has several only when workers are missing."""
         return not self._finished_batches
 
     @property
@@ -174,11 +198,14 @@ class GradientTask:
 
     @property
     def has_pushed(self) -> bool:
-        """Whether any micro-batch has been pushed."""
+        """Whether the program has passed the loss of any of this gradient's micro-batches to `push`."""
         return self._pushed > 0 or not self.is_first_batch
 
     def begin_next_batch(self) -> bool:
-        """Release a batch of a share whose micro-batches are all pushed; return whether there was one."""
+        """Move on to the task's next mini-batch if the current one is done; return whether it has moved on.
+
+        A task has several only while it takes over the examples of missing workers.
+        """
         if self._pushed < self.count or self._is_last_batch:
             return False
         assert self._accumulation is not None
@@ -192,12 +219,15 @@ class GradientTask:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the task is in any phase but COMPUTING."""
+        """Whether the gradient has been sent or given up, or its computation has failed."""
         return self.phase is not TaskPhase.COMPUTING
 
     @property
     def count(self) -> int:
-        """The number of micro-batches in the ticket."""
+        """The number of this process's micro-batches in the current mini-batch.
+
+        If the worker takes several optimizer steps of its own per update (local SGD), it covers all of them.
+        """
         return self._training.accumulate * self._steps if self.batches is None else len(self.batches)
 
     @property
@@ -207,7 +237,7 @@ class GradientTask:
 
     @property
     def pushed(self) -> int:
-        """The number of micro-batches pushed so far."""
+        """How many micro-batches of the current mini-batch were passed to `push`, including skipped ones."""
         return self._pushed
 
     @property
@@ -222,19 +252,29 @@ class GradientTask:
 
     @property
     def size(self) -> int:
-        """The tensor elements in the mini-batch, scaled to a full one; 0 if the program loads it itself."""
+        """The number of tensor elements in the mini-batch; 0 if the program loads its data itself.
+
+        If the assignment has more or fewer examples than `batchSize`, the count is scaled to `batchSize`.
+        """
         elements = count_elements([batch.data for batch in self.batches or ()])
         return round(elements / self._batch_share)
 
     @property
     def is_short(self) -> bool:
-        """Whether a micro-batch has fewer examples than usual, and not because of `minBatchSize`."""
+        """Whether a micro-batch has fewer than `batchSize / accumulate` examples.
+
+        It is False if the aggregator has resized the assignment, under `minBatchSize` or for missing workers.
+        """
         full_size = self._training.batch_size // self._micro_batches_per_step
         is_full_size = self._batch_share == 1 and not self.is_share
         return is_full_size and any(batch.examples < full_size for batch in self.batches or ())
 
     def announce_start(self) -> None:
-        """Tell the aggregator that the mini-batch is loaded. An injected pause counts as a stalled loader."""
+        """With `adaptiveWait`, tell the aggregator that the mini-batch is loaded, and how large it is.
+
+        The aggregator uses this to decide whether to wait for the gradient. Nothing is sent if a straggler
+        simulation adds a pause to this step, so that the pause looks like a stalled loader.
+        """
         is_stalled = self._injected is not None and self._injected.extra_seconds > 0
         if self.estimate is not None and not is_stalled and not self.has_ended:
             with suppress(ConnectionLost):  # the next check notices that
@@ -248,7 +288,10 @@ class GradientTask:
         self._member.send(Progress(self.assign.iteration, self.assign.ticket, remaining=remaining))
 
     def await_parameters(self, arrived: Callable[[], bool]) -> bool:
-        """Receive until `arrived`, which is not timed as computing. False if the ticket was given up."""
+        """Receive parameters until `arrived()` is true; return False if the task was given up instead.
+
+        The wait does not count as compute time.
+        """
 
         def receive() -> bool:
             self._member.poll()
@@ -265,11 +308,14 @@ class GradientTask:
         return has_parameters
 
     def receive_without_waiting(self) -> None:
-        """Take the chunks of parameters that have come in. Gives up the ticket if the connection is lost."""
+        """Take the chunks of parameters that have come in. A lost connection abandons the gradient."""
         self.await_parameters(lambda: True)
 
     def begin(self, flat: FlatModel) -> None:
-        """Prepare the model and the random number generators for the first forward pass."""
+        """Seed the random number generators, and set up gradient accumulation, before the first forward pass.
+
+        `flat` wraps the model whose gradient this task computes.
+        """
         self._flat = flat
         assert flat.changes is not None
         flat.changes.on_schema_change = self._report_roles
@@ -293,9 +339,11 @@ class GradientTask:
 
     @property
     def _repeatable_in(self) -> int | None:
-        """The ticket's iteration, if an overflow in float16 makes the worker compute it again.
+        """The current iteration, if a float16 overflow would make the worker recompute the whole mini-batch.
 
-        An earlier version chose a scale for each micro-batch, which a replay of its jobs has to do too.
+        None means that only the backward pass would be repeated, with a smaller loss scale. That includes
+        deterministic jobs begun by an earlier version of BackupSync: it chose a scale for each micro-batch,
+        so a replay must too.
         """
         must_scale_as_before = (
             self.assign.legacy_data is True and torch.are_deterministic_algorithms_enabled()
@@ -315,12 +363,18 @@ class GradientTask:
         return self.batches[self._taken - 1].data
 
     def leave(self) -> None:
-        """Save the random state when the program leaves its loop, so later draws do not affect the ticket."""
+        """Save the random state when the program leaves its loop in the middle of this gradient.
+
+        `resume` restores it, so that draws in between do not affect the remaining micro-batches.
+        """
         if not self.has_ended and self.batches is not None:  # with its own data, it may be reshuffling
             self._restore_random_state = save_rng_state()
 
     def resume(self) -> None:
-        """Continue after the last push in a new loop. A micro-batch that was read but not pushed repeats."""
+        """Continue this unfinished gradient after the program has left its training loop and entered another.
+
+        A micro-batch whose data was read, but whose loss was not passed to `push`, is repeated.
+        """
         self._taken = min(self._taken, self._pushed)
         self._flat.model.zero_grad()  # from a backward between loops; the ticket's gradients are stashed
         if self._restore_random_state is not None:
@@ -329,12 +383,15 @@ class GradientTask:
         self._member.enter("compute")
 
     def undo_forward(self) -> None:
-        """Restore the buffers after a forward pass that is not used, and offer its micro-batch again."""
+        """Restore the model's buffers after an unused forward pass, and let `take` repeat its data."""
         self._taken = min(self._taken, self._pushed)
         self._flat.reset_buffers()
 
     def check(self) -> None:
-        """Process incoming messages. Raises Abandon, Stopped, ConnectionLost or errors.Refused."""
+        """Handle the aggregator's messages, and raise Abandon if this gradient is no longer needed.
+
+        It may also raise Stopped, ConnectionLost or errors.Refused.
+        """
         self._member.check_stop()
         self._member.poll()
         if self._member.inbox.leave is not None or self._member.inbox.is_stale(self.assign):
@@ -343,10 +400,12 @@ class GradientTask:
     def push(
         self, loss: Tensor | Skip, weight: float | None, logged: LoggedValues, *, done_with_parameters: bool
     ) -> bool:
-        """Run backward and send. Returns whether the gradient is complete and was sent with `logged`.
+        """Run backward on one micro-batch's loss; after the last, send the gradient and `logged` values.
 
-        `weight` is None to weight by examples. `done_with_parameters` means that the program does not read
-        them afterwards, so the aggregator may update them in shared memory.
+        Returns whether the complete gradient was sent. A `Skip` as the loss leaves the micro-batch out.
+        `weight` is its weight in the mean, such as its token count, or None to weight by examples.
+        `done_with_parameters` means that the program does not read the parameters afterwards, so the
+        aggregator may update them in shared memory.
         """
         examples, _ = self._micro_batch(self._pushed)
         self._logged = logged
@@ -371,7 +430,10 @@ class GradientTask:
         return self._guarded(lambda: self._push(loss, weight, done_with_parameters))
 
     def is_needed(self) -> bool:
-        """Process incoming messages, and abandon the ticket if its gradient would be late."""
+        """Handle the aggregator's messages, and return whether this gradient is still needed.
+
+        If it is not, as when it would be late, the task is abandoned.
+        """
 
         def check() -> bool:
             self.check()
@@ -380,7 +442,11 @@ class GradientTask:
         return self._guarded(check)
 
     def _guarded(self, work: Callable[[], bool]) -> bool:
-        """Return the result of `work`, or False if the ticket had to be given up."""
+        """Run `work` and return its result, or end the task and return False if it has to be given up.
+
+        That happens if the gradient is late, the worker is stopping, or the connection is lost. Other errors
+        are raised again.
+        """
         try:
             return work()
         except Abandon:
@@ -432,7 +498,10 @@ class GradientTask:
         return True
 
     def repeat(self) -> None:
-        """Give up the ticket and ask for it again, because the overlap may have spoiled its result."""
+        """Give up this gradient, and ask the aggregator for the same mini-batch again.
+
+        It is used when a forward pass that began before all parameters had arrived may have a wrong result.
+        """
         if not self.has_ended:
             self._guarded(self._repeat)
 
@@ -442,13 +511,16 @@ class GradientTask:
         raise Abandon
 
     def _micro_batch(self, index: int) -> tuple[int, float]:
-        """Return the number of examples in a micro-batch, and their share of its mini-batch."""
+        """Return the number of examples in a micro-batch, and their fraction of its mini-batch."""
         if self.batches is None:
             return self._training.batch_size // self._micro_batches_per_step, 1 / self._micro_batches_per_step
         return self.batches[index].examples, self.batches[index].weight
 
     def _backward(self, loss: Tensor | Skip, weight: float | None, *, last: bool) -> None:
-        """Accumulate the gradient of the current micro-batch, which may be the `last` of its mini-batch."""
+        """Accumulate the gradient of the current micro-batch, which may be the `last` of the task.
+
+        A `Skip` as the loss leaves it out. `weight` is its weight in the mean, or None to weight by examples.
+        """
         try:
             self._accumulate(loss, weight, last=last)
         except Overflow:
@@ -503,7 +575,10 @@ class GradientTask:
             self._member.send_gradient(self.assign, self._flat.schema, offset, data)
 
     def _quantize(self, begin: int, values: Tensor) -> tuple[Tensor, Callable[[memoryview], None]]:
-        """Encode a chunk on its GPU; see `GradientPush.encode`."""
+        """Quantize the gradient chunk that starts at element `begin` to Int8, on its GPU.
+
+        Returns the encoded bytes, and a function that sends the host's copy of them.
+        """
         messages = self._member.gradient_messages(self.assign, self._flat.schema, begin, begin + len(values))
         payloads = [
             quantize([values[start - begin : stop - begin] for start, stop in message.ranges], message.seed)
@@ -520,7 +595,11 @@ class GradientTask:
         return torch.cat(payloads), send
 
     def _report_roles(self, schema: Schema) -> None:
-        """Tell the aggregator that tensors have changed roles. Raises ProgramError if it is too old."""
+        """Send the aggregator `schema`, the new names, shapes and roles (such as frozen) of the tensors.
+
+        It is called after the program has unfrozen, written to or reshaped some of the model's tensors.
+        Raises ProgramError if the aggregator is too old to support that.
+        """
         if self._member.protocol < ROLES:
             raise ProgramError(
                 "the program changed the model during training "
@@ -609,18 +688,21 @@ class GradientTask:
         return self._weights.total
 
     def abandon(self) -> None:
-        """Abandon the ticket and tell the aggregator, unless the worker is leaving anyway."""
+        """Discard the unfinished gradient, and tell the aggregator unless the worker is leaving anyway."""
         self._give_up(self._abandon_message())
 
     def leave_out(self, why: str) -> None:
-        """Give up a ticket that the program has skipped or cannot use, even if backward has failed."""
+        """Give up the gradient because the program has skipped or cannot use its mini-batch.
+
+        The aggregator is told `why`. If the task had failed, as in backward, its error is cleared.
+        """
         self.phase = TaskPhase.ABANDONED
         self.error = None
         self._member.inbox.allow_reassignment()
         self._give_up(Abandoned(self.assign.iteration, self.assign.ticket, unreadable=why))
 
     def end_with_data(self) -> None:
-        """Give up a task for which the data has ended."""
+        """Give up this gradient because the streamed dataset has run out, and tell the aggregator."""
         self._member.inbox.allow_reassignment()
         self._give_up(Exhausted(self.assign.iteration, self.assign.ticket))
 
@@ -642,7 +724,7 @@ class GradientTask:
         return Abandoned(self.assign.iteration, self.assign.ticket, self.watch.timing(), repeat=repeat)
 
     def mark_abandoned(self) -> None:
-        """End the task without a message to the aggregator. A task that has already ended keeps its phase."""
+        """Mark this gradient as given up, without telling the aggregator, unless it has already ended."""
         if not self.has_ended:
             self.phase = TaskPhase.ABANDONED
 

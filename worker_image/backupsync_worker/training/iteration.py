@@ -10,22 +10,23 @@ class _Fields(NamedTuple):
     """The optimizer update that this gradient is for, counted from 0. The model holds its parameters."""
     ticket: int
     """The mini-batch index, counted across epochs. With the job's seed it determines the examples and all
-    random numbers. It counts mini-batches of the current `batchSize`: a smaller one of `minBatchSize` has the
-    index of the full one in which it starts, so several can share an index."""
+    random numbers. It counts mini-batches of the current `batchSize`. If `minBatchSize` lets a mini-batch be
+    smaller, it has the index of the full mini-batch in which it starts, so several can share an index."""
     micro_batch: int = 0
-    """The micro-batch's index within the ticket, from 0 to `accumulate` × `localSteps` − 1."""
+    """The micro-batch's index within its gradient, from 0 to `accumulate` × `localSteps` − 1."""
 
 
 class Iteration(_Fields):
     """Identifies the micro-batch that one pass of the training loop computes.
 
-    It unpacks and compares as a tuple of these three fields, and also has the attribute `epoch`.
+    It unpacks and compares as the tuple `(iteration, ticket, micro_batch)`, where `ticket` is the mini-batch
+    index. It also has the attribute `epoch`.
     """
 
     _epoch: int | None = 0
 
     def __new__(cls, iteration: int, ticket: int, micro_batch: int = 0, epoch: int | None = 0) -> Self:
-        """An `epoch` of None is unknown."""
+        """Create the tuple of the three fields, with `epoch` as an attribute; None means unknown."""
         self = super().__new__(cls, iteration, ticket, micro_batch)
         self._epoch = epoch
         return self
@@ -35,7 +36,7 @@ class Iteration(_Fields):
         """The pass over the dataset that the mini-batch belongs to, counted from 0.
 
         A late mini-batch keeps its epoch when another worker repeats it, so a worker's epoch can go back.
-        For a stream with `shard`, it is the pass over this worker's shard.
+        For a stream with a `shard` method, it is the pass over this worker's part of the stream.
 
         Raises:
             ProgramError: The job has read no mini-batch, as in `evaluate` or with your own `DataLoader`.

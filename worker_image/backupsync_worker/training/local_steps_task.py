@@ -22,23 +22,35 @@ class LocalStepsTask(GradientTask):
     """
 
     def __init__(self, *arguments: Any, optimizer_state: KeptState | None) -> None:
-        """`optimizer_state` is carried between tickets; None resets the optimizer for each ticket."""
+        """Create the task for one series of local optimizer steps; `arguments` go to `GradientTask`.
+
+        `optimizer_state` is the state that the worker's optimizer keeps between series; None starts it
+        afresh.
+        """
         super().__init__(*arguments)
         self._optimizer_state = optimizer_state
 
     def begin(self, flat: FlatModel) -> None:
-        """Prepare the model and save a copy of the received parameters."""
+        """Prepare for the worker's local optimizer steps: create the optimizer, and copy the parameters.
+
+        `flat` is the model, with its tensors in flat buffers. The difference from the copy is later sent to
+        the aggregator.
+        """
         super().begin(flat)
         kept = self._optimizer_state
         if kept is not None and self._training.autocast == "float16" and self._repeatable_in is not None:
             kept.begin_repeatable(self.assign.ticket)
         self._optimizer = InnerOptimizer(flat, self._training, {} if kept is None else kept.current)
         self._losses: list[tuple[float, float]] = []
-        """The loss and weight of each step."""
+        """The loss and the weight of each local optimizer step so far."""
         self._has_weights = False
 
     def take(self) -> Any:
-        """Move the next micro-batch to the device and return it; all of them at once may not fit."""
+        """Move the next micro-batch to the device and return it.
+
+        Micro-batches are moved one at a time, because those of all local optimizer steps together may not
+        fit.
+        """
         return to_device(super().take(), self._flat.device, self._training.loader.pin_memory)
 
     def _push(self, loss: Tensor | Skip, weight: float | None, done_with_parameters: bool) -> bool:

@@ -9,7 +9,8 @@ from backupsync.errors import ProgramError
 from backupsync_worker.tensors.accumulation import Accumulation
 
 _MAX_LEADING_ZEROS: Final = 32
-"""If this many first weights are all 0, the program probably returns a metric, such as its accuracy."""
+"""The worker raises an error if this many of the first loss weights are all 0. The program then probably
+returns a metric, such as its accuracy, in place of a weight."""
 _REMEDY: Final = (
     "as the weight, pass the number of items that the loss averages over, such as labelled tokens; to "
     "report a metric, use backupsync.log()"
@@ -30,7 +31,11 @@ class WeightedMean:
     def add(
         self, accumulation: Accumulation, loss: Tensor | None, examples: int, weight: float, last: bool
     ) -> None:
-        """Run backward on a loss that is the mean over `weight` items."""
+        """Add one micro-batch's gradient to the mini-batch's weighted mean, by running backward on `loss`.
+
+        The micro-batch has `examples` examples, and `loss` is a mean over `weight` items, such as tokens. It
+        is skipped if `loss` is None or `weight` is 0. `last` means that it ends the mini-batch.
+        """
         self._first_weight = self._first_weight or weight
         self.total += weight
         if last and self.total:
@@ -46,10 +51,15 @@ class WeightValidator:
 
     def __init__(self) -> None:
         self._leading_zeros: int | None = 0
-        """The number of leading zero weights; None after the first nonzero weight."""
+        """How many loss weights the program has passed while all of them were 0; None after the first nonzero
+        one."""
 
     def take(self, weight: Any) -> float:
-        """Return the weight as a float. Raises ProgramError if it is invalid."""
+        """Return a weight that the program has passed with its loss, such as a token count, as a float.
+
+        Raises ProgramError unless it is 0 or a finite number of at least 1, or if all the first weights are
+        0.
+        """
         try:
             number = float(weight)
         except (TypeError, ValueError, RuntimeError) as error:

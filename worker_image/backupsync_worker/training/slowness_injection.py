@@ -16,17 +16,20 @@ from backupsync.launch_config import WorkerLaunch
 from backupsync_worker.telemetry.step_timing import Stopwatch
 
 _POLL_SECONDS: Final = 0.05
-"""Maximum seconds between checks for messages from the aggregator; a message also ends the wait."""
+"""The longest time between checks for the aggregator's messages during a delay that simulates a slow worker.
+An arriving message is checked at once."""
 _BUSY_POLL_SECONDS: Final = 0.01
-"""The same interval while a CPU is kept busy."""
+"""The time between checks for the aggregator's messages while a worker keeps a CPU busy to simulate a
+straggler."""
 _POLL_RESOLUTION_SECONDS: Final = 0.001
-"""A poll counts in milliseconds, so a shorter wait must be a sleep."""
+"""The shortest simulated delay that is spent waiting on the aggregator's socket. A poll counts in
+milliseconds, so a shorter delay must be a sleep."""
 
 _log = logging.getLogger(__name__)
 
 
 class SlownessInjector:
-    """Draws this worker's delays from its injection profile, if it has one."""
+    """Simulates a straggler: draws this worker's delays and crashes from the job's `--inject` rules."""
 
     def __init__(self, launch: WorkerLaunch, steps: int = 1) -> None:
         self._steps = steps
@@ -37,7 +40,11 @@ class SlownessInjector:
         )
 
     def begin(self, iteration: int, ticket: int, share: float = 1.0) -> InjectedStep | None:
-        """Return the step's injected slowness, if any. Kills this process if the profile requires it."""
+        """Return the simulated slowness for one gradient; None if the job simulates no stragglers.
+
+        `ticket` is the mini-batch's index, and `share` its size as a multiple of `batchSize`. Kills this
+        process if a rule simulates a crash here.
+        """
         if self._injector is None:
             return None
         step = self._injector.steps(iteration, ticket, self._steps).scaled(share)
@@ -54,7 +61,11 @@ class SlownessInjector:
 def delay_before_backward(
     step: InjectedStep | None, watch: Stopwatch, wait: Callable[[float], None], check: Callable[[], None]
 ) -> None:
-    """Wait for a step time that is known in advance. Raises whatever `check` raises."""
+    """Simulate a slow worker: if `step` prescribes a fixed duration, wait until `watch` shows that much.
+
+    `wait(seconds)` waits for a message from the aggregator. `check` is called between waits, and may raise to
+    abandon the step.
+    """
     if step is not None and step.seconds is not None:
         watch.injected = step.seconds
         _wait_until(step.seconds, step.hog, watch, wait, check)
@@ -63,7 +74,11 @@ def delay_before_backward(
 def delay_after_backward(
     step: InjectedStep | None, watch: Stopwatch, wait: Callable[[float], None], check: Callable[[], None]
 ) -> None:
-    """Extend the measured step time by the profile's factors. Raises whatever `check` raises."""
+    """Simulate a slow worker: wait until the time on `watch` has grown by the slowdown in `step`.
+
+    This does nothing if `step` prescribes a fixed duration instead. `wait(seconds)` waits for a message from
+    the aggregator. `check` is called between waits, and may raise to abandon the step.
+    """
     if step is not None and step.seconds is None:
         due = step.due(watch.elapsed)
         if due > watch.elapsed:

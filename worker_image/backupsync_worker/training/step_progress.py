@@ -12,33 +12,47 @@ from backupsync.run_warnings.counters import RunningStats
 _BACKWARD_COST: Final = 2
 """The time of a backward pass, in forward passes: it computes gradients for both inputs and weights."""
 _RECENT_TICKETS: Final = 3
-"""The tickets that correct an estimate. Three are the fewest whose median ignores one outlier."""
+"""How many recent gradients' actual times correct the estimate of when the current one will finish. Three are
+the fewest whose median ignores one outlier."""
 _ESTIMATE_AFTER_ONE_IN: Final = 3
-"""The estimate comes after a third of the forward passes, so that the aggregator gets it early."""
+"""A worker estimates when its gradient will finish after one in this many of its forward passes, that is,
+after a third. The aggregator thus gets the estimate early."""
 
 _MIN_BATCHES: Final = 8
-"""Mini-batches of each kind before the sizes are compared; with fewer, the standard error is unreliable."""
+"""How many mini-batches must have been dropped as late, and how many trained on, before a worker checks
+whether the dropped ones are larger. With fewer, the standard error is unreliable."""
 _MIN_FACTOR: Final = 1.15
-"""Discarded mini-batches must be this many times as large, so that a negligible bias causes no warning."""
+"""One condition for the warning that mini-batches dropped as late are larger than those trained on: they must
+be more than this many times as large, so that a negligible bias causes no warning."""
 _MIN_STANDARD_ERRORS: Final = 4
-"""The difference must exceed this many standard errors, because it is tested after every mini-batch."""
+"""One condition for the warning that mini-batches dropped as late are larger than those trained on: the
+difference must exceed this many standard errors. They are many, because this is tested after every
+mini-batch."""
 
 
 class FinishEstimate:
-    """Predicts the rest of a ticket's time from about its first third."""
+    """Predicts how much longer a gradient will take, from about the first third of its computation."""
 
     def __init__(self) -> None:
         self._factors: deque[float] = deque(maxlen=_RECENT_TICKETS)
-        """The actual remaining time of recent tickets, over the first guess."""
+        """For each recent gradient, its actual remaining time divided by the uncorrected estimate. Their
+        median corrects the next estimate."""
         self._computed = 0.0
         self._guess = 0.0
 
     def is_due(self, forward_passes: int, micro_batches: int) -> bool:
-        """Whether a ticket's finish is to be estimated now, after this many forward passes."""
+        """Whether to estimate the gradient's remaining time now, after this many of its forward passes.
+
+        The whole gradient accumulates `micro_batches` forward and backward passes.
+        """
         return forward_passes == math.ceil(micro_batches / _ESTIMATE_AFTER_ONE_IN)
 
     def remaining(self, computed: float, forward_passes: int, micro_batches: int) -> float:
-        """Return the seconds that are left after `computed` seconds, which ended with a forward pass."""
+        """Estimate the seconds until a gradient that accumulates `micro_batches` backward passes is complete.
+
+        `computed` is the compute time so far in seconds, up to the end of forward pass number
+        `forward_passes`.
+        """
         self._computed = computed
         total_cost = (1 + _BACKWARD_COST) * micro_batches
         cost_so_far = forward_passes + _BACKWARD_COST * (forward_passes - 1)
@@ -46,26 +60,34 @@ class FinishEstimate:
         return self._guess * median(self._factors or [1.0])
 
     def finished(self, computed: float) -> None:
-        """Learn from the whole time of the ticket that `remaining` was last asked about."""
+        """Calibrate later estimates with the actual time of the gradient that `remaining` last estimated.
+
+        `computed` is that gradient's total compute time in seconds.
+        """
         if self._guess > 0:
             self._factors.append(max(0.0, computed - self._computed) / self._guess)
 
 
 class DiscardedSizes:
-    """Warns once if the mini-batches that a job discards are larger than those that it trains on."""
+    """Warns once if the mini-batches that are dropped as late are clearly larger than those trained on."""
 
     def __init__(self, notice: Notice, instruction: str) -> None:
         self._instruction = instruction
-        """How to change the manifest so that the job trains on those mini-batches."""
+        """Advice for the warning: how to change the manifest so that the job also trains on the mini-batches
+        that it drops as late."""
         self._notice: Notice | None = notice
-        """None once the warning has been given."""
+        """Reports the warning that the dropped mini-batches are larger than the others; None once it has been
+        given."""
         self._applied = RunningStats()
-        """The logarithms of the sizes of the mini-batches that were trained on."""
+        """The logarithms of the sizes, in tensor elements, of the mini-batches that were trained on."""
         self._dropped = RunningStats()
-        """The logarithms of the sizes of the others."""
+        """The logarithms of the sizes, in tensor elements, of the mini-batches that were dropped as late."""
 
     def add(self, size: int, *, dropped: bool) -> None:
-        """Count a mini-batch with this many tensor elements."""
+        """Record the size, in tensor elements, of a mini-batch that was `dropped` as late or trained on.
+
+        This warns once if the dropped ones are clearly larger.
+        """
         if not size or self._notice is None:
             return
         log_sizes = self._dropped if dropped else self._applied

@@ -52,7 +52,12 @@ _log = logging.getLogger(__name__)
 
 
 class StepRunner:
-    """Runs training steps for an attached model. One step computes one micro-batch."""
+    """Runs the training steps of an attached model, each of which computes one micro-batch.
+
+    `Session` creates it, and the training thread calls `begin_step`, `backward` and `end_step`, in that
+    order. It takes its tasks from a `WorkerLoop`. A late gradient or a lost connection is never an error for
+    the program: the step ends without a result, and the next one begins a newly assigned mini-batch.
+    """
 
     def __init__(
         self, spec: JobSpec, member: Membership, flat: FlatModel, loop: WorkerLoop, logged: LoggedValues
@@ -65,13 +70,14 @@ class StepRunner:
         self._flat = flat
         self._changes = flat.changes
         self.step: Iteration | None = None
-        """The step that has begun and not ended."""
+        """The current step's iteration, mini-batch and micro-batch; None between steps."""
         self.computed = False
-        """Whether a complete gradient has been sent."""
+        """Whether this process has sent at least one complete gradient."""
         self._task: GradientTask | None = None
-        """The newest ticket's task, which outlives an interrupted loop."""
+        """The task that computes the most recently assigned gradient. It is kept when the program leaves its
+        loop, so that a later loop can resume it."""
         self._ticket_continues = False
-        """The last step ended normally, and its ticket has more micro-batches."""
+        """Whether the last step ended normally, and its gradient has more micro-batches to compute."""
         self._is_reading = False
         self._autocast = ExitStack()
         self._overlap_guard = ExitStack()
@@ -79,12 +85,16 @@ class StepRunner:
         """Whether the program passes weights with its losses; None before its first loss."""
         self._weight_validator = WeightValidator()
         self._restore_random_state: Callable[[], None] | None = None
-        """In a short mini-batch, returns the random generators to the beginning of the step."""
+        """Restores the random generators to the beginning of the step, so that the step can be retried after
+        an error. None unless the mini-batch is an epoch's short last one."""
 
     # ---- One step
 
     def begin_step(self) -> Iteration | None:
-        """Wait for the next micro-batch, load its parameters and enter autocast; None once the job ends."""
+        """Wait for the next micro-batch, load the parameters for it, and enter autocast.
+
+        Returns the step's iteration, mini-batch and micro-batch numbers, or None once the job has ended.
+        """
         task = self._task if self._ticket_continues else self._next_task()
         while task is not None and not self._loop.continue_task(task):
             self._send_ready(custom_loop=self._changes.custom_loop)
@@ -104,16 +114,21 @@ class StepRunner:
         return self.step
 
     def batch(self, dataset: Any = None) -> Any:
-        """Return the data of the current step."""
+        """Return the current step's micro-batch.
+
+        If `dataset` is given, this worker reads this mini-batch and later ones from it.
+        """
         self.batches(dataset)
         return self.current_task("batch").take()
 
     def backward(
         self, loss: Tensor | Skip, weight: float | Tensor | None = None, output: bytes | None = None
     ) -> None:
-        """Run backward. A ticket's last step also sends the gradient; a late gradient is abandoned.
+        """Run backward on one micro-batch's loss; after a mini-batch's last one, also send the gradient.
 
-        `output` reaches the job's chief if the gradient is accepted.
+        A `Skip` as the loss leaves the micro-batch out. `weight` is the loss's weight in the mean gradient,
+        in place of its number of examples. A gradient that the aggregator no longer needs is abandoned.
+        `output` reaches the chief, which runs a script's own optimizer, if the gradient is accepted.
         """
         task = self.current_task("backward")
         self._logged.output = output
@@ -166,7 +181,10 @@ class StepRunner:
     # ---- The parts of a step
 
     def _next_task(self) -> GradientTask | None:
-        """Resume a ticket that was interrupted halfway, or wait for a new one."""
+        """Return the task that computes the next gradient; None when the worker is done.
+
+        It resumes an interrupted gradient, or waits until the aggregator assigns a mini-batch.
+        """
         self.leave_step()
         if not self._loop.finishing:
             self._changes.check_after_push()  # catches writes between two loops
@@ -177,7 +195,10 @@ class StepRunner:
         return self._loop.next()
 
     def batches(self, dataset: Any = None) -> list[MicroBatch]:
-        """Return all micro-batches of the current ticket."""
+        """Return all of this process's micro-batches for the current gradient, reading them if necessary.
+
+        If `dataset` is given, these and later ones are read from it.
+        """
         task = self.current_task("batch")
         self._is_reading = True
         try:
@@ -218,13 +239,19 @@ class StepRunner:
         task.leave()
 
     def current_task(self, call: str) -> GradientTask:
-        """Return the current step's task. Outside a step, raise a ProgramError that names `call`."""
+        """Return the task that computes the gradient of the current step's mini-batch.
+
+        Outside a step, raise a ProgramError that names `call`, the method that was called.
+        """
         if self.step is None or self._task is None:
             raise outside_loop_error(call)
         return self._task
 
     def current_iteration(self) -> Iteration | None:
-        """Return what is being computed or evaluated; None at other times, and while data is read."""
+        """Return the current training step's iteration and batch numbers, or an evaluation's iteration.
+
+        Returns None outside of those, and while data is read.
+        """
         if self._loop.evaluated_iteration is not None:
             return Iteration(self._loop.evaluated_iteration, ticket=-1, epoch=None)
         if self.step is None or self._task is None or self._is_reading:
@@ -236,14 +263,14 @@ class StepRunner:
         self._autocast.close()
 
     def leave_step(self) -> None:
-        """Leave all contexts of the step. The model then has all its parameters."""
+        """Exit the step's autocast context, and finish loading any parameters that were still arriving."""
         self.exit_autocast()
         self._overlap_guard.close()
 
     # ---- Leaving a step early
 
     def end_if_late(self) -> bool:
-        """End the step that has begun if its gradient would be late by now; return whether it has ended."""
+        """End the current step if the aggregator no longer needs its gradient; return True if so."""
         task = self.current_task("end_if_late")
         if task.is_needed():
             return False
@@ -252,9 +279,10 @@ class StepRunner:
         return True
 
     def interrupt(self) -> None:
-        """Leave the current step without ending it, as `break` does.
+        """Leave the current step without ending it, as `break` in the training loop does.
 
-        The next `begin_step` resumes a partly pushed ticket, and returns an untouched one to the aggregator.
+        If some micro-batches of its gradient are done, the next `begin_step` resumes it. If none is, that
+        call gives the mini-batch back to the aggregator.
         """
         task = self.current_task("interrupt")
         self._release(task)
@@ -262,7 +290,7 @@ class StepRunner:
             self._loop.report_loop_exit()
 
     def wait_for_end(self) -> None:
-        """Abandon any unfinished ticket, and wait for the job to end unless it has more work."""
+        """Abandon any unfinished gradient, and wait until the job ends or assigns this worker more work."""
         self.leave_step()
         self._abandon()
         with suppress(LeftEarly):
@@ -279,20 +307,27 @@ class StepRunner:
 
     @property
     def may_have_read_early(self) -> bool:
-        """Whether the newest ticket's forward pass began on incomplete parameters, and has not ended."""
+        """Whether the current forward pass began before all parameters arrived, and has not finished."""
         task = self._task
         if task is None or task.has_ended:
             return False
         return task.began_with_overlap and not task.has_pushed
 
     def repeat_without_overlap(self) -> None:
-        """Give up the current step, whose ticket then comes again."""
+        """Give up a failed step whose forward pass began before all parameters had arrived.
+
+        A missing parameter may have caused the error, so the worker asks for the same mini-batch again.
+        """
         self.leave_step()
         self.current_task("repeat").repeat()
         self._send_ready(custom_loop=False)
 
     def give_up_share(self, error: Exception) -> bool:
-        """Give up the ticket if it is a share, whose form may have caused `error`; return whether it is."""
+        """After `error`, abandon the gradient if it covers examples of missing workers; return True if so.
+
+        Such an assignment (a share) has unusual batch sizes, which may have caused the error. The aggregator
+        then assigns its mini-batches one by one.
+        """
         task = self.current_task("give_up_share")
         if not task.is_share or task.phase not in (TaskPhase.COMPUTING, TaskPhase.FAILED):
             return False
@@ -306,12 +341,16 @@ class StepRunner:
 
     @property
     def in_short_batch(self) -> bool:
-        """Whether the newest ticket has an epoch's short last mini-batch, and is unfinished or has failed."""
+        """Whether the latest gradient is of an epoch's short last mini-batch, and is unfinished or failed."""
         task = self._task
         return task is not None and task.is_short and task.phase in (TaskPhase.COMPUTING, TaskPhase.FAILED)
 
     def leave_out_if_too_short(self, error: Exception, loss_of: Callable[[Any], Any]) -> bool:
-        """Give up the ticket if the size of its mini-batch has caused `error`; return whether it has."""
+        """Skip an epoch's short last mini-batch if its size has caused `error`; return whether it has.
+
+        To find out, `loss_of` runs on its examples repeated to the full size, and then on the short batch
+        again.
+        """
         task = self.current_task("leave_out_if_too_short")
         if not task.is_short:
             return False
@@ -334,7 +373,10 @@ class StepRunner:
         return True
 
     def _try_step(self, loss_of: Callable[[Any], Any], batch: Any, *, with_backward: bool) -> None:
-        """Repeat the current step on another batch, without adding to the gradient."""
+        """Run the current step's loss on `batch` as a trial, to see whether that raises.
+
+        It uses the step's random numbers. `with_backward` runs backward too, without adding to the gradient.
+        """
         assert self._restore_random_state is not None
         self._restore_random_state()
         self._member.enter("compute")
@@ -346,7 +388,10 @@ class StepRunner:
 
     @property
     def batch_shapes(self) -> str:
-        """The shapes of the micro-batch that was being computed last; empty if the job has not loaded it."""
+        """The tensor shapes of the latest micro-batch, for error messages.
+
+        It is empty if the job has not loaded that micro-batch, or if its gradient was sent or given up.
+        """
         task = self._task
         if task is None or task.phase not in (TaskPhase.COMPUTING, TaskPhase.FAILED):
             return ""
@@ -354,5 +399,5 @@ class StepRunner:
 
 
 def outside_loop_error(call: str) -> ProgramError:
-    """Build the error for a call that needs a step in progress."""
+    """Build the error for a call of the method named `call` outside a training step."""
     return ProgramError(f"{call}() was called outside the loop `for iteration in session`")

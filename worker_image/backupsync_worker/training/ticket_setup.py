@@ -16,7 +16,11 @@ from backupsync_worker.training.gradient_task import GradientTask
 
 
 class TicketSetup:
-    """With the manifest's optimizer, the model is prepared as soon as a ticket arrives."""
+    """Prepares the model for a gradient as soon as its mini-batch is assigned.
+
+    It serves jobs in which the aggregator runs the optimizer. A job whose script runs its own optimizer, in a
+    process called the chief, uses `DeferredSetup`.
+    """
 
     def __init__(self, spec: JobSpec, flat: FlatModel) -> None:
         self._flat = flat
@@ -25,29 +29,42 @@ class TicketSetup:
         self.epochs = spec.training.epochs or 1
 
     def check(self, assign: Assign) -> None:
-        """Accept a ticket of any iteration."""
+        """Check that the worker can compute the mini-batch that the aggregator has assigned.
+
+        This base class accepts every assignment.
+        """
 
     def adopt(self, schema: Schema) -> None:
-        """Switch to the job's tensor layout."""
+        """Switch the worker's model to the job's `schema`: the tensors, with their shapes and roles."""
         self._flat.adopt(schema)
 
     def load(self, section: Section, chunks: Sequence[Buffer]) -> None:
-        """Load a section of the parameters."""
+        """Load received parameters into the worker's model.
+
+        `section` says which they are: the frozen tensors, or all the others ("moving").
+        """
         self._flat.load(section, *chunks)
 
     def begin(self, task: GradientTask) -> None:
-        """Prepare the model for the task's first forward pass."""
+        """Prepare the model for the first forward pass of `task`, the computation of one gradient.
+
+        This also checks for parameters that only this worker has frozen.
+        """
         assert self._flat.changes is not None
         self._flat.changes.before_ticket()
         task.begin(self._flat)
 
     def autocast(self) -> AbstractContextManager[Any]:
-        """Return the context for a forward pass."""
+        """Return the autocast context for a forward pass, as `spec.training.autocast` sets it."""
         return autocast_context(self._autocast, self._flat.device)
 
 
 class DeferredSetup(TicketSetup):
-    """With a chief, a ticket arrives before the script has finished its previous step, so the model waits."""
+    """Prepares the model for a gradient only when the user's script reaches that training step.
+
+    It serves jobs with a chief, the process that runs the script's own optimizer. There, the next mini-batch
+    is assigned before the script has finished its previous step.
+    """
 
     def __init__(self, spec: JobSpec, flat: FlatModel) -> None:
         super().__init__(spec, flat)
@@ -57,7 +74,10 @@ class DeferredSetup(TicketSetup):
         self._unloaded: dict[Section, Sequence[Buffer]] = {}
 
     def check(self, assign: Assign) -> None:
-        """Raise RestartRequired if the script is past the ticket's step, because it cannot go back."""
+        """Raise RestartRequired if the aggregator assigns an iteration that the user's script has passed.
+
+        The script's training loop cannot go back, so the worker must restart.
+        """
         if assign.iteration < self.script_step:
             raise RestartRequired(
                 f"the chief has resumed from step {assign.iteration}, but this worker's script is at "
@@ -65,23 +85,30 @@ class DeferredSetup(TicketSetup):
             )
 
     def adopt(self, schema: Schema) -> None:
-        """Also discard the parameters that have the old layout."""
+        """Switch to the job's new tensor layout, and discard received parameters that have the old one."""
         super().adopt(schema)
         self._unloaded.clear()
 
     def load(self, section: Section, chunks: Sequence[Buffer]) -> None:
-        """Keep the section for `start`."""
+        """Keep received parameters out of the model for now; `start` loads them at the script's next step."""
         self._unloaded[section] = chunks
 
     def begin(self, task: GradientTask) -> None:
-        """Wait for `start`. Freezing needs no check: a script also runs the code of steps that it skips."""
+        """Do nothing when a mini-batch is assigned: `start` prepares the model once the script gets to it.
+
+        The base class also checks here for parameters that only one worker has frozen. That is not needed,
+        because a worker's script also runs the code of the steps for which it computes no gradient.
+        """
 
     def start(self, task: GradientTask) -> None:
-        """Load the parameters and prepare the model, now that the script has reached the task's step."""
+        """Load the received parameters and prepare the model for `task`, the computation of one gradient.
+
+        Call this once the user's script has reached the training step that the task belongs to.
+        """
         for section in sorted(self._unloaded):
             super().load(section, self._unloaded.pop(section))
         task.begin(self._flat)
 
     def autocast(self) -> AbstractContextManager[Any]:
-        """Leave autocast to the script."""
+        """Return a context that does nothing, because the script applies autocast itself."""
         return nullcontext()

@@ -70,10 +70,17 @@ class LeftEarly(Exception):  # noqa: N818 -- what the program did
 
 
 class FinishRequest:
-    """A request to end the job, sent again on every new connection and every few seconds."""
+    """The program's request that the aggregator end the job, as for early stopping.
+
+    The worker sends it again on every new connection and every few seconds.
+    """
 
     def __init__(self, member: Membership, iteration: int, why: str, interval_seconds: float) -> None:
-        """`iteration` is the newest iteration whose parameters the program has seen."""
+        """Prepare the program's request to end the job successfully, for the reason `why`.
+
+        `iteration` is the newest iteration whose parameters the program has seen. The request is repeated
+        every `interval_seconds`.
+        """
         self._member = member
         self._interval_seconds = interval_seconds
         self._message = Finished(iteration, why[:_MAX_REASON_LENGTH] or "the program has finished")
@@ -82,7 +89,7 @@ class FinishRequest:
         self._sent_at = 0.0
 
     def send_if_due(self) -> None:
-        """Send the request if it is due.
+        """Send the request to end the job, unless it was recently sent on the current connection.
 
         Raises ProgramError if the aggregator is too old to accept it, and RestartRequired if a new
         aggregator has lost updates that the program has seen, so that the program has to decide again.
@@ -108,7 +115,12 @@ class FinishRequest:
 
 
 class WorkerLoop:
-    """Handles the aggregator's requests and returns one gradient task after another until the job ends."""
+    """Waits for assignments, loads parameters and data, and evaluates: a worker's work between gradients.
+
+    A worker has one, whose `next` the `StepRunner` calls on the training thread whenever it needs a new
+    `GradientTask`. It joins the job again after a lost connection, so `next` returns None only when this
+    worker is done. A mini-batch that it cannot compute is given back to the aggregator.
+    """
 
     def __init__(
         self,
@@ -148,23 +160,31 @@ class WorkerLoop:
         self._create_batches: Callable[..., Batches] | None = None
         self._data_checks = DataChecks(self._send_fingerprint, member.notice)
         self._legacy_data = False
-        """Whether the job reads its data as versions before `DATA_LOADING` did. A ticket says that."""
+        """Whether an older version of BackupSync began this job (before protocol version `DATA_LOADING`), so
+        that it still reads its data as that version did. The aggregator says so in each assignment."""
         self._frozen_key: tuple[int, bytes] | None = None
-        """The connection and layout whose frozen parameters are loaded."""
+        """When the model's frozen parameters were loaded: the number of the connection to the aggregator, and
+        the hash of the job's list of tensors. They are loaded again when either changes. None if they are not
+        loaded."""
         self._seen_iteration = 0
         """The newest iteration whose parameters the program has seen."""
         self.evaluated_iteration: int | None = None
-        """Set while the program's `evaluate` runs."""
+        """The iteration whose parameters are being evaluated while the program's `evaluate` runs; None at
+        other times."""
         self._finish_request: FinishRequest | None = None
         self._left_loop = False
-        """The program has left its loop and only waits for the job to end."""
+        """Whether the program has left its loop and only waits for the job to end."""
         self.exit_code: Exit | None = None
         """The process's exit code, or None while the job is running."""
         self._succeeded = False
 
     @property
     def succeeded(self) -> bool:
-        """Whether the loop ended because training succeeded. Only process 0 learns the exact reason."""
+        """Whether the loop ended because training succeeded.
+
+        Of a worker's several processes, only process 0 learns the exact reason. The others go by their exit
+        code.
+        """
         return self._succeeded or (self._local_rank.process > 0 and self.exit_code is Exit.SUCCESS)
 
     @property
@@ -173,7 +193,7 @@ class WorkerLoop:
         return None if self._batches is None else self._batches.batches_per_epoch
 
     def model_info(self) -> ModelInfo:
-        """Return what a join needs to know about the model."""
+        """Return the model's schema, initial weights and dataset size, for joining the aggregator."""
         flat = self._flat
         if flat.local and flat.changes is not None:
             PROGRAM_FILES.digests.append((LOCAL_PARAMETERS, flat.changes.local.digest))
@@ -195,7 +215,7 @@ class WorkerLoop:
         return UNSET if self._batches is None else self._batches.length
 
     def use(self, dataset: Any) -> None:
-        """Read mini-batches from `dataset` from now on, as the manifest describes them."""
+        """Read mini-batches from `dataset` from now on, with the manifest's batch and loader settings."""
         if dataset is not self._dataset:
             training = self._spec.training
             self.open(
@@ -231,7 +251,11 @@ class WorkerLoop:
         )
 
     def _stream_reading(self) -> Reading:
-        """Return how this process reads a stream that has shards."""
+        """Return how this process reads a sharded stream: "first", "again" or "all".
+
+        It is either the "first" reader of its data shard, or reads it "again" after a replacement or restart.
+        In a `--virtual` run, it reads "all" of the stream.
+        """
         if self._launch.virtual:
             return "all"
         is_first_process = self._launch.attempt == 1 and self._launch.start == 0
@@ -251,7 +275,11 @@ class WorkerLoop:
                 self._member.send(message)
 
     def fetch(self, task: GradientTask, dataset: Any = None) -> None:
-        """Read the task's mini-batch if it is not loaded yet. Raises EndOfData or the dataset's errors."""
+        """Read the task's mini-batch if it is not loaded yet. Raises EndOfData or the dataset's errors.
+
+        If `dataset` is given, this mini-batch and later ones are read from it. Raises ProgramError if the
+        worker has no dataset at all.
+        """
         if dataset is not None:
             self.use(dataset)
         if task.batches is not None and task.source is self._batches:
@@ -280,7 +308,10 @@ class WorkerLoop:
         self._member.enter("compute")
 
     def _follow_data_loading(self, assign: Assign) -> None:
-        """Open the data again if the job reads it by other rules than this worker has assumed."""
+        """Reopen the dataset if the assignment switches to or from an older version's rules for reading data.
+
+        A job that such a version began keeps its rules, so that each mini-batch keeps its examples.
+        """
         assert self._create_batches is not None
         legacy_data = assign.legacy_data is True
         if legacy_data != self._legacy_data:
@@ -288,7 +319,11 @@ class WorkerLoop:
             self.open(self._create_batches)
 
     def _note_unapplied(self, batches: Batches, ticket: int) -> None:
-        """Learn which of this worker's gradients were not applied, before it reads `ticket`."""
+        """Before reading mini-batch number `ticket`, handle earlier ones whose gradients were not applied.
+
+        A sharded stream may repeat them, and their sizes count towards the warning that large batches are
+        dropped.
+        """
         if self._spec.aggregation.requeues(every_example=True):
             batches.lost(self._member.unapplied)
         elif ticket in self._member.unapplied:  # it was interrupted or has overflowed, and was not discarded
@@ -311,7 +346,7 @@ class WorkerLoop:
 
     @property
     def finishing(self) -> bool:
-        """Whether the program has called `finish()`."""
+        """Whether the program has called `finish()` to ask for a successful end of the job."""
         return self._finish_request is not None
 
     def finish(self, why: str) -> None:
@@ -336,9 +371,10 @@ class WorkerLoop:
         self.next()
 
     def next(self) -> GradientTask | None:
-        """Wait for a ticket and its parameters, evaluating on request. Returns None when the worker is done.
+        """Wait for a mini-batch and its parameters, and return the task that computes its gradient.
 
-        Raises errors.Refused, and any exception from the program's dataset or evaluation.
+        Meanwhile it evaluates on request. Returns None when the worker is done. Raises errors.Refused if the
+        aggregator rejects this worker, and any exception from the program's dataset or evaluation.
         """
         DEBUGGING.between_steps()
         began = time.monotonic()
@@ -356,7 +392,11 @@ class WorkerLoop:
         return None
 
     def _poll(self, began: float) -> GradientTask | None:
-        """Handle one request from the aggregator, or wait briefly. `began` is when the wait started."""
+        """Handle one request from the aggregator, or wait briefly for one.
+
+        Returns the task that computes a gradient if a mini-batch is ready to begin, and otherwise None.
+        `began` is the monotonic time at which the worker started to wait for work.
+        """
         if not self._member.joined:
             self._member.join_again()
         self._member.check_stop()
@@ -383,11 +423,19 @@ class WorkerLoop:
         return None
 
     def _with_defaults(self, assign: Assign) -> Assign:
-        """Add what an older aggregator cannot say. It may have resumed a job, so the data must not change."""
+        """If the aggregator is an older version, mark its assignment to be read by that version's data rules.
+
+        Such an aggregator cannot say so itself. It may have resumed a job, whose mini-batches must keep their
+        examples.
+        """
         return assign if self._member.protocol >= DATA_LOADING else structs.replace(assign, legacy_data=True)
 
     def _prepare(self, assign: Assign) -> bool:
-        """Load a ticket's parameters. Returns False if they are incomplete."""
+        """Load the parameters for an assigned mini-batch, and return whether its forward pass can begin.
+
+        It cannot while parameters that it needs have yet to arrive. Raises LeftEarly if the program has left
+        its training loop.
+        """
         self.setup.check(assign)
         if self._left_loop:
             raise LeftEarly
@@ -407,7 +455,10 @@ class WorkerLoop:
             self._member.leave_loop()
 
     def _load_final_parameters(self, iteration: int) -> bool:
-        """Load the final parameters if the program can still use its model; return whether it did."""
+        """Load the job's final parameters into the model, for a script that may use it after its loop.
+
+        Returns whether they were loaded. A failure is only a warning.
+        """
         if self._flat.changes is None or not self._flat.changes.custom_loop:
             return False
         try:
@@ -426,7 +477,10 @@ class WorkerLoop:
         return not problem
 
     def _load(self, iteration: int, overlap: ForwardOverlap | None = None) -> bool:
-        """Load the parameters of `iteration` into the model. Returns False if they are incomplete."""
+        """Load the parameters of `iteration` into the model. Returns False if they are incomplete.
+
+        With `overlap`, it also returns True if the forward pass can begin and load them as they arrive.
+        """
         inbox = self._member.inbox
         schema = self._job_schema()
         if schema.hash != self._flat.schema.hash:
@@ -450,7 +504,10 @@ class WorkerLoop:
         return self._member.inbox.schema or self._flat.first_schema
 
     def _begin(self, assign: Assign) -> GradientTask | None:
-        """Read the ticket's mini-batch and prepare the model. Returns None if there is no data."""
+        """Read the assigned mini-batch, prepare the model, and return the task that computes the gradient.
+
+        Returns None if the mini-batch is unreadable or no longer needed, or if the data has ended.
+        """
         self._seen_iteration = assign.iteration
         size = size_in_mini_batches(self._spec, assign)
         injected = self._injector.begin(assign.iteration, assign.ticket, size)
@@ -465,13 +522,22 @@ class WorkerLoop:
         return task
 
     def continue_task(self, task: GradientTask) -> bool:
-        """Read the next batch of a share if it is due. Return False if the task had to be given up."""
+        """Read the next mini-batch of a gradient that spans several, once the current one is done.
+
+        A gradient spans several while this worker covers for missing workers. Returns False if `task` had to
+        be given up.
+        """
         if not task.begin_next_batch() or self._dataset is None:
             return True
         return task.is_needed() and self.read(task)
 
     def read(self, task: GradientTask) -> bool:
-        """Read the task's mini-batch. If that cannot be done, give the ticket back and return False."""
+        """Read the mini-batch for the gradient `task`; return whether the worker should compute it.
+
+        Returns False if the task has ended meanwhile, or if the data has ended or could not be read. In those
+        last two cases the worker tells the aggregator, which skips the mini-batch or assigns it again. An
+        error of the dataset is raised if the mini-batch cannot be skipped.
+        """
         assign = task.assign
         try:
             with nullcontext() if self.overlap is None else self.overlap.guard_reading():
@@ -509,9 +575,10 @@ class WorkerLoop:
         return not task.has_ended
 
     def give_up_share(self, task: GradientTask, error: Exception) -> bool:
-        """Give a share back that has raised `error`; return whether this was done.
+        """Give `task` back to the aggregator after `error` if it covers for missing workers; True if so.
 
-        The aggregator then assigns its mini-batches one by one, which shows whether one is at fault.
+        Such a task has part of their examples. The aggregator then assigns its mini-batches one by one, which
+        shows whether one is at fault. An error of the job itself, such as a lost connection, returns False.
         """
         if not task.is_share or isinstance(error, JOB_ERRORS):
             return False
@@ -526,7 +593,11 @@ class WorkerLoop:
         return True
 
     def before_tolerating(self, error: Exception) -> None:
-        """Return only if training may continue after this error in the current mini-batch."""
+        """Give a debugger the `error` of a mini-batch, before the worker carries on despite it.
+
+        Under `backupsync run --debug`, this raises `error`, with a note if the mini-batch is an epoch's short
+        last one. Otherwise it returns, unless the error comes from a breakpoint, which ends the process.
+        """
         if DEBUGGING.active and (short := self.short_batch(error)) is not None:
             error.add_note(
                 f"This is an epoch's short last mini-batch, with {short.size} of {short.full_size} examples. "
@@ -535,7 +606,10 @@ class WorkerLoop:
         DEBUGGING.before_tolerating(error)
 
     def short_batch(self, error: Exception) -> ShortBatch | None:
-        """Return the current mini-batch if it is an epoch's short last one, which may have caused `error`."""
+        """Return the current mini-batch if it is an epoch's short last one, which may have caused `error`.
+
+        Returns None otherwise, and if the job cannot skip such a mini-batch.
+        """
         if self._batches is None or self._spec.has_chief or self._member.protocol < UNREADABLE:
             return None
         if isinstance(error, (*JOB_ERRORS, *UNRELATED_TO_SIZE)):
@@ -544,7 +618,10 @@ class WorkerLoop:
             return self._batches.read_again_if_short()
 
     def _skip(self, assign: Assign, error: Exception, message: str) -> None:
-        """Give an unreadable mini-batch back, so that a bad example does not kill the worker."""
+        """Give an unreadable mini-batch back to the aggregator, with `message` as the reason.
+
+        `error` is only logged, so that a bad example does not kill the worker.
+        """
         _log.warning(
             "mini-batch %d cannot be read: %s",
             batch_index(assign.ticket),
@@ -576,7 +653,12 @@ class WorkerLoop:
         self._member.ready(at_once=True)
 
     def _run_evaluation(self, evaluator: Evaluator, iteration: int, moving: Sequence[Buffer]) -> Evaluated:
-        """Evaluate. Frozen parameters that the copy shares are loaded again if it may have changed them."""
+        """Run the program's `evaluate` function, and return the result to send to the aggregator.
+
+        `moving` has the trainable tensors and buffers to evaluate. The evaluation's copy of the model may
+        share its frozen parameters with training. If they may have been changed, they are loaded again before
+        the next gradient.
+        """
         inbox = self._member.inbox
         changes = self._flat.changes
         assert changes is not None
@@ -593,7 +675,11 @@ class WorkerLoop:
         return answer
 
     def _check_evaluation(self, iteration: int) -> None:
-        """Raise Interrupted if this evaluation is no longer needed."""
+        """Raise Interrupted if the running evaluation of `iteration` must stop.
+
+        That is so if the aggregator has aborted it, the connection is lost, or the worker has to leave the
+        job.
+        """
         try:
             self._member.check_stop()
             self._member.poll()

@@ -20,19 +20,26 @@ from backupsync_worker.chief.process import notice
 from backupsync_worker.chief.store import STORE
 
 START: Final = -1
-"""The step of a call before a process's first step, whose number is not known yet."""
+"""The step number under which broadcasts and barriers count before a process's first training step. The real
+number is not known until then, because the script may resume from a checkpoint."""
 _SITES: Final = "broadcast/sites"
 
 
 class Call(NamedTuple):
-    """One of a script's calls between two micro-batches."""
+    """Identifies one broadcast or barrier call of the script, so that a worker finds rank 0's matching call.
+
+    `repetition` is how often its call site had been reached before, since the last micro-batch.
+    """
 
     site: CallSite
     repetition: int
 
 
 class Change(NamedTuple):
-    """A call's value from a step on."""
+    """A new value that rank 0 has broadcast at one call in the script, which holds from `step` on.
+
+    `number` counts the changes of that call from 0.
+    """
 
     number: int
     step: int
@@ -42,26 +49,33 @@ class Change(NamedTuple):
 
 @cache
 def key_of(call: Call) -> str:
-    """Return a short name of a call, for keys in the store."""
+    """Return a short hash of a broadcast or barrier call, for keys in the job's key-value store."""
     return hashlib.sha256(repr(call).encode()).hexdigest()[:24]
 
 
 class HistoryWriter:
-    """The chief's side."""
+    """Writes the values that the script broadcasts from rank 0 into the job's key-value store.
+
+    Workers read them from there. A call's value is written only when it changes.
+    """
 
     def __init__(self) -> None:
         self.size = 0
-        """The bytes that have been stored."""
+        """The total bytes that the script's broadcasts from rank 0 (the chief) have put into the job's
+        key-value store, from which workers read them."""
         self._sites: dict[CallSite, None] = {}
         self._changes: Counter[Call] = Counter()
         self._digests: dict[Call, bytes] = {}
 
     def has(self, call: Call) -> bool:
-        """Return whether the call has a value."""
+        """Return whether this process (rank 0) has stored a value for this broadcast call before."""
         return call in self._digests
 
     def write(self, call: Call, step: int, value: bytes) -> bool:
-        """Store the value if it has changed, and return whether it has. Raises StoreUnavailableError."""
+        """Store the value of a broadcast call from `step` on, unless it equals that call's previous value.
+
+        Returns whether it was stored. Raises StoreUnavailableError.
+        """
         digest = hashlib.sha256(value).digest()
         if self._digests.get(call) == digest:
             return False
@@ -78,18 +92,27 @@ class HistoryWriter:
 
 
 class HistoryReader:
-    """A worker's side. It must be asked for steps in ascending order."""
+    """Looks up on a worker which value the script's rank 0 has broadcast at a given call and step.
+
+    It must be asked for steps in ascending order.
+    """
 
     def __init__(self) -> None:
         self._current: dict[Call, Change] = {}
         self._ahead: dict[str, bytes | None] = {}
-        """The store's answers that may be needed again, which are valid until the version changes."""
+        """A worker's cache of the key-value store's answers that may be needed again, such as broadcast
+        values for later steps. It is cleared when rank 0 has stored more broadcasts."""
         self._version: bytes | None = None
         self._partners: dict[CallSite, CallSite] = {}
-        """The chief's site for each of this worker's sites."""
+        """For each place in the script where this worker calls a broadcast, the place where rank 0 makes the
+        matching call. They differ if the two call from opposite branches of an `if`."""
 
     def read(self, call: Call, step: int, version: bytes | None) -> bytes | None:
-        """Return the call's value at a step, or None. `version` changes when the chief has stored more."""
+        """Return to a worker the encoded value that rank 0 (the chief) broadcast at this call as of `step`.
+
+        Returns None if there is none. `version` changes whenever the chief has stored another broadcast, and
+        then clears this reader's cache.
+        """
         if version != self._version:
             self._version = version
             self._ahead = {}
@@ -105,7 +128,10 @@ class HistoryReader:
         return None
 
     def check_resumed(self, step: int) -> None:
-        """Warn if a script that turns out to begin at `step` has been given a value of another step."""
+        """Warn if a broadcast before this worker's first step gave it rank 0's value from the wrong step.
+
+        The right value is known only now, when the script has said that it resumes at `step`.
+        """
         self._ahead.clear()
         for call, given in list(self._current.items()):
             del self._current[call]
@@ -119,7 +145,10 @@ class HistoryReader:
                 )
 
     def _candidates(self, site: CallSite) -> Iterator[CallSite]:
-        """Yield the site itself, and then the chief's sites in the other branch of an `if`, in order."""
+        """Yield the call sites at which rank 0 may have sent the broadcast that a worker receives at `site`.
+
+        The first is `site` itself. Rank 0's sites in the other branch of an `if` follow, in order.
+        """
         yield site
         if site in self._partners:
             yield self._partners[site]
@@ -139,9 +168,12 @@ class HistoryReader:
         return self._current.get(call)
 
     def _find_start(self, call: Call) -> None:
-        """Choose a call's value before the first step, by comparing the loop counters with the chief's.
+        """Choose which stored value a worker gets from a broadcast before its first training step.
 
-        A new worker may have loaded a later checkpoint than the chief, and does not know its step yet.
+        The chief, which acts as rank 0, may have broadcast many values at this call. A new worker may have
+        loaded a later checkpoint than the chief, and does not know its step yet. So the counters of the
+        script's enclosing loops, such as the epoch, are compared with the chief's. The choice is put into
+        `_current`.
         """
         own_counters = loop_counters()
         for change in self._later_changes(call):

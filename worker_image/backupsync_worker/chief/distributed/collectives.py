@@ -24,24 +24,33 @@ from backupsync_worker.chief.store import STORE, StoreUnavailableError
 T = TypeVar("T")
 
 _VERSION: Final = "broadcasts"
-"""The entry of `Training.published` that changes with the history, so that workers need not ask for news."""
+"""The key in `Training.published` whose value changes whenever the script's rank 0 stores a new broadcast
+value. While it stays the same, workers need not query the key-value store again."""
 _NOT_SENT: Final = b""
-"""Stored in place of a value whose type cannot be encoded."""
+"""The marker that the workers read in place of a broadcast value whose type cannot be encoded."""
 _UNSET_FLAGS: Final = tuple(map(encode_exactly, (None, False, 0)))
-"""If a call's first value is one of these, a worker that has missed it needs no warning."""
+"""The encodings of None, False and 0: the values of a stop flag that is not set. A script's broadcast between
+two micro-batches comes too late for the workers, and normally gives a warning. It gives none if it is that
+call's first broadcast, and has one of these values."""
 _LARGE_BYTES: Final = 256 << 20
-"""The size of all stored broadcasts above which the job warns, because they stay in memory."""
+"""The total size of the values that the script has broadcast from rank 0, above which the job warns. That
+process and the aggregator keep them all in memory, for workers that join later."""
 _SEND_PLAIN_DATA: Final = "broadcast numbers, strings, paths, tensors, arrays, and lists or dicts of them"
 _CALL_EVERYWHERE: Final = (
     "make the same call in every process, outside the forward pass, and repeat it after loading a checkpoint"
 )
 
 _held_locks: list[bool] = []
-"""Non-empty while this process has the lock of `main_process_first`."""
+"""Non-empty while this process holds the file lock with which `main_process_first` lets processes run one at
+a time, so that a nested call does not lock again."""
 
 
 class CallCounter:
-    """Counts how often the script has reached each call site since the last micro-batch."""
+    """Counts how often the script has reached each broadcast or barrier since the last micro-batch.
+
+    The call site and that count pair a worker's call with the same call in the chief, the copy of the script
+    that runs the optimizer and sends the broadcasts.
+    """
 
     def __init__(self) -> None:
         self._counts: Counter[tuple[str, CallSite]] = Counter()
@@ -83,13 +92,21 @@ CALLS: Final = CallCounter()
 
 
 def barrier(name: str | None = None) -> None:
-    """Make a worker wait until the chief has made the same call, or has begun to train."""
+    """Make a worker wait until the chief has made the same call, or has begun to train.
+
+    The chief is the copy of the script that runs the optimizer, like rank 0. It never waits for a worker.
+    `name` is an optional label, which must be the same in all processes.
+    """
     _pass_barrier(_barrier_key(name))
 
 
 @contextmanager
 def main_process_first() -> Iterator[None]:
-    """Run a block in the chief first. A machine's workers then take turns, as they may lack its files."""
+    """Run a block first in the chief, the process that acts as rank 0, and then in the workers.
+
+    The workers on one machine run it one at a time, because they may lack the chief's files and create them
+    again.
+    """
     key = _barrier_key("first")
     if role() == "worker":
         has_store = _pass_barrier(key)
@@ -107,7 +124,8 @@ def main_process_first() -> Iterator[None]:
 def broadcast(value: T) -> T:
     """Return the chief's value in every process. Call it at the same place in all of them.
 
-    A late or new worker gets the same values at the same calls, because the job keeps them in memory.
+    The chief is the copy of the script that runs the optimizer, like rank 0. A late or new worker gets the
+    same values at the same calls, because the job keeps them in memory.
 
     Args:
         value: Plain data, which may contain paths, tensors, arrays and `argparse.Namespace`.
@@ -125,7 +143,12 @@ def broadcast(value: T) -> T:
 
 
 def broadcast_object(value: T, source: int = 0) -> T:
-    """Broadcast for a framework. A worker that gets no value only warns, because its own may be the same."""
+    """Return rank 0's `value` in every process. This replaces a framework's own broadcast function.
+
+    Unlike `broadcast`, it accepts a value that cannot be sent. A worker that gets no value warns and keeps
+    its own, which may be the same. If its own is only a None placeholder, it may raise ProgramError instead.
+    A `source` rank other than 0 gives a warning, and nothing is sent.
+    """
     if source:
         _warn(f"only the chief can broadcast, not process {source}", "broadcast from process 0")
         return value
@@ -137,7 +160,10 @@ def broadcast_object(value: T, source: int = 0) -> T:
 
 
 def broadcast_if_made(value: T) -> T:
-    """Broadcast a library's own value, which a worker keeps unless the chief has made the same call."""
+    """Return `value` as the chief (rank 0) passed it to this same call, or else this process's own.
+
+    This is for a library's internal broadcasts, which the chief may not make too, so it never warns.
+    """
     with suppress(StoreUnavailableError, TypeError):
         if STORE.writable:
             _store(CALLS.count("broadcast"), encode_exactly(value))
@@ -147,14 +173,20 @@ def broadcast_if_made(value: T) -> T:
 
 
 def broadcast_tensor(tensor: Tensor, source: int = 0) -> Tensor:
-    """Overwrite a worker's tensor with the chief's, and return it."""
+    """Overwrite a worker's tensor with that of the chief, the process that acts as rank 0; return it.
+
+    A `source` rank other than 0 gives a warning, and leaves the tensor unchanged.
+    """
     if (received := broadcast_object(tensor, source)) is not tensor:
         tensor.data.copy_(received.reshape(tensor.shape))
     return tensor
 
 
 def broadcast_object_list(objects: list[Any], source: int = 0) -> list[Any]:
-    """Overwrite the items of a worker's list with the chief's, and return it."""
+    """Overwrite a worker's list with the items of the chief, the process that acts as rank 0; return it.
+
+    A `source` rank other than 0 gives a warning, and leaves the list unchanged.
+    """
     objects[:] = broadcast_object(objects, source)
     return objects
 
@@ -176,7 +208,11 @@ def _broadcast(value: T, *, strict: bool) -> T:
 
 
 def _store(call: Call, data: bytes) -> bool:
-    """Store a value for the next step that the workers compute, and return whether it has changed."""
+    """Store the encoded value of a broadcast, so that the workers get it in their next step.
+
+    Only the chief, the copy of the script that acts as rank 0, calls this. Returns whether the value differs
+    from the previous one of the same `call` in the script.
+    """
     step, micro_batch = CALLS.position
     next_step = step + 1 if micro_batch else step
     changed = SENT.write(call, next_step, data)
@@ -252,7 +288,11 @@ def _barrier_key(name: str | None) -> str | None:
 
 
 def _pass_barrier(key: str | None) -> bool:
-    """Set the key on the chief, or wait for it on a worker. Return False if the job has no store."""
+    """Pass a barrier: the chief (rank 0) sets `key` in the key-value store, and a worker waits for it.
+
+    It does nothing if `key` is None. Returns False if the aggregator or the chief is too old to have that
+    store.
+    """
     try:
         if key is not None and STORE.writable:
             STORE.set(key, b"")

@@ -19,7 +19,11 @@ _Expression = tuple[Source, ast.expr]
 
 @cache
 def rank_seeds_own_generator(running: frozenset[Source]) -> bool:
-    """Return whether the rank reaches a call such as `torch.Generator().manual_seed` or `default_rng`."""
+    """Return whether the script's source seeds a random generator of its own with the rank.
+
+    Examples are `torch.Generator().manual_seed(rank)` and `default_rng(seed + rank)`. It searches `running`,
+    the user's files that are on the call stack, and the user's imported files.
+    """
     sources = running | all_sources()
     calls = [(source, node) for source in sources for node in source.nodes if isinstance(node, ast.Call)]
     pending = [(source, seed) for source, call in calls for seed in _seeds(call)]
@@ -44,7 +48,11 @@ def _seeds(call: ast.Call) -> list[ast.expr]:
 
 
 def _operands(source: Source, node: ast.expr) -> Iterator[ast.expr]:
-    """Yield the parts of an expression, what is assigned to it, and what it returns."""
+    """Yield the expressions that `node`, in the parsed file `source`, gets its value from.
+
+    Those are its subexpressions, the values assigned to its name, and the return values of a function with
+    that name.
+    """
     if not isinstance(node, ast.Attribute | ast.Compare):
         yield from (part for part in ast.iter_child_nodes(node) if isinstance(part, ast.expr))
     for value in source.values.get(name_of(node), ()):
@@ -59,7 +67,11 @@ def _operands(source: Source, node: ast.expr) -> Iterator[ast.expr]:
 
 
 def _arguments(source: Source, node: ast.expr, calls: list[tuple[Source, ast.Call]]) -> Iterator[_Expression]:
-    """Yield what the callers of a function pass for one of its parameters."""
+    """If `node` names a parameter of its function, yield the arguments that `calls` pass for it.
+
+    Each call and each yielded argument is paired with the parsed file that contains it, as `source` contains
+    `node`.
+    """
     if not isinstance(node, ast.Name):
         return
     function = source.scope(node.lineno)

@@ -46,13 +46,19 @@ _SIZE_KEY: Final = "largest world size"
 _SINGLE: Final = "the script sees a single process"
 
 _causes: set[str | None] = set()
-"""Why each rank that the script has read was the chief's; None for one that was not."""
+"""What has happened when the user's script read its rank. Normally that is 0 in the chief, the copy that runs
+the optimizer, and 1 on workers; None stands for such a read. A string is a reason why workers were told rank
+0 too, such as that the script selects its GPU by rank."""
 _sizes: set[int] = set()
-"""The world sizes that the script has seen."""
+"""The world sizes that this process's script has been told so far, when it asked for one."""
 
 
 def calling_script() -> FrameType | None:
-    """Return the caller of the patch that calls this, if it is the script's code outside a training step."""
+    """From within a patched function, return its caller's frame if that is the user's own code.
+
+    Returns None for a library's call, during a forward pass, and in a DataLoader's worker process.
+    `timm.utils.distributed`, which reads the rank for the script, counts as the user's code.
+    """
     training = current_training()
     if (training is not None and training.in_forward) or get_worker_info() is not None:
         return None
@@ -64,24 +70,34 @@ def calling_script() -> FrameType | None:
 
 
 def shares_machine_with_chief() -> bool:
-    """Return whether this is a local job. On a cluster, each pod counts as a machine."""
+    """Return whether the workers share a machine with the chief, the process that runs the optimizer.
+
+    They do in a local job. On a cluster, each pod counts as a machine of its own.
+    """
     job = process.current_job()
     return job is not None and bool(job.launch.run_directory)
 
 
 def selects_data_by_rank() -> bool:
-    """Return whether the script would take only a part of its data if it saw several processes."""
+    """Return whether the script's source seems to split its data by rank, as in `data[rank::world_size]`."""
     return script_contains(_SELECTS_DATA) or script_contains(rf"Sampler\(.*{_RANK}|num_replicas")
 
 
 def uses_rank() -> bool:
-    """Return whether the script has read its rank, or has imported a trainer that has one."""
+    """Return whether the script may depend on its rank.
+
+    That is so if it has read its rank, or seems to train with Lightning or the Transformers Trainer.
+    """
     trainers = {"lightning.pytorch", "pytorch_lightning", "backupsync.transformers"}
     return bool(_causes) or (LOOP.model is None and not sys.modules.keys().isdisjoint(trainers))
 
 
 def report_size(size: int) -> int:
-    """Record that the script sees this world size, and return it."""
+    """Record that the script has been told this world size, and return it.
+
+    The copy of the script that acts as rank 0 also publishes the largest one, from which the workers decide
+    which rank to show to the script.
+    """
     if size not in _sizes and STORE.writable:
         with suppress(StoreUnavailableError):
             STORE.set(_SIZE_KEY, b"%d" % max({size, *_sizes}))
@@ -90,7 +106,13 @@ def report_size(size: int) -> int:
 
 
 def rank(expression: str, *, local: bool = False) -> int:
-    """Return the value for an `expression` of the script that reads its rank or its local rank."""
+    """Return the rank, or the local rank, to show to a script that asks for it.
+
+    That is normally 0 in the copy of the script that runs the optimizer, and 1 on every worker. Workers act
+    as rank 0 too, with a warning, if the script seems to select its GPU or its data by rank, believes that it
+    is the only process, or asks for the local rank on a cluster. `expression` is how the script asked, for
+    that warning.
+    """
     index = 0 if SUPERVISOR.group is None else SUPERVISOR.group.local_rank.process
     if (local or script_contains(_SELECTS_GPU)) and torch.cuda.device_count():
         value = index
@@ -120,7 +142,11 @@ def rank(expression: str, *, local: bool = False) -> int:
 
 @cache
 def _chief_saw_one_process() -> bool:
-    """Wait until the chief trains, which also replaces the barriers that a single process leaves out."""
+    """On a worker, return whether the chief's script was told that the world size is 1.
+
+    The chief is the copy of the script that runs the optimizer. This blocks until it begins to train, which
+    also replaces the barriers that a script leaves out when it sees a single process.
+    """
     with suppress(StoreUnavailableError):
         STORE.get("never set")  # a missing key is answered only when the chief trains
         return STORE.get(_SIZE_KEY) == b"1"
@@ -135,12 +161,16 @@ def _failure_marker() -> Path:
 
 @cache
 def _has_failed() -> bool:
-    """Return whether this worker has been restarted because it could not run as rank 0."""
+    """Return whether this worker was restarted because its script failed when told that it is rank 0."""
     return _failure_marker().exists()
 
 
 def retry_with_rank_one(failure: str) -> None:
-    """Restart a worker that cannot run the code for rank 0, for example because that reads .grad."""
+    """If this worker's script was told that it is the only process, restart it with rank 1 instead of 0.
+
+    Call this when the script cannot run its code for rank 0, for example because that reads `.grad`.
+    `failure` says what happened. The restart is requested by raising RestartRequired.
+    """
     if _SINGLE in _causes:
         with suppress(OSError):
             _failure_marker().write_text(failure)
@@ -157,13 +187,19 @@ def _on_other_data(name: str) -> None:
 
 
 def warn_of_rank(expression: str, cause: str, value: object = 0) -> None:
-    """Warn that workers run the code for rank 0."""
+    """Warn that the script's rank (`expression`) is `value` on the workers too, so all act as rank 0.
+
+    `cause` says why.
+    """
     fact = f"is {value} on the workers too, because {cause}, so they all act as rank 0"
     notice(reasons.RANK_ZERO_ON_WORKERS, f"{script_line()}: {expression} {fact}", _REMEDY)
 
 
 def warn_of_world_size(expression: str) -> None:
-    """Warn that the script sees one process, unless it also asks BackupSync for their number."""
+    """Warn that `expression` tells the script that it is the only process, although the job has several.
+
+    There is no warning if the script also calls `backupsync.world_size()`.
+    """
     if is_chief() and world_size() > 1 and not script_contains(r"(?<!\w)world_size\(\)"):
         notice(
             reasons.WORLD_SIZE_IS_ONE,

@@ -32,11 +32,18 @@ _FUNCTIONS: Final = (
 )
 _INTERNAL_CALLERS: Final = (seeding.__name__, torch.random.__name__)
 _MAX_CALLS: Final = 10_000
-"""How many seeds are shared at each call site. There is a limit because the job keeps them in memory."""
+"""How many times, at one call site of `manual_seed` or the like, the script's rank 0 (the chief, which runs
+the optimizer) passes its seed to the workers. There is a limit because the job keeps these seeds in
+memory."""
 
 
 class SharedSeeds:
-    """Matches a worker's calls that seed a global generator with the chief's."""
+    """Patches `torch.manual_seed` and the like, so that all copies of the script use rank 0's seed.
+
+    Rank 0 is the chief, the copy that runs the optimizer. Each call on a worker takes the seed of the
+    matching call there. Data that is drawn after `manual_seed(seed + rank)` is then the same in all
+    processes.
+    """
 
     def __init__(self) -> None:
         self._calls: Counter[str] = Counter()
@@ -44,7 +51,7 @@ class SharedSeeds:
         self._differing: set[str] = set()
 
     def install(self) -> None:
-        """Patch the functions. Call this before the script imports them by name."""
+        """Patch the seeding functions of torch, NumPy and `random`, before the script imports them."""
         for module, name in _FUNCTIONS:
             Patch.SHARED_GENERATORS.wrap(module, name, around(self._seed))
             patched = getattr(module, name)
@@ -67,7 +74,11 @@ class SharedSeeds:
         return original(*arguments, **keywords)
 
     def _exchange(self, site: str, own: bytes) -> bytes | None:
-        """Store the chief's arguments, or return them on a worker if its own differ."""
+        """Share the encoded arguments of a call such as `manual_seed`, so that all processes use one seed.
+
+        The chief, which acts as the script's rank 0, stores its `own` arguments, and gets None. A worker gets
+        the chief's if they differ from its `own`, and else None.
+        """
         self._calls[site] += 1
         if self._calls[site] > _MAX_CALLS:
             if site in self._differing:

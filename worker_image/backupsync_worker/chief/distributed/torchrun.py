@@ -52,7 +52,10 @@ _REPLACEMENTS: Final = {
 
 
 def patch_distributed() -> None:
-    """Patch `os.environ` and torch. Call this before the script starts."""
+    """Patch `os.environ` and `torch.distributed`, so that a torchrun script runs without a process group.
+
+    Call this before the script starts.
+    """
     patch = Patch.DISTRIBUTED
     patch.wrap(type(os.environ), "__getitem__", partial(_for_variables, _required_variable))
     for name in ("get", "__contains__"):
@@ -94,7 +97,11 @@ def _required_variable(frame: FrameType, name: str) -> int | None:
 
 
 def _optional_variable(_frame: FrameType, name: str, default: Any = None) -> int | None:
-    """Return a rank whose default is 0. With any other default, the script can tell whether it is set."""
+    """Return the value for a script's optional read of RANK, LOCAL_RANK or WORLD_SIZE; None means unset.
+
+    Only a rank that is read with the default 0 gets a value. With any other default, the script can tell
+    whether the variable is set, and would turn on DDP.
+    """
     if name != "WORLD_SIZE" and default in (0, "0"):
         return ranks.rank(name, local=name == "LOCAL_RANK") or None  # rank 0 leaves it unset
     ranks.report_size(1)
@@ -106,7 +113,11 @@ def _optional_variable(_frame: FrameType, name: str, default: Any = None) -> int
 
 
 def _for_script(function: Function, original: Function) -> Function:
-    """Call `function` with the script's frame. If it returns NotImplemented, torch raises its own error."""
+    """Return a replacement for the `torch.distributed` function `original`.
+
+    If the user's own code calls it without a process group, `function` runs instead, with the caller's frame
+    as its first argument. If that returns NotImplemented, `original` runs, and raises torch's own error.
+    """
 
     def patched(*arguments: Any, **keywords: Any) -> Any:
         result = NotImplemented
@@ -170,7 +181,11 @@ def _with_all_data(
     *arguments: Any,
     **keywords: Any,
 ) -> None:
-    """Make a DistributedSampler yield all examples: the job divides them, and the chief evaluates alone."""
+    """Wrap `DistributedSampler.__init__`, so that by default the sampler yields all examples.
+
+    The job divides the training examples between the workers itself, and a single process evaluates. An
+    explicit `num_replicas` above 1 is kept.
+    """
     if num_replicas in (None, 1):
         num_replicas = 1
         rank = 0
@@ -178,7 +193,10 @@ def _with_all_data(
 
 
 def _only_alone(original: Function) -> Function:
-    """Refuse a group of several processes, which would wait forever for ranks that no process has."""
+    """Wrap `init_process_group` so that it raises ProgramError if the script asks for several processes.
+
+    Such a group would wait forever for ranks that no process has.
+    """
 
     def initialize(*arguments: Any, **keywords: Any) -> Any:
         bound = inspect.signature(original).bind(*arguments, **keywords)
@@ -195,7 +213,10 @@ def _only_alone(original: Function) -> Function:
 
 @contextmanager
 def explaining_ddp_errors() -> Iterator[None]:
-    """Point every refusal to --ddp. Turn an error of DDP code into one, with its line and replacement."""
+    """Turn errors that the block raises for lack of DDP into a ProgramError with the line and the fix.
+
+    Other ProgramErrors get the advice to run the script with `--ddp`.
+    """
     try:
         yield
     except ProgramError as error:

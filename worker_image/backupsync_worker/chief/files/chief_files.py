@@ -20,16 +20,26 @@ _log = logging.getLogger(__name__)
 
 
 class ChiefFiles:
-    """The chief's file hooks. They record a path first, or a worker might take it for its own."""
+    """Patches Python's file functions to log which paths the chief writes.
+
+    The chief is the copy of the user's script that runs the optimizer and saves. Workers run the same script,
+    so a path is logged before it is written, or a worker might take the file for its own. The hooks also keep
+    a restarted chief from deleting the job's checkpoints.
+    """
 
     def __init__(self) -> None:
         self._cleared: set[Path] = set()
-        """Directories that the script has deleted before its first step, although they may still exist."""
+        """Directories that the script has called `rmtree` on before its first step. They may still exist,
+        because they hold checkpoints or a worker has created them again, so `mkdir` must not fail on them."""
         self._seen: set[tuple[Any, bool]] = set()
-        """The paths that have been recorded, each with whether that was after the first step."""
+        """The paths that the script has opened for writing and that are already in the log of its output
+        files, each with whether that was after its first training step."""
 
     def install(self) -> None:
-        """Patch the functions. Call this before the script imports them by name."""
+        """Patch `open`, `mkdir`, `torch.save` and the like, to log the paths that the script writes.
+
+        Call this before the script imports them by name.
+        """
         hooks.intercept_open(self._open)
         hooks.intercept_sqlite(_connect)
         hooks.intercept(os, "mkdir", self._mkdir)
@@ -89,7 +99,11 @@ class ChiefFiles:
 
 
 def _may_be_from_worker(directory: Path) -> bool:
-    """Return whether a worker may have reached the script's `mkdir` first: there is no result to protect."""
+    """Return whether `mkdir` should not fail on an existing directory, as a worker may have created it.
+
+    Workers run the same script as this process, and may get there first. The result is True only before the
+    first training step, if all files in the directory are workers', and the script would not catch the error.
+    """
     if _has_stepped() or not directory.is_dir() or not hooks.is_unguarded():
         return False
     with suppress(OSError):
@@ -98,7 +112,10 @@ def _may_be_from_worker(directory: Path) -> bool:
 
 
 def _is_output_directory(directory: Path) -> bool:
-    """Return whether it holds the job's checkpoints, and not just one, which may be old or incomplete."""
+    """Return whether a directory holds the job's checkpoints, so that a restarted script must not delete it.
+
+    The directory of just one of several checkpoints does not count, since that one may be old or incomplete.
+    """
     are_inside = [path.is_relative_to(directory) for path in SAVED_FILES.checkpoints()]
     return any(are_inside) and (all(are_inside) or str(directory) not in SAVED_FILES.read("saved"))
 
@@ -136,7 +153,10 @@ def _save(save: Function, *arguments: Any, **keywords: Any) -> Any:
 
 
 def _record(path: Path) -> bool:
-    """Add a path to the log and return True, if it is one of the script's results."""
+    """Add a path to the log of the script's output files, and return whether it belongs there.
+
+    Devices, locks, caches and temporary files are left out, because they are not results of the script.
+    """
     if hooks.is_shared(path) or hooks.is_temporary():
         return False
     SAVED_FILES.add("saved" if _has_stepped() else "prepared", str(path))

@@ -34,15 +34,16 @@ _CACHING_MODULES: Final = (
     *("torch._dynamo.convert_frame.", "triton.", "numba.", "multiprocessing.util."),
     *("backupsync_worker.telemetry.", "backupsync.runtime.termination_message."),
 )
-"""Modules that coordinate their own files between processes, and often read them from native code."""
+"""The libraries whose writes on a worker go to the path that they name, and are not redirected to a private
+copy of the file. They coordinate their own caches between processes, and often read them from native code."""
 _SHARED_PATH: Final = re.compile(r"^/(dev(?!/shm/)|proc|sys)/|/__pycache__\b|[/._-]lock(file)?$")
 _PATH_ARGUMENTS: Final = ("path", "src", "filename", "database")
 _OPENER_INDEX: Final = 7
-"""The position of `opener` among the arguments of the built-in `open`."""
+"""The position of `opener` among the positional arguments of the built-in `open`, counted from 0."""
 
 
 class _Thread(threading.local):
-    """The state of one thread."""
+    """Thread-local flag that says whether a file hook is running, whose own file operations pass through."""
 
     in_hook = False
 
@@ -60,7 +61,7 @@ class _Unbound(staticmethod):  # type: ignore[type-arg]
 
 
 def unintercepted(function: Function, /, *arguments: Any, **keywords: Any) -> Any:
-    """Call a function that sees the real files."""
+    """Call `function` and return its result, without intercepting its file operations in this thread."""
     try:
         _thread.in_hook = True
         return function(*arguments, **keywords)
@@ -69,7 +70,10 @@ def unintercepted(function: Function, /, *arguments: Any, **keywords: Any) -> An
 
 
 def intercept(owner: ModuleType, name: str, hook: Function) -> None:
-    """Call `hook(original, path, ...)` instead of a function. Within a hook, nothing is intercepted."""
+    """Patch the file function `owner.name`, so that calls with a path go to `hook(original, path, ...)`.
+
+    File operations within a hook are not intercepted.
+    """
     original = getattr(owner, name)
 
     @_Unbound
@@ -90,7 +94,7 @@ def intercept(owner: ModuleType, name: str, hook: Function) -> None:
 
 
 def intercept_open(hook: Function) -> None:
-    """Intercept `os.open`, and make the built-in `open` use it."""
+    """Patch `os.open` to call `hook(original, path, ...)`, and make the built-in `open` go through it."""
     original: Function = builtins.open
 
     @_Unbound
@@ -108,7 +112,11 @@ def intercept_open(hook: Function) -> None:
 
 
 def intercept_sqlite(hook: Callable[[Function, str, bool], Any]) -> None:
-    """Call `hook(connect, path, may_create)` for a database in a file, which SQLite opens natively."""
+    """Patch `sqlite3.connect` to call `hook(connect, path, may_create)` for a database in a file.
+
+    `connect(path)` opens a database with the caller's other arguments. `may_create` is False for a URI with
+    `mode=ro` or `mode=rw`. SQLite opens files in native code, which the hook on `open` does not see.
+    """
 
     def connect(original: Function, database: Any, *arguments: Any, **keywords: Any) -> Any:
         path = os.fsdecode(database)
@@ -135,33 +143,43 @@ def intercept_sqlite(hook: Callable[[Function, str, bool], Any]) -> None:
 
 
 def save_target(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
-    """Return the file among the arguments of `torch.save` or safetensors' `save_file`."""
+    """Return the path or file object that a call of `torch.save` or safetensors' `save_file` writes to."""
     return arguments[1] if len(arguments) > 1 else keywords.get("f", keywords.get("filename"))
 
 
 def is_path(value: Any) -> bool:
-    """Return whether a value names a file, unlike a descriptor or a file object."""
+    """Return whether `value` is a file's path, and not a descriptor or a file object."""
     return isinstance(value, str | bytes | os.PathLike)
 
 
 def writes(flags: int) -> bool:
-    """Return whether `os.open` may change a named file with these flags."""
+    """Return whether `os.open` with these flags may create or change the file at its path."""
     return bool(flags & (os.O_WRONLY | os.O_RDWR | os.O_TRUNC | os.O_CREAT)) and not flags & os.O_DIRECTORY
 
 
 def absolute(path: Any, dir_fd: int | None = None) -> Path:
-    """Return a path whose directories are not symbolic links."""
+    """Return the absolute path, with symbolic links resolved in all but its last component.
+
+    A relative `path` starts at the directory with the descriptor `dir_fd`, or else at the working directory.
+    """
     full_path = Path("" if dir_fd is None else f"/proc/self/fd/{dir_fd}", os.fsdecode(path))
     return full_path.resolve() if full_path.name == ".." else full_path.parent.resolve() / full_path.name
 
 
 def is_workers(status: os.stat_result) -> bool:
-    """Return whether a worker has created a file, and the chief has not written to it."""
+    """Return whether a file belongs to a worker, as the sticky bit in its `os.stat` result shows.
+
+    That is so if the script has created it on a worker, and the chief, the copy of the script that runs the
+    optimizer, has not written to it.
+    """
     return stat.S_ISREG(status.st_mode) and bool(status.st_mode & WORKER_BIT)
 
 
 def is_shared(path: Path) -> bool:
-    """Return whether the current operation is on a device, a lock or a library's cache."""
+    """Return whether the file operation in progress is on a device, a lock file or a library's cache.
+
+    All of a job's processes use those directly, so a worker's writes are not redirected to a private copy.
+    """
     if _SHARED_PATH.search(str(path)):
         return True
     callers = list(_library_callers())
@@ -170,29 +188,32 @@ def is_shared(path: Path) -> bool:
 
 
 def is_temporary() -> bool:
-    """Return whether `tempfile` has called the current operation."""
+    """Return whether the intercepted file operation in progress was called by `tempfile`."""
     return any(name.startswith("tempfile.") for name in _library_callers())
 
 
 def is_importing() -> bool:
-    """Return whether the current operation is part of importing a library."""
+    """Return whether the intercepted file operation in progress is part of importing a library."""
     return any(name.endswith(".<module>") for name in _library_callers())
 
 
 def is_unguarded() -> bool:
-    """Return whether the script itself has called the current operation, and would fail with its error."""
+    """Return whether the user's script made the intercepted file operation itself, outside any `try`.
+
+    An error of the operation would then end the script.
+    """
     frames = list(script_frames())
     return bool(frames) and is_direct() and not any(map(catches_errors, frames))
 
 
 def is_direct() -> bool:
-    """Return whether the script itself has called the current operation, and not a library."""
+    """Return whether the user's script made the intercepted operation itself, and not through a library."""
     standard = ("os.", "pathlib.", "subprocess.", "backupsync.runtime.patches.", f"{__package__}.")
     return all(name.startswith(standard) for name in _library_callers())
 
 
 def _library_callers() -> Iterator[str]:
-    """Yield the names of the functions between the script's code and this call."""
+    """Yield `module.function` for each stack frame between this call and the user's own code."""
     script = next(script_frames(), None)
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame is not script:

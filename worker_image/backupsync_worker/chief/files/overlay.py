@@ -27,45 +27,75 @@ from backupsync_worker.chief.process import current_job, notice, run_directory, 
 from backupsync_worker.chief.torch_hooks import HOOKS
 
 _LARGEST_COPY_BYTES: Final = 256 << 20
-"""A larger file that is opened for updating stays shared. `numpy.memmap` opens datasets so by default."""
+"""The largest shared file that a worker copies when its script opens it for updating, so that the change
+stays private. A larger one is opened directly, because `numpy.memmap` opens datasets for updating by
+default."""
 _CLOCK_TICK_SECONDS: Final = 0.02
-"""The seconds by which a file's times may lag behind the clock."""
+"""The seconds by which a file's timestamps may lag behind `time.time()`, allowed for when comparing the
+two."""
 
 
 class _Change(NamedTuple):
-    """What the worker has done to a protected path."""
+    """A file overwrite or deletion by a worker's script, which only that worker sees.
+
+    The real file stays untouched, because it may belong to the chief, the copy of the script that saves the
+    results.
+    """
 
     copy: Path | None
-    """Where its content is now; None if the worker has deleted it."""
+    """The path of the worker's private version of the file; None if the worker has deleted the file."""
     modified: int | None
-    """The real file's modification time."""
+    """The shared file's modification time in nanoseconds when the worker overwrote or deleted it in its own
+    view only; None if there was no such file."""
     position: object
-    """How far the worker had followed the chief."""
+    """The worker's (barrier count, training step) at the time of this overwrite or deletion, which only that
+    worker sees. Once either has advanced, the change may expire, so that the worker sees the real file
+    again."""
     is_scratch: bool = False
-    """Whether the dataset or the forward pass has written the copy."""
+    """Whether the worker's private copy of a shared file was written by the dataset or the forward pass, and
+    not by the script between steps."""
 
 
 class FileOverlay:
-    """A worker's file hooks."""
+    """Patches Python's file functions in a worker, so that its script cannot harm the chief's files.
+
+    The chief is the copy of the same script that runs the optimizer and saves. What a worker overwrites goes
+    to a private copy, and what it deletes is only hidden from it. A file that no worker has created must
+    never be overwritten or deleted for real.
+
+    A process has one, `OVERLAY`, whose `install` is called before the script is imported. From then on, any
+    thread that opens, renames or deletes a file goes through it.
+    """
 
     def __init__(self) -> None:
         self.barriers = 0
-        """Counts barriers and subprocesses. After one, or a step, the worker sees the others' writes."""
+        """How many `torch.distributed` barriers this worker has passed, plus the subprocesses it has started.
+        A worker that has overwritten a shared file reads its private copy. Once this count has risen, it
+        reads the real file again if another process has rewritten that."""
         self._step: Callable[[], object] = lambda: None
         self._is_local = False
         self.leave_rank_zero: Callable[[str], None] | None = None
-        """Set while the worker repeats the chief's code for rank 0. It restarts the worker as rank 1."""
+        """A function that restarts the worker as rank 1, given the reason. It is set only while the worker's
+        script believes that it is rank 0. The script then repeats the file operations of the real rank 0, the
+        chief."""
         self._changes: dict[Path, _Change] = {}
         self._names: set[str] = set()
-        """The base names of the changed paths. A read of a path without any of them need not resolve it."""
+        """The base names of the paths that the worker has overwritten or deleted in its own view of the files
+        only. A path that contains none of them can be read without resolving it first."""
         self._own_trees: set[Path] = set()
         self._created: set[Path] = set()
-        """Directories and links, which cannot be marked as files are."""
+        """The directories and links that this worker has created, and may therefore change for real. Regular
+        files need no list, because a worker marks those that it creates with the sticky bit."""
         self._first_subprocess_at: float | None = None
-        """When the script first started a subprocess, which owns newer files unless the chief logged them."""
+        """The `time.time()` at which the worker's script first started a subprocess; None before that, and on
+        a cluster. Newer files count as that subprocess's, so the worker may change them for real, unless the
+        chief (the script's rank 0) has logged writing them."""
 
     def install(self, launch: WorkerLaunch, step: Callable[[], object]) -> None:
-        """Patch the functions. Call this before the script imports them by name."""
+        """Patch the file functions of `os`, `shutil` and others, before the script imports them by name.
+
+        `step` returns the script's current training step.
+        """
         self._step = step
         self._is_local = bool(launch.run_directory)
         own_directories = (launch.run_directory, launch.working_directory, _copies())
@@ -91,7 +121,11 @@ class FileOverlay:
         Patch.WORKER_FILES.wrap(subprocess.Popen, "__init__", around(self._start_subprocess))
 
     def path_to_write(self, path: Any) -> Any:
-        """Return the path to which native code must write instead."""
+        """Return where a writer that bypasses Python's `open`, such as `torch.save`, must write `path`.
+
+        If the file may belong to the chief, the copy of the script that saves the results, that is a private
+        copy for this worker. Otherwise it is `path` itself.
+        """
         with suppress(OSError):  # the writer reports it in its own way
             os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666))
         return self._redirect(path)
@@ -109,7 +143,11 @@ class FileOverlay:
         return original(*arguments, **keywords)
 
     def _expose_copies(self, command: str) -> None:
-        """A subprocess cannot see private copies, so write scratch files to their real paths."""
+        """Before a worker starts a subprocess, really write the files that its dataset or forward pass wrote.
+
+        Writes to shared files have so far gone to the worker's private copies, which a subprocess cannot see.
+        This also warns that `command` may read another process's file.
+        """
         for path, change in list(self._changes.items()):
             if change.is_scratch and change.copy and change.copy.is_file():
                 shutil.copyfile(change.copy, path)
@@ -170,7 +208,11 @@ class FileOverlay:
         return original(copy, flags | os.O_CREAT, mode)
 
     def _connect(self, connect: Function, path: str, may_create: bool) -> Any:
-        """Create a new database as the worker's own. One that exists stays shared: SQLite locks it."""
+        """Open an SQLite database on a worker, and mark it as the worker's own file if it is new.
+
+        Returns the connection that `connect(path)` opens. `may_create` is False if the caller's mode requires
+        an existing database. An existing one stays shared with the other processes, because SQLite locks it.
+        """
         if may_create:
             with suppress(OSError):  # with O_EXCL, because closing an open database would release its locks
                 os.close(self._open(os.open, path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644))
@@ -278,7 +320,10 @@ class FileOverlay:
         return not self._own_trees.isdisjoint((real, *real.parents)) or hooks.is_shared(path)
 
     def _is_protected(self, path: Path) -> bool:
-        """Return whether a path exists and may be the chief's."""
+        """Return whether a path exists and may be the chief's, so that no worker may change it.
+
+        The chief is the copy of the script that runs the optimizer and saves.
+        """
         try:
             status = path.lstat()
             if hooks.is_workers(status) or self._is_exempt(path):
@@ -316,7 +361,11 @@ class FileOverlay:
         return bool(self._changes) and not self._names.isdisjoint(os.fsdecode(path).split("/"))
 
     def _redirect(self, path: Any, dir_fd: int | None = None) -> Any:
-        """Return the worker's copy of a path, or else the path as it is."""
+        """Return the path of the worker's private copy of a file if it has one, and else `path` itself.
+
+        `dir_fd` is as in `os.open`. A copy is discarded if the real file has changed and the worker has since
+        passed a step or a barrier.
+        """
         if not self._may_be_changed(path):
             return path
         target = hooks.absolute(path, dir_fd)
@@ -329,7 +378,10 @@ class FileOverlay:
         return path
 
     def _is_hidden(self, path: Path) -> bool:
-        """Return whether the worker has deleted a path. That lasts until it advances, or the file changes."""
+        """Return whether a path must look deleted to this worker, whose deletion left the real file in place.
+
+        That lasts until the worker's next step or barrier, or until the real file changes.
+        """
         change = self._changes.get(path)
         if change is None:
             return False
@@ -341,7 +393,7 @@ class FileOverlay:
 
 
 class _Entries(Iterator[os.DirEntry[Any]]):
-    """Stands in for the result of `os.scandir`."""
+    """Stands in for the result of `os.scandir` on a worker, without the files that look deleted to it."""
 
     def __init__(self, entries: list[os.DirEntry[Any]]) -> None:
         self._entries = iter(entries)
@@ -353,14 +405,14 @@ class _Entries(Iterator[os.DirEntry[Any]]):
         return self
 
     def close(self, *_: object) -> None:
-        """End the iteration."""
+        """End the iteration over the directory's entries, like `close()` on the result of `os.scandir`."""
         self._entries = iter(())
 
     __exit__ = close
 
 
 def _copies() -> Path:
-    """Return the directory of the worker's private copies."""
+    """Return the directory for the private copies that a worker writes in place of shared files."""
     job = current_job()
     working_directory = None if job is None else job.launch.working_directory
     return Path(working_directory or run_directory(), ".backupsync-copies")

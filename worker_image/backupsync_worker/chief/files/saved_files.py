@@ -13,18 +13,26 @@ DIRECTORY: Final = ".backupsync-checkpoints"
 _CHECKPOINT: Final = re.compile(r"\.(pth?|safetensors|bin|tar|pkl|npz)$|ckpt|checkpoint")
 
 Kind = Literal["prepared", "saved", "time"]
-"""A path that was written before the first step or after it, or the time that Hydra puts into names."""
+"""The kind of an entry in the log of the files written by the chief, the copy of the script that saves.
+`prepared` is a path written before the first step, `saved` one written later, and `time` the start time that
+Hydra puts into directory names."""
 
 
 class SavedFiles:
-    """A log of the paths that the chiefs have written. It is removed when the job succeeds."""
+    """A log file of the paths that the script has written in the chief, across the chief's restarts.
+
+    The chief is the copy of the script that runs the optimizer and saves. The log tells workers which files
+    are the chief's, and a restarted chief where its checkpoints are. It is removed when the job succeeds.
+    """
 
     def __init__(self) -> None:
         self.root = Path()
-        """The directory in which the script has started."""
+        """The working directory in which the script started. The log of the files that the script has saved
+        is kept under it."""
         self._added: set[tuple[Kind, str]] = set()
         self._written: set[Path] = set()
-        """The paths in the first `_size` bytes of the log, and their directories."""
+        """A cache of the paths that the chief (the copy of the script that saves) has written, and of their
+        parent directories, as read from the first `_size` bytes of the log file."""
         self._size = 0
 
     @property
@@ -32,7 +40,11 @@ class SavedFiles:
         return self.root / DIRECTORY / f"{job_uid()}.jsonl"
 
     def add(self, kind: Kind, value: str) -> None:
-        """Append an entry, unless the directory is read-only."""
+        """Append an entry to the log of the files that the script has written, unless that is read-only.
+
+        `value` is a path, or the script's start time for the kind `time`. An entry that this process has
+        already added is ignored, and so is a path in the log's own directory.
+        """
         if (kind, value) not in self._added and DIRECTORY not in value:
             self._added.add((kind, value))
             with suppress(OSError):
@@ -41,13 +53,16 @@ class SavedFiles:
                     file.write(f"\n{json.dumps([kind, value])}")
 
     def read(self, *kinds: Kind) -> list[str]:
-        """Return the entries of these kinds, the oldest first."""
+        """Return the entries of these `kinds` in the log of the script's written files, the oldest first."""
         with suppress(OSError):
             return _values(self._path.read_bytes(), kinds)
         return []
 
     def __contains__(self, path: Path) -> bool:
-        """Return whether a chief is known to have written this file, or to this directory."""
+        """Return whether the log says that the chief has written `path` or, for a directory, anything in it.
+
+        The chief is the copy of the script that runs the optimizer and saves.
+        """
         with suppress(OSError), self._path.open("rb") as file:
             start = file.seek(self._size)
             new_lines = file.read()
@@ -62,7 +77,10 @@ class SavedFiles:
         return [path for path in paths if _CHECKPOINT.search(path.name) and path.is_file()]
 
     def where_saved(self) -> str:
-        """Return the first part of the remedy for a chief that has found no checkpoint."""
+        """Say which file the script last saved before its restart; empty if it saved none.
+
+        The text goes into the error that is raised if the restarted script does not resume from a checkpoint.
+        """
         if checkpoints := self.checkpoints():
             newest = max(checkpoints, key=os.path.getmtime)
             return (
@@ -76,7 +94,7 @@ class SavedFiles:
         return f"the earlier chief's last new file was {saved[-1]}; " if saved else ""
 
     def remove(self) -> None:
-        """Delete the log."""
+        """Delete the log of the paths that the script has written, but not the files that it lists."""
         with suppress(OSError):
             self._path.unlink()
             self._path.parent.rmdir()
@@ -86,7 +104,7 @@ SAVED_FILES: Final = SavedFiles()
 
 
 class CheckpointList:
-    """The paths of a framework's complete checkpoints in this job, the oldest first."""
+    """The paths of the complete checkpoints of Transformers or Lightning in this job, oldest first."""
 
     def __init__(self) -> None:
         name = Path(DIRECTORY, f"{job_uid()}.json")
@@ -96,15 +114,15 @@ class CheckpointList:
         self.paths: list[str] = [] if existing is None else json.loads(existing.read_bytes())
 
     def add(self, path: str) -> None:
-        """Make a checkpoint the newest."""
+        """Record `path` as the job's newest complete checkpoint."""
         self._write([*self._without(path), _absolute(path)])
 
     def forget(self, path: str) -> None:
-        """Take a deleted checkpoint off the list."""
+        """Remove a deleted checkpoint from the list of this job's complete checkpoints."""
         self._write(self._without(path))
 
     def is_outdated(self, path: str) -> bool:
-        """Return whether a checkpoint is listed before a newer one."""
+        """Return whether `path` is one of this job's complete checkpoints, but not the newest."""
         return _absolute(path) in self.paths[:-1]
 
     def _without(self, path: str) -> list[str]:

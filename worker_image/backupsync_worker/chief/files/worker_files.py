@@ -25,27 +25,44 @@ _WRITERS: Final = (
     *("pathlib.", "shutil.", "contextlib.", "gzip.", "zipfile."),
     *("numpy.", "pandas.", "PIL.", "matplotlib.", "torchvision.utils."),
 )
-"""Modules that write the files which their caller names. Other libraries write caches, which they need."""
+"""Modules that only write the files which their caller names. On a worker, a write through one of them counts
+as the script's own, and is skipped like those, since only the copy of the script that runs the optimizer
+should change files. Other libraries write caches, which they need."""
 
 
 class WorkerFiles:
-    """Skips what a worker writes between its steps. The dataset and the forward pass may write files."""
+    """Skips the saving that the user's script does on a worker between training steps.
+
+    Only the chief, the copy of the script that runs the optimizer, should save, since it has the current
+    state. The dataset and the forward pass may still write files.
+    """
 
     def __init__(self) -> None:
         self._skips_saving = False
         self._skips_writing = False
 
     def install(self) -> None:
-        """Patch the functions that save tensors. Call this before the script imports them by name."""
+        """Patch `torch.save` and safetensors' `save_file`, so that a worker does not overwrite results.
+
+        A save can then be skipped, or go to the worker's private copy of the file. Call this before the
+        script imports those functions by name.
+        """
         Patch.WORKER_FILES.wrap(torch, "save", around(self._save))
         Patch.WORKER_FILES.wrap(safetensors.torch, "save_file", around(self._save))
 
     def skip_saving(self) -> None:
-        """Skip those functions from now on. Until then a script may download and cache its data."""
+        """Make `torch.save` and safetensors' `save_file` do nothing between this worker's steps from now on.
+
+        Until this is called, a script may use them to cache its data.
+        """
         self._skips_saving = True
 
     def skip_writing(self) -> None:
-        """Also skip what the script's own code writes, renames and deletes, for a plain loop."""
+        """From now on, skip the saves, writes, renames and deletions of the script's own code between steps.
+
+        This is for a worker whose script has its own training loop, with `prepare` and `backward`. Only the
+        copy of the script that runs the optimizer should change files.
+        """
         self.skip_saving()
         if not self._skips_writing:
             self._skips_writing = True
@@ -70,7 +87,10 @@ class WorkerFiles:
 
 
 def missing_file_advice(error: BaseException | None) -> str:
-    """Name the missing file that has caused a worker's error, with the remedy. Empty for other errors."""
+    """Return a text that names the missing file behind a worker's `error`, and says how to provide it.
+
+    It is empty if no missing file caused the error.
+    """
     while error is not None and not isinstance(error, FileNotFoundError):
         error = error.__cause__
     if error is None:
@@ -98,13 +118,19 @@ def _change(original: Function, *arguments: Any, **keywords: Any) -> None:
 
 
 def _open_nameless_file(_path: str, _flags: int) -> int:
-    """Open a file that, unlike /dev/null, supports `seek` and `fsync`."""
+    """Open a nameless temporary file in place of the one asked for, to discard what a worker writes.
+
+    Unlike /dev/null, it supports `seek` and `fsync`.
+    """
     with tempfile.TemporaryFile() as file:
         return os.dup(file.fileno())
 
 
 def _is_script_between_steps() -> bool:
-    """Return whether the script's own code has called the guarded function, perhaps through `_WRITERS`."""
+    """Return whether the user's own code called the patched file function, outside a forward pass.
+
+    A call through a module in `_WRITERS`, such as `pathlib` or NumPy, counts too.
+    """
     if HOOKS.in_forward:
         return False
     frame: FrameType | None = sys._getframe(3)  # frame 1 is the hook, and frame 2 the wrapper of `around`

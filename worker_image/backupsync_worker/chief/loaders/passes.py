@@ -18,7 +18,11 @@ from backupsync_worker.chief.store import STORE
 
 @lru_cache(maxsize=1)
 def fetch_order(pass_number: int) -> Order | None:
-    """Return the batches that the chief's sampler has chosen for a pass; None if that pass is over."""
+    """On a worker, fetch the example indices of each batch that the script's sampler chose for an epoch.
+
+    The sampler runs in the chief, the copy of the script that runs the optimizer. Returns None if that has
+    already gone on to a later pass over the loader.
+    """
     if (stored := STORE.get(f"order/{pass_number}")) is None:
         return None
     order = msgspec.msgpack.decode(stored)
@@ -26,7 +30,12 @@ def fetch_order(pass_number: int) -> Order | None:
 
 
 class Passes:
-    """Follows the script's passes, and says where the tickets must restart."""
+    """Tracks a script's passes over its DataLoader, and says at which mini-batch each step must start.
+
+    It runs in the chief, the copy of the script that runs the optimizer. The aggregator hands out
+    mini-batches to the workers by a running index, the ticket. That index must jump when the script leaves an
+    epoch early, skips batches or changes its loader.
+    """
 
     def __init__(self, workers: int, processes: int, accumulate: int, seed: int) -> None:
         self._workers = workers
@@ -37,9 +46,11 @@ class Passes:
         self.examples: int | None = None
         self.steps: int | None = None
         self.tickets: int | None = None
-        """None for a stream and without a loader, where the tickets simply continue."""
+        """The number of mini-batches that the workers together compute in one pass (epoch) over the loader.
+        None for an IterableDataset, or if the script has no loader."""
         self.first_ticket = 0
-        """Where a job continues whose aggregator does not know better."""
+        """The index of the next mini-batch for the workers, as estimated from the script's count of optimizer
+        steps. The job continues at that index if the aggregator does not know its position in the data."""
         self._data: TrainingData | None = None
         self._epoch = -1
         self._begins_pass = True
@@ -47,22 +58,36 @@ class Passes:
         self._continuous = True
         self._skipped: int | None = None
         self._began_late = False
-        """Whether the pass lacks its first batches, because the script has resumed or skipped them."""
+        """Whether the current pass over the loader lacks its first batches, because the script has resumed or
+        skipped them."""
         self._first_unused_ticket = 0
-        """No ticket from this one on has been used."""
+        """The index after the highest mini-batch that the job has used so far. A new pass over the loader
+        starts at or after it."""
 
     def begin(self, epoch: int | None = None, *, continuous: bool = False) -> None:
-        """Start a pass with the next step. A `continuous` one is part of an endless series of batches."""
+        """Make the next training step begin a new pass over the script's loader, as epoch `epoch` if given.
+
+        `continuous` means that the script draws an endless series of batches with `next`, and has no loop per
+        epoch.
+        """
         self._begins_pass = True
         self._given_epoch = -1 if epoch is None else epoch
         self._continuous = continuous
 
     def skip(self, steps: int | None) -> None:
-        """Leave out the batches of this many steps before the next one."""
+        """Make the workers skip the mini-batches of `steps` optimizer steps before they compute the next.
+
+        None means that the script has asked for no skip. Unlike 0, it lets the position in the epoch be
+        estimated from the script's step count if the aggregator does not know it.
+        """
         self._skipped = steps
 
     def next_step(self, data: TrainingData | None, step: int, position: DataPosition | None) -> int | None:
-        """Return the ticket at which the step must start, or None if the tickets continue."""
+        """Return the mini-batch index (ticket) at which the workers must start the script's next step.
+
+        This also opens a new pass over the loader if one is due. Returns None if the aggregator can simply
+        continue from `position`, its last reported place in the data.
+        """
         data_before = self._data
         tickets_before = self.tickets
         begins_pass = self._begins_pass or _dataset_of(data) is not _dataset_of(data_before)
@@ -124,7 +149,11 @@ class Passes:
         self.steps = -(-self.tickets // self._workers)
 
     def _estimate(self, step: int, skipped: int | None) -> None:
-        """Unless the script says where it is, assume that all its earlier passes were like this one."""
+        """Set `first_ticket` to the next mini-batch's index, estimated from the optimizer's `step` count.
+
+        `skipped` is the number of steps that the script skips in the current pass over the loader, or None to
+        derive that from `step`. This assumes that all earlier passes were as long as the current one.
+        """
         if self.tickets is None or not self.steps:
             self.first_ticket = step * self._workers
         else:

@@ -21,13 +21,15 @@ from backupsync_worker.training.step_runner import StepRunner
 from backupsync_worker.training.worker_loop import WorkerLoop
 
 _MAX_LOADER_PROCESSES: Final = 64
-"""The most that `LoaderSpec.workers` accepts."""
+"""The cap on the `num_workers` of the script's DataLoader, which is the most that `LoaderSpec.workers`
+accepts."""
 
 
 class TicketBatches(Batches):
-    """A ticket is `accumulate` consecutive batches for each process of its worker.
+    """Reads one worker's mini-batch from the script's dataset, given the mini-batch's index (ticket).
 
-    With the `order` of the script's own sampler, the tickets after the last one start that order again.
+    A mini-batch consists of `accumulate` consecutive DataLoader batches for each process of the worker. If
+    `order` has the example indices from the script's own sampler, that order starts again after its end.
     """
 
     def __init__(
@@ -61,19 +63,22 @@ class TicketBatches(Batches):
 
     @property
     def batches_per_epoch(self) -> int | None:
-        """Tickets per pass; None for a stream."""
+        """The number of the workers' mini-batches in one pass over the loader; None for a stream."""
         if self._sampled_order is None:
             return super().batches_per_epoch
         return -(-len(self._sampled_order) // self._batches_per_ticket)
 
     def indices(self, ticket: int) -> list[int]:
-        """Return the example indices of `ticket`, in order."""
+        """Return the dataset indices of the examples in the mini-batch with the index `ticket`, in order."""
         if self._sampled_order is None:
             return super().indices(ticket)
         return list(chain(*self._batches_of(ticket)))
 
     def _sample(self, number: int, count: int) -> list[int]:
-        """Use a sampler's own indices, which may be keys of any kind."""
+        """Return up to `count` dataset indices for a spot check of the dataset. `number` selects which.
+
+        With a custom sampler they come from its output, because the dataset's keys may be of any kind.
+        """
         if self._sampled_order is None:
             return super()._sample(number, count)
         first = number % len(self._sampled_order)
@@ -81,10 +86,14 @@ class TicketBatches(Batches):
         return list(islice(chain.from_iterable(batches), count))
 
     def _start_epoch(self, number: int) -> None:
-        """Do nothing: each of the script's passes gets new loader processes."""
+        """Do nothing at a new epoch, because each pass over the script's loader gets new loader processes."""
 
     def _used_examples(self, length: int) -> int:
-        """Drop only the loader's incomplete batch, and not the whole incomplete ticket."""
+        """Return how many examples of a dataset of this length an epoch uses.
+
+        With `drop_last`, only the DataLoader's last incomplete batch is dropped, and not the whole last
+        mini-batch of a worker, which may consist of several batches.
+        """
         return length - length % self._data.batch_size if self._data.drop_last else length
 
     def _batches_of(self, ticket: int) -> Order:
@@ -101,27 +110,40 @@ class TicketBatches(Batches):
 
 
 class TicketReader:
-    """Reads a worker's tickets. Like a DataLoader, it starts new loader processes for each pass."""
+    """Loads the mini-batches that the aggregator assigns to a worker, from the script's dataset.
+
+    Like a DataLoader, it starts new loader processes for each pass over the data.
+    """
 
     def __init__(self, loop: WorkerLoop, steps: StepRunner, accumulate: int) -> None:
         self._loop = loop
         self._steps = steps
         self._accumulate = accumulate
         self.outdated = True
-        """Whether the script may have changed its dataset since the loader processes started."""
+        """Whether the script may have changed its dataset since the loader processes started, so that they
+        must be started again."""
         self._dataset: Any = None
         self._pass: int | None = None
         self._last: Assign | None = None
-        """The ticket that was last read from the open data."""
+        """The assignment whose mini-batch was loaded last; None if there is none yet, or the last load
+        failed."""
         self._has_read = False
 
     def has_read(self, task: GradientTask, data: TrainingData) -> bool:
-        """Return whether the task has its mini-batch, and the data has not changed since."""
+        """Return whether the task's mini-batch need not be loaded again.
+
+        That is so if it was loaded from the dataset as it is now, or if its computation has already begun.
+        """
         is_current = task.assign is self._last and data.dataset is self._dataset and not self.outdated
         return is_current or task.pushed > 0
 
     def read(self, task: GradientTask, data: TrainingData, step: Step | None) -> bool:
-        """Read the task's mini-batch. If that cannot be done, give the ticket back and return False."""
+        """Load the mini-batch that the task assigns to this worker, and return whether to compute it.
+
+        `data` describes the script's DataLoader. `step` is the record of this step by the chief (the process
+        that runs the optimizer), which says what pass over the loader it is in. After False, the worker has
+        left the step, and the aggregator may skip the mini-batch or assign it again.
+        """
         self._last = None
         if not self._follow(data, step):
             self._steps.interrupt()
@@ -137,7 +159,12 @@ class TicketReader:
         return True
 
     def _follow(self, data: TrainingData, step: Step | None) -> bool:
-        """Open the data for the step's pass. Return False if the chief has already discarded its order."""
+        """Reopen this worker's dataset if it has changed, or if `step` is in a new pass over the loader.
+
+        `step` is recorded by the chief, the copy of the script that runs the optimizer and any custom
+        sampler. Returns False if the pass needs that sampler's indices, and the chief has already discarded
+        them.
+        """
         pass_number = None if step is None else step.pass_number
         is_current = isinstance(data.dataset, IterableDataset) or (
             pass_number == self._pass and not self.outdated
@@ -158,7 +185,11 @@ class TicketReader:
 
 
 def reads_same(step: Step, data: TrainingData) -> bool:
-    """Return whether the chief's order for a step, if it has one, is valid for this data."""
+    """Return whether a worker's loader (`data`) can read the batches that were chosen for `step`.
+
+    They were chosen with the loader of the chief, the copy of the script that runs the optimizer. The result
+    is True if neither loader has a custom sampler, or if both have one and their datasets are equally long.
+    """
     return step.sampled == (data.sampler is not None) and (not step.sampled or step.examples == data.examples)
 
 

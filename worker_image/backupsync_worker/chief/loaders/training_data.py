@@ -26,33 +26,40 @@ from backupsync_worker.data.readers import MapReader
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 _EXAMPLES_TRIED: Final = 4
-"""How many batches are read in search of an example without NaN."""
+"""How many of a DataLoader's batches are read in search of one without NaN or infinity. The script's loop
+gets that batch as a placeholder in steps in which its process computes no gradient."""
 _ENDLESS_FACTOR: Final = 4
 """A sampler that yields this many times its length counts as endless, and is cut at its length. Below that,
 its length counts as an estimate, and all its batches are used."""
 
 Order = list[list[Any]]
-"""The indices of each batch of a pass."""
+"""The dataset indices of each batch in one pass over a DataLoader, as its batch sampler yields them."""
 
 
 class TrainingData(NamedTuple):
-    """The settings of a DataLoader that tickets reproduce."""
+    """The dataset and settings of the script's DataLoader, with which workers read its batches themselves."""
 
     dataset: Any
     batch_size: int
-    """For a batch sampler, only the size of the example batch."""
+    """The DataLoader's batch size. For a custom batch sampler it is only nominal: the sampler's `batch_size`,
+    or 1."""
     collate: Callable[[list[Any]], Any]
     shuffle: bool
     drop_last: bool
     workers: int
     worker_init_fn: Callable[[int], None] | None = None
     sampler: Any = None
-    """The batch sampler, which the chief runs. None if every worker can compute the order by itself."""
+    """The script's custom batch sampler, which only the process with the optimizer (the chief) runs, on
+    behalf of all workers. None for torch's standard samplers, whose order every worker can compute by
+    itself."""
     wrapper: LoaderWrapper | None = None
 
     @classmethod
     def of(cls, loader: Any) -> Self:
-        """Read the settings. Raises ProgramError if tickets would choose other examples than the loader."""
+        """Extract the dataset and the settings from the script's DataLoader, or from a wrapper around one.
+
+        Raises ProgramError if the job cannot reproduce the loader's batches.
+        """
         loader, wrapper = unwrap(loader)
         dataset = loader.dataset
         batch_sampler = loader.batch_sampler
@@ -78,11 +85,14 @@ class TrainingData(NamedTuple):
 
     @property
     def examples(self) -> int | None:
-        """The length of the dataset, if it has one."""
+        """The number of examples in the dataset; None if it has no length."""
         return len(self.dataset) if isinstance(self.dataset, Sized) else None
 
     def steps_per_epoch(self, world_size: int, accumulate: int) -> int | None:
-        """Return the optimizer steps in an epoch under DDP; None for a stream without a length."""
+        """Return the optimizer steps in an epoch under DDP; None for a stream without a length.
+
+        In each step, each of `world_size` processes accumulates the gradients of `accumulate` batches.
+        """
         if self.sampler is not None:
             return -(-len(self.sampler) // (world_size * accumulate))
         if self.examples is None:
@@ -96,13 +106,17 @@ class TrainingData(NamedTuple):
         return -(-batches // accumulate)
 
     def set_epoch(self, epoch: int) -> None:
-        """Pass the epoch to the samplers, as Accelerate's loaders do."""
+        """Call `set_epoch` on the script's custom sampler and those inside it, as Accelerate's loaders do."""
         for sampler in _nested(self.sampler):
             if hasattr(sampler, "set_epoch"):
                 sampler.set_epoch(epoch)
 
     def sample(self, seed: int, epoch: int) -> Order:
-        """Run the batch sampler for one pass. A resumed job gets the same order again."""
+        """Run the custom batch sampler for one epoch, and return the example indices of each batch.
+
+        The global generators are seeded from `seed` and `epoch` meanwhile, so a resumed job gets the same
+        order again.
+        """
         length = len(self.sampler)
         limit = _ENDLESS_FACTOR * length
         with fork_rng():
@@ -118,7 +132,11 @@ class TrainingData(NamedTuple):
         return [batch for batch in order if batch]
 
     def example(self, number: int = 0) -> Any:
-        """Read one of the first batches, if possible one without NaN, and leave the random state alone."""
+        """Read one of the loader's first batches, if possible one without NaN or infinity.
+
+        The script's loop gets it as a placeholder in steps in which its process computes no gradient. The
+        search starts at batch `number`. The global random state is left alone.
+        """
         with fork_rng():
             order = None if self.sampler is None else self._first_indices(number + _EXAMPLES_TRIED)
             for tried in range(number, number + _EXAMPLES_TRIED):
@@ -163,7 +181,10 @@ def _convert_item(convert: Callable[[Any], Any], items: list[Any]) -> Any:
 
 
 def _plain_index(index: Any) -> Any:
-    """Convert the integers of NumPy and torch. An index may also be a key, a tuple or a list."""
+    """Convert a sampler's index to `int` if it is a NumPy or torch integer.
+
+    Any other index, such as a key, a tuple or a list, is returned unchanged.
+    """
     if type(index) is not int and not getattr(index, "ndim", 0):
         with suppress(TypeError):
             return operator.index(index)
@@ -177,7 +198,10 @@ def _is_intact(batch: Any) -> bool:
 
 
 def _shuffles(batch_sampler: Any, dataset: Any) -> bool | None:
-    """Return whether one of torch's samplers over all the examples shuffles them; None for any other."""
+    """Return whether a batch sampler shuffles, if it is a standard one of torch over the whole dataset.
+
+    Returns None for any other sampler.
+    """
     if type(batch_sampler) is not BatchSampler or not isinstance(dataset, Sized):
         return None
     sampler: Any = batch_sampler.sampler

@@ -12,17 +12,19 @@ from backupsync_worker.checks.dataloader_seeding_and_checks import shared_loader
 from backupsync_worker.chief.process import script_line
 
 _SAME_BATCHES: Final = ("torch.", "torchdata.stateful_dataloader", "accelerate.")
-"""The modules whose loaders yield the batches of a plain DataLoader."""
+"""The modules whose DataLoader subclasses yield the same batches as a plain DataLoader, so that their
+`__iter__` need not be run."""
 _MAX_DEPTH: Final = 3
-"""Through how many wrappers the DataLoader is searched. A limit is needed because they may form a cycle."""
+"""How many levels of wrapper objects are searched for the DataLoader inside the script's loader. A limit is
+needed because they may form a cycle."""
 _END: Final = object()
 
 
 class LoaderWrapper:
-    """Passes one batch at a time through a loader's own code, which must make one batch of each.
+    """Runs the custom `__iter__` of a DataLoader's subclass or wrapper on batches that the job has read.
 
-    A worker does not know its next batch. So for a wrapper that fetches ahead, the DataLoader ends after
-    every batch.
+    That code must yield exactly one batch for each that it gets. A worker does not know its next batch, so
+    for a wrapper that fetches ahead, the inner DataLoader seems to end after every batch.
     """
 
     def __init__(self, outer: Any, inner: DataLoader[Any]) -> None:
@@ -32,7 +34,10 @@ class LoaderWrapper:
         self._feed = _Feed()
 
     def apply(self, read: Callable[[], Any]) -> Any:
-        """Return what the wrapper makes of the batch from `read`. Raises ProgramError."""
+        """Feed the batch that `read` returns through the loader's custom `__iter__`, and return the result.
+
+        Raises ProgramError unless that yields exactly one batch for it.
+        """
         with self._feeding():
             self._feed.pending.append(read)
             batch = next(self._iterator, _END)
@@ -45,7 +50,7 @@ class LoaderWrapper:
         return batch
 
     def end_pass(self) -> None:
-        """Run the code after the wrapper's loop."""
+        """End the epoch for the loader's custom `__iter__`, so that any code after its loop runs."""
         with self._feeding():
             next(self._iterator, None)
         self._iterator = iter(())
@@ -66,7 +71,10 @@ class LoaderWrapper:
 
 
 class _Feed:
-    """Stands in for the DataLoader's iterator, and ends as soon as it has no batch."""
+    """Stands in for a DataLoader's iterator.
+
+    It yields the batches in `pending`, and ends once that is empty.
+    """
 
     def __init__(self, *pending: Callable[[], Any]) -> None:
         self.pending = list(pending)
@@ -94,7 +102,10 @@ def inner_loader(loader: Any) -> DataLoader[Any]:
 
 
 def unwrap(loader: Any) -> tuple[DataLoader[Any], LoaderWrapper | None]:
-    """Return the DataLoader, and the code around it if there is any. Raises ProgramError."""
+    """Return the DataLoader that `loader` is or wraps, and a runner for its custom `__iter__`, if any.
+
+    Raises ProgramError unless there is exactly one DataLoader, with the same length as `loader`.
+    """
     loader = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
     inner = inner_loader(loader)
     own_classes = (kind for kind in type(inner).__mro__ if not kind.__module__.startswith(_SAME_BATCHES))

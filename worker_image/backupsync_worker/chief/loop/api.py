@@ -39,7 +39,7 @@ def prepare(model: Model, *, accumulate: int | None = None) -> Model: ...
 @overload
 def prepare(model: Model, loader: Data, *, accumulate: int | None = None) -> tuple[Model, Data]: ...
 def prepare(model: Model, loader: Any = None, *, accumulate: int | None = None) -> Any:
-    """Join a job with a chief. In a script that runs without BackupSync, this changes nothing.
+    """Connect the script's own training loop to the job. Without BackupSync, this changes nothing.
 
     Args:
         model: The model. Put several into one `torch.nn.ModuleList`.
@@ -53,7 +53,7 @@ def prepare(model: Model, loader: Any = None, *, accumulate: int | None = None) 
         The model or, with a loader, the model and the loader to iterate over.
 
     Raises:
-        ProgramError: The job has no chief, or the model, the optimizer or the sampler cannot be used.
+        ProgramError: `spec.program.chief` is off, or the model, the optimizer or the sampler cannot be used.
     """
     if accumulate is not None:
         check_accumulate(accumulate)
@@ -104,8 +104,8 @@ def backward(
 ) -> Tensor:
     """Replace the forward pass and `loss.backward()`: fill `.grad` with the mean gradient of N workers.
 
-    Only workers call `forward`, and only the chief gets gradients; a worker's optimizer does nothing.
-    Without BackupSync, this runs `forward` and the backward pass.
+    Only workers call `forward`. Only the chief, one more copy of the script, gets gradients; a worker's
+    optimizer does nothing. Without BackupSync, this runs `forward` and the backward pass.
 
     Args:
         forward: Computes the mean loss of the current mini-batch. It may return `(loss, token_count)` to
@@ -203,6 +203,7 @@ def logged_metrics() -> dict[str, float]:
     """Return what the last step's forward passes gave to `backupsync.log()`, such as an accuracy.
 
     Returns:
-        In the chief, the mean over the accepted mini-batches. In a worker, every name gives NaN.
+        In the chief, the copy of the script that runs the optimizer, the mean over the accepted mini-batches.
+        In a worker, every name gives NaN.
     """
     return defaultdict(lambda: math.nan, {name: float(value) for name, value in LOOP.logged.items()})

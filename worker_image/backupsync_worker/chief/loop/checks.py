@@ -26,9 +26,13 @@ from backupsync_worker.tensors.tensor_memory import fingerprint
 from backupsync_worker.training.loss_weights import loss_and_weight
 
 _COMPARED_INPUTS: Final = 5
-"""How many observed inputs of a worker the aggregator compares with those of the others."""
+"""In how many steps a worker samples its model's inputs, if the script has passed no loader to
+`backupsync.prepare()`. The aggregator compares their digests, to warn if different workers train on the same
+batches."""
 _GAPS_KEPT: Final = 4
-"""How many intervals between forward passes are searched for a part of the loss that was computed there."""
+"""For how many of the latest intervals between forward passes a worker remembers the autograd nodes that the
+script created. They reveal a loss that depends on a call of the model outside the function passed to
+`backupsync.backward()`."""
 _SAME_INPUTS: Final = (
     reasons.SAME_MINI_BATCHES,
     "the script gives its model the same inputs on different workers",
@@ -38,7 +42,11 @@ _SAME_INPUTS: Final = (
 
 
 class WorkerChecks:
-    """Watches the script from `prepare` on, and runs its forward passes."""
+    """Runs a script's forward passes on a worker, and checks for mistakes that would train wrongly.
+
+    An example is a call of the model outside the function that is passed to `backupsync.backward()`. It
+    watches the script from `backupsync.prepare()` on.
+    """
 
     def __init__(self, model: nn.Module, has_loader: Callable[[], bool]) -> None:
         self._model = model
@@ -46,16 +54,23 @@ class WorkerChecks:
         self._passes = 0
         self._evaluated = False
         self._gaps: deque[range] = deque(maxlen=_GAPS_KEPT)
-        """The sequence numbers of the autograd nodes that the script has created between forward passes."""
+        """For the latest intervals between forward passes, the sequence numbers of the autograd nodes that
+        the script created in them. They reveal a loss that depends on a model call outside the function
+        passed to `backupsync.backward()`."""
         self._gap_start = _next_node_number()
         self._inputs: list[bytes] = []
         self._outside_checksums: WeakKeyDictionary[nn.Module, list[int]] = WeakKeyDictionary()
-        """The checksums of the modules that the forward pass calls, but that are not part of the model."""
+        """The parameters' checksums of each module that the forward pass calls, but that is not part of the
+        model, such as a teacher. A change is an error, because such a module is not synchronized."""
         Patch.LOOP_CHECKS.wrap(nn.Module, "train", around(self._train))
         Patch.LOOP_CHECKS.wrap(torch.autograd, "backward", around(self._backward))
 
     def run(self, forward: Callable[[], Any], training: Training) -> Loss:
-        """Run a forward pass. Raises ProgramError if it depends on parameters that are out of date."""
+        """Call the script's `forward` function on a worker, check it for mistakes, and return its loss.
+
+        Raises ProgramError if the loss depends on an earlier call of the model, or on a changing module
+        outside the model, since their parameters are out of date.
+        """
         self._gaps.append(range(self._gap_start, _next_node_number()))
         calls: list[tuple[nn.Module, tuple[Any, ...]]] = []
         observing: AbstractContextManager[Any] = nullcontext()
@@ -77,7 +92,11 @@ class WorkerChecks:
         return Loss(loss, weight)
 
     def _observes(self, training: Training) -> bool:
-        """Observe steps 1, 2, 4 and so on, unless the hook would make torch.compile start again."""
+        """Return whether to record the module calls of this forward pass with a hook, in order to check them.
+
+        That is done in steps 1, 2, 4, 8 and so on, but not with torch.compile, which the hook would make
+        recompile.
+        """
         compiled_frames = getattr(sys.modules.get("torch._dynamo.convert_frame"), "FRAME_COUNTER", 0)
         is_due = training.steps_done.bit_count() == 1 and not training.micro_batch
         return is_due and self._passes > 0 and not compiled_frames
@@ -99,7 +118,13 @@ class WorkerChecks:
                 )
 
     def _compare_inputs(self, step: int, arguments: Iterator[tuple[Any, ...]]) -> None:
-        """Let the aggregator compare the first inputs of two steps, unless they are constant."""
+        """Send the aggregator a digest of the model's inputs, so it can warn if workers get the same batches.
+
+        This applies only to a script that passed no loader to `backupsync.prepare()`, and only to the first
+        `_COMPARED_INPUTS` calls. `arguments` has those of each module call in `step`. The digest covers the
+        inputs of this call and the previous one, and is not sent if they are equal, since they may be
+        constants.
+        """
         if self._has_loader() or len(self._inputs) == _COMPARED_INPUTS:
             return
         samples = (b"".join(sample_fields(call)) for call in arguments)

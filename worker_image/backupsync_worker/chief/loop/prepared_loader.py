@@ -28,18 +28,20 @@ from backupsync_worker.chief.training import Training
 from backupsync_worker.tensors.device import is_plain
 
 _EXAMPLES: Final = 8
-"""For this many skipped batches in a row, another example is read; after that, only at powers of two."""
+"""How many different placeholder batches are read one after another for a script that keeps skipping them
+without calling `backward`. After that, a new one is read only when the number of tries is a power of two."""
 
 
 class PreparedLoader:
-    """Stands in for the training loader, with the length that it has under DDP.
+    """The loader that `prepare` returns in place of the script's own. Its length is one rank's under DDP.
 
-    A worker gets the mini-batch of its ticket. The chief computes nothing, so it gets the same placeholder
-    every time. Without gradients enabled, as in an evaluation, it iterates over the original loader.
+    A worker gets the mini-batch that the aggregator has assigned to it. The chief, which only runs the
+    optimizer, gets a dummy batch. Without gradients enabled, as in an evaluation, this iterates over the
+    original loader.
     """
 
     def __init__(self, loader: DataLoader[Any]) -> None:
-        """Raises ProgramError for a loader that the job cannot divide between its workers."""
+        """Wrap the script's loader. Raises ProgramError if the job cannot divide it between its workers."""
         self._was_measured = HOOKS.was_measured(inner_loader(loader))
         self.original = loader
         self._data = TrainingData.of(loader)
@@ -77,13 +79,17 @@ class PreparedLoader:
             setattr(self.original, name, value)
 
     def without_first(self, batches: int) -> Self:
-        """Return a loader with a shorter epoch, for a script that resumes in the middle of one."""
+        """Return a copy of this loader that skips its first `batches`, to resume mid-epoch."""
         shorter = copy.copy(self)
         shorter._skipped += batches
         return shorter
 
     def check_length_unread(self) -> None:
-        """Refuse, or warn of, a schedule that may have been computed from the original loader's length."""
+        """Warn if the script called `len()` on its loader before `prepare`, and so got too large a length.
+
+        `prepare` divides the batches between the workers. Raises ProgramError instead if the script already
+        has a learning rate scheduler, which may use the wrong length.
+        """
         if world_size() == 1 or not self._was_measured:
             return
         fact = (
@@ -149,7 +155,11 @@ class PreparedLoader:
         return training, current
 
     def _read(self, training: Training, current: Pass, offset: int) -> Any:
-        """Return a copy of the ticket's batch or of a placeholder, because the script may change it."""
+        """Return the script's next batch: the one assigned to this worker, or a dummy if there is none.
+
+        It is a copy, because the script may change it. `current` is the ongoing pass over the loader. Its
+        index plus `offset`, modulo the accumulation steps, selects the micro-batch.
+        """
         if LOOP.loader is not self.original:
             raise ProgramError(
                 f"{script_line()}: the script reads two loaders from prepare() at once, but a job divides "
@@ -167,7 +177,10 @@ class PreparedLoader:
         return placeholder.offer(placeholder.choose(training))
 
     def _to_device(self, batch: Any) -> Any:
-        """Move a batch as Accelerate's loaders do, whether it has prepared the loader or only the model."""
+        """Move a batch to Accelerate's device if the script uses Accelerate, and else return it unchanged.
+
+        This applies whether Accelerate has prepared the loader or only the model.
+        """
         if (accelerate := sys.modules.get("accelerate")) is None:
             return batch
         if getattr(self.original, "_is_accelerate_prepared", False):
@@ -183,7 +196,11 @@ def _accelerate_has_started() -> bool:
 
 
 class _Placeholder:
-    """Finds a batch that the script does not skip: the last one that it has used, or else an example."""
+    """Supplies the dummy batch that the script's loop gets when this process has nothing to compute.
+
+    It must be one that the script does not skip. So it is the last batch for which the script called
+    `backward`, or else one of the loader's first.
+    """
 
     def __init__(self) -> None:
         self._used: list[Any] = []
@@ -192,13 +209,20 @@ class _Placeholder:
         self._tries = 0
 
     def settle(self, backward_calls: int) -> None:
-        """Keep the last batch if `backward` has been called since."""
+        """Keep the script's last batch as the future dummy batch, if the script called `backward` for it.
+
+        `backward_calls` is the number of its `backward` calls so far.
+        """
         if backward_calls != self._backward_calls:
             self._used = self._offered
             self._backward_calls = backward_calls
 
     def choose(self, training: Training) -> Any:
-        """Return the placeholder. A script may skip many batches to resume, so few of those are read."""
+        """Return a dummy batch for the script's loop, in a step for which this process computes nothing.
+
+        It is the last one that the script trained on, or else one of the loader's first. A script may skip
+        many batches in order to resume, so a new one is read only now and then.
+        """
         if self._used:
             return self._used[0]
         self._tries += 1
@@ -206,13 +230,16 @@ class _Placeholder:
         return training.example_batch(self._tries - 1) if reads_another else self._offered[0]
 
     def offer(self, batch: Any) -> Any:
-        """Return a copy of the batch for the script."""
+        """Return a copy of `batch` for the script's loop, and keep the original.
+
+        The original may be reused as a dummy batch in later steps for which this process computes nothing.
+        """
         self._offered = [batch]
         return copy_batch(batch)
 
 
 def copy_batch(batch: Any) -> Any:
-    """Like `copy.deepcopy`, but faster for a tensor, or a list, tuple or dict of unrelated tensors."""
+    """Return a deep copy of a batch. For tensors in plain containers, this is faster than `deepcopy`."""
     kind = type(batch)
     if kind is dict:
         items = batch.values()
@@ -234,7 +261,10 @@ def _can_clone(value: Any) -> bool:
 
 
 def patch_cycle() -> None:
-    """Make `itertools.cycle` read a prepared loader again. It would repeat one worker's first pass."""
+    """Make `itertools.cycle` iterate over a loader from `prepare` anew in each round.
+
+    The original caches the first round, so a worker would repeat the batches of its first epoch.
+    """
 
     class cycle(itertools.cycle):  # type: ignore[type-arg]  # noqa: N801
         def __new__(cls, iterable: Any, /) -> Any:
@@ -249,7 +279,7 @@ def patch_cycle() -> None:
 
 
 def patch_fabric(module: ModuleType) -> None:
-    """Let `Fabric.setup_dataloaders` take a prepared loader."""
+    """Patch `Fabric.setup_dataloaders` to accept a loader that `backupsync.prepare()` has returned."""
 
     def set_up(original: Function, fabric: Any, *loaders: Any, **keywords: Any) -> Any:
         def set_up_one(loader: Any) -> Any:

@@ -21,26 +21,31 @@ from backupsync_worker.chief.training import Training
 
 
 class LoopState:
-    """The plain training loop of this process."""
+    """The state that `prepare`, its loader and `backward` share in a script with its own training loop."""
 
     def __init__(self) -> None:
         self.model: nn.Module | None = None
-        """None outside a job, and before `prepare`."""
+        """The script's model; None outside a job, and before `prepare`."""
         self.loader: DataLoader[Any] | None = None
-        """The loader that was prepared or iterated over last."""
+        """The script's original DataLoader that it trains on now: the first that it passed to `prepare`, and
+        later the one it last began to iterate over. None if it has prepared none."""
         self.given_accumulate: int | None = None
         self.training: Training | None = None
         self.checks: WorkerChecks | None = None
-        """None except on a worker."""
+        """The checks for mistakes in the script's training loop; None except on a worker."""
         self.tracker: ChiefTracker | WorkerTracker | None = None
         self.current: Pass | None = None
-        """The pass whose batch the script holds."""
+        """The script's pass (epoch) over the loader from `prepare` that gave it its current batch; None
+        before the first."""
         self.backward_calls = 0
         self.logged: Mapping[str, Any] = {}
 
     @property
     def accumulate(self) -> int:
-        """The `backward` calls per step. Raises ProgramError if `prepare` and Accelerate disagree."""
+        """The number of `backward` calls per optimizer step.
+
+        Raises ProgramError if `prepare` and Accelerate were given different numbers.
+        """
         given = self.given_accumulate
         state = sys.modules.get("accelerate.state")
         accelerator_steps = 1
@@ -55,7 +60,11 @@ class LoopState:
         return given or accelerator_steps
 
     def join(self) -> Training:
-        """Join the job, or go on with the current loader. Raises ProgramError."""
+        """Connect this process to the job, with the model and the loader that the script gave to `prepare`.
+
+        Returns the `Training` that runs this process's steps. A later call only switches to the current
+        loader. Raises ProgramError if the model or the loader cannot be used.
+        """
         assert self.model is not None
         is_first = self.training is None
         training = start_training(self.model, self.loader, accumulate=self.accumulate)
@@ -68,12 +77,18 @@ class LoopState:
         return training
 
     def join_if_prepared(self) -> None:
-        """Join now if `prepare` has been called, but the script has not reached its first batch."""
+        """Connect this process to the job now, if the script has called `prepare` and is not connected yet.
+
+        Otherwise that happens only at the script's first batch.
+        """
         if self.model is not None and self.training is None:
             self.join()
 
     def log(self, metrics: dict[str, Any]) -> None:
-        """Handle `backupsync.log()` outside a job, and before the first batch."""
+        """Store the metrics of a `backupsync.log()` call made outside a job or before the first batch.
+
+        They are kept in `logged` for `logged_metrics()`, and are reported once the process joins a job.
+        """
         values = {
             name: value.detach() if torch.is_tensor(value) else value for name, value in metrics.items()
         }

@@ -18,45 +18,57 @@ from backupsync_worker.tensors.accumulation import Skip
 
 DECIDE_TOGETHER: Final = f"decide together, as in `if backupsync.broadcast(stop): break`; {OR_USE_DDP}"
 _MAX_LEFT_OUT: Final = {"passes": 20_000, "steps": 1_000_000}
-"""After leaving out this many passes or steps in a row, a worker concludes that its loop never ends."""
+"""How many passes over the loader, or steps, in a row a worker may go through without training, because the
+chief (the copy of the script that runs the optimizer) has already left that loop. After that the worker
+fails, because its loop seems never to end."""
 _MAX_SURPLUS_STEPS: Final = 3
-"""A script is refused only after taking surplus batches in this many steps, since it may just skip a few."""
+"""In how many steps of an epoch the script must take more batches from its loader than it accumulates per
+step, before that can raise ProgramError. Fewer are tolerated, since it may just be skipping some batches."""
 _MAX_LAST_SKIPS: Final = 4
-"""How many steps at the end of a counted loop a worker may skip after its script has ended."""
+"""The most steps that a worker reports as skipped after its own script has ended, while the process that runs
+the optimizer is still in the same loop over `range`. The worker's script may have passed over those steps
+with `continue`."""
 
 
 @dataclass(eq=False)
 class Pass:
-    """One iteration over a prepared loader."""
+    """The state of one pass (epoch) of the script over the loader that `prepare` returned."""
 
     loader: int
     site: int
     position: Position | None
-    """None if the script calls `next` itself."""
+    """Identifies the script's `for` loop over the loader, and its epoch or phase; None if the script calls
+    `next` itself."""
     length: int
     index: int
-    """The batches so far, including those before a resume."""
+    """How many batches this pass over the loader has yielded, including those skipped because of a resume."""
     taken: int = 0
-    """The batches since the last `backward`."""
+    """How many batches the script has taken from the loader since its last `backward` call."""
     unused: int = 0
-    """The batches for which `backward` has not been called."""
+    """How many batches the script has taken from the loader without a matching `backward` call so far."""
     number: int | None = None
-    """The chief's number for the pass, from its first step on."""
+    """The job's running number for this pass over the loader, which the process that runs the optimizer
+    assigns; None until the script trains in it."""
     has_ticket_batch: bool = False
-    """Whether the last batch was that of the worker's ticket, and not a placeholder."""
+    """Whether the batch that the loader yielded last was one that the aggregator had assigned to this worker.
+    If not, it was a placeholder on which no gradient is computed."""
     ended: bool = False
     surplus_steps: int = 0
-    """The steps for which the script has taken more batches than a ticket has."""
+    """In how many steps of this pass over the loader the script has taken more batches than it accumulates
+    per step (`accumulate`)."""
 
     def advance(self) -> None:
-        """Count a batch."""
+        """Count one more batch that the script has taken from the loader."""
         self.index += 1
         self.taken += 1
         self.unused += 1
 
 
 class _Record(NamedTuple):
-    """The chief's record of a step of a plain loop."""
+    """What the chief, the copy of the script that runs the optimizer, has recorded about one step.
+
+    `loop` says where its training loop was at that step, so that workers can follow.
+    """
 
     step: Step
     loop: LoopStep
@@ -69,7 +81,11 @@ def _locate(current: Pass | None) -> tuple[Position, int | None]:
 
 
 class ChiefTracker:
-    """Tells the job where the chief's loop is, and which batches it has skipped."""
+    """Records where the chief's training loop is and which batches it skips, so that workers can follow.
+
+    The chief is one more copy of the user's script, which runs its optimizer while the workers compute the
+    gradients.
+    """
 
     leaves_out = False
 
@@ -94,7 +110,11 @@ class ChiefTracker:
         return False
 
     def enter_step(self, current: Pass | None) -> bool:
-        """Record the step that `backward` begins, and return True."""
+        """At a `backward` call, record where the script's loop is, so that the workers can follow it.
+
+        Returns whether the call takes part in a step of the job. That is always True in this process, which
+        runs the optimizer.
+        """
         training = self._training
         if not training.micro_batch:
             loop = LoopStep(*_locate(current))
@@ -133,7 +153,10 @@ class ChiefTracker:
             )
 
     def after_step(self, current: Pass | None) -> None:
-        """Warn of a loop that fetches ahead, which shows only at the end of a pass."""
+        """After a `backward` call, warn if the script's loop fetches batches ahead of training on them.
+
+        That shows only at the end of a pass over the loader.
+        """
         if current is not None and current.ended and current.surplus_steps:
             notice(
                 reasons.LOADER_READ_AHEAD,
@@ -144,14 +167,22 @@ class ChiefTracker:
 
 
 class WorkerTracker:
-    """Ends a worker's passes where the chief's have ended, and gives up the batches that it skips."""
+    """Keeps a worker's training loop in step with that of the chief, which runs the script's optimizer.
+
+    The chief is another copy of the same script, and records each of its steps. From these records, the
+    tracker ends a pass over the loader where the chief's ended, and reports the batches that the worker's
+    script skips.
+    """
 
     def __init__(self, training: WorkerTraining) -> None:
         self._training = training
         self._chief_position: Position | None = None
-        """The chief's position in the last step that this script took part in."""
+        """The loop and epoch that the chief (the copy of the script that runs the optimizer) was in at the
+        last step that this worker's script took part in; None before the first."""
         self._agreed: set[str] = set()
-        """The fields of the position, and the counter, in which the two agreed then."""
+        """The fields of `Position`, which identifies a script's loop and epoch, that were equal in this
+        worker and in the process that runs the optimizer, at the last step that both took part in. It also
+        has "counter" if their loop counters were equal."""
         self._left_out = 0
 
     @property
@@ -192,7 +223,11 @@ class WorkerTracker:
         return training.read_ticket()
 
     def enter_step(self, current: Pass | None) -> bool:
-        """Return whether the chief has made this call of `backward` too."""
+        """At a `backward` call of this worker's script, return whether the call belongs to a step of the job.
+
+        It does not if the script is still in a loop that the chief, the copy of the script that runs the
+        optimizer, has already left.
+        """
         training = self._training
         if training.micro_batch:
             return True
@@ -211,7 +246,11 @@ class WorkerTracker:
         return True
 
     def after_step(self, current: Pass | None) -> None:
-        """Join the chief's pass after the script's first step, because only that tells its number."""
+        """After a worker's first `backward`, find out which of the job's passes over the loader it is in.
+
+        The process that runs the optimizer numbers these passes. They cannot be matched earlier, because the
+        step that a resumed script is at is unknown until its first `backward`.
+        """
         training = self._training
         if self._chief_position is not None:
             return
@@ -226,7 +265,10 @@ class WorkerTracker:
             self._join_step(current, step)
 
     def after_pass(self, current: Pass) -> None:
-        """Skip the last batch of a pass if the script has refused it with `break`, perhaps as too short."""
+        """At the end of a pass over the loader, mark its last batch as skipped if it got no `backward`.
+
+        The script may have left its loop with `break`, for example because that batch was too short.
+        """
         training = self._training
         if current.taken and current.has_ticket_batch and current.index == current.length:
             step = training.history.step(training.steps_done)
@@ -234,7 +276,11 @@ class WorkerTracker:
                 training.failure = training.failure or Skip("the loop ended without calling backward()")
 
     def after_script(self) -> None:
-        """Skip the last steps of a counted loop, which the script may have left with `continue`."""
+        """After this worker's script has ended, report the job's remaining steps in its loop as skipped.
+
+        This is for a loop over `range`. The worker may have passed over its last iterations with `continue`,
+        while the process that runs the optimizer still takes them.
+        """
         for _ in range(_MAX_LAST_SKIPS * self._training.accumulate):
             record = self._chief_record(None)
             if not record or record.loop.counter is None or record.loop.position != self._chief_position:
@@ -242,7 +288,12 @@ class WorkerTracker:
             self._training.skip_micro_step()
 
     def _chief_record(self, current: Pass | None) -> _Record | None:
-        """Return the record of the script's step, unless the chief has read this pass without training."""
+        """Return the chief's record of the step that this worker's script is at, or None if there is none.
+
+        The chief is the copy of the script that runs the optimizer, and records where its loop was at each
+        step. The result is also None if `current`, this worker's pass over the loader, is in a loop in which
+        the chief only read batches, without training.
+        """
         step = self._training.script_record()
         if step is None or step.loop is None:
             return None
@@ -250,20 +301,31 @@ class WorkerTracker:
         return None if only_reads else _Record(step, step.loop)
 
     def _has_skipped(self, current: Pass, step: Step, loop: LoopStep) -> bool:
-        """Whether the script asks for more batches before its `backward` than the chief has."""
+        """Whether this worker's script has passed over its batch without calling `backward`.
+
+        That shows when it asks for more batches before a `backward` call than the process that runs the
+        optimizer did in the same step, which `loop` records.
+        """
         training = self._training
         allowed = 1 if training.micro_batch and loop.batches > training.accumulate else loop.batches
         return current.number in (None, step.pass_number) and current.taken >= allowed
 
     def _has_continued(self, position: Position, counter: int | None, loop: LoopStep) -> bool:
-        """Whether a loop without a loader has skipped the chief's iteration."""
+        """Whether this worker's loop `counter` is past the job's step `loop`, as after a `continue`.
+
+        `loop` says where the process that runs the optimizer was, which must be in the same loop. This is for
+        a loop without a loader from `prepare`.
+        """
         is_same_loop = "counter" in self._agreed and position == loop.position
         return is_same_loop and counter is not None and loop.counter is not None and loop.counter < counter
 
     def _differs(self, position: Position, loop: LoopStep, unit: str) -> bool:
-        """Return whether the chief has moved to another loop than the script is in.
+        """Return whether the job has moved on to another loop or epoch than this worker's `position`.
 
-        Only the fields that agreed before count, since a resumed script may number its epochs in another way.
+        `loop` says where the process that runs the optimizer is. Only the fields of the position on which the
+        two agreed before count, since a resumed script may number its epochs in another way. `unit` is what
+        the worker would leave out: "passes" over the loader, or "steps". It selects the fields to compare
+        before the first step after a resume.
         """
         agreed = self._agreed
         if self._chief_position is None and self._training.history.first_step:
@@ -283,7 +345,11 @@ class WorkerTracker:
     def _join_step(
         self, current: Pass | None, step: Step, own: tuple[Position, int | None] | None = None
     ) -> None:
-        """Record that the script takes part in the chief's step, and warn if it is in another loop."""
+        """Record that this worker's script takes part in the job's `step`, and in which loop.
+
+        This warns if the process that runs the optimizer took that step in another loop or epoch. `own` is
+        this worker's position in the script and its loop counter, if the caller has already determined them.
+        """
         if step.loop is None:
             return
         position, counter = own or _locate(current)

@@ -44,33 +44,39 @@ _OF_A_TRAINER: Final = frozenset(
         "_total_train_tokens",
     }
 )
-"""What the integration of the Trainer keeps up to date in other ways."""
+"""The attributes of a Hugging Face Trainer that are left out when changed attributes are copied to the
+workers. BackupSync's Trainer integration keeps them up to date in other ways."""
 _TRANSPARENT: Final = frozenset(
     {"builtins", "abc", "typing", "argparse", "types", "torchvision", "albumentations", "timm"}
 )
-"""The packages whose classes have all their attributes watched, like the user's own."""
+"""The packages whose objects have all their attributes watched, like the user's own classes, so that changes
+in the script's main process (the chief) reach the workers. Modules, datasets and dataclasses of other
+packages are usually watched too."""
 _MAX_DEPTH: Final = 6
-"""How many levels of objects inside a module or a root are watched."""
+"""How many levels of nested objects are watched for changed attributes, counted from the nearest `nn.Module`
+or top-level object."""
 _MAX_OBJECTS: Final = 32
-"""A longer list of objects is data, and not a setting."""
+"""The most objects that a list, or tensors that a dict, may hold for its items to be watched for changes. A
+larger container counts as data, and not as a setting."""
 
 Path = tuple[str | int, ...]
 
 
 class Seen(NamedTuple):
-    """An attribute as it was in the last scan."""
+    """An attribute's value when it was last checked for changes, with a version to detect in-place writes."""
 
     value: Any
     version: Any = None
     copy: Any = None
-    """The contents of a small tensor, to which the script may add."""
+    """A copy of the value if that is a small tensor or array, from which to compute what the script has added
+    to it in place; else None."""
 
 
 _ABSENT: Final = Seen(MISSING)
 
 
 class Owner:
-    """An object, dict or list whose members are watched."""
+    """One of the script's objects, dicts or lists whose attributes or items are watched for changes."""
 
     def __init__(self, path: Path, value: Any, parent: "Owner | None") -> None:
         self.path = path
@@ -82,13 +88,14 @@ class Owner:
         self.seen: dict[Any, Seen] = {}
         is_object = self.members is not value
         self.kind: type = parent.kind if parent and not is_object else type(value)
-        """The class of the nearest object, whose methods use the members."""
+        """The class of the watched object or, for a dict or list, of the nearest object that contains it.
+        That class's methods show how the attributes or items are used."""
         self._only_assigned = is_object and not _is_transparent(self.kind) and path[0] != "registered"
         is_module = isinstance(value, nn.Module)
         self.depth: int = 0 if parent is None or is_module else parent.depth + 1
 
     def items(self) -> dict[Any, Any]:
-        """Return the members that may matter to training."""
+        """Return the attributes or items of this object that are watched for changes, by name or key."""
         if not isinstance(self.members, dict):
             return dict(enumerate(self.members[:MAX_ITEMS]))
         items = list(dict.items(self.members))
@@ -112,18 +119,28 @@ class Owner:
         return name[:1] != "_" or type(value) in PLAIN or name in SOURCE.read or name == "_hparams"
 
     def names(self, key: Any) -> frozenset[Any]:
-        """Return the names by which the source may refer to a member: its own, and those of outer dicts."""
+        """Return the names by which the script may refer to this object's attribute or item `key`.
+
+        Those are its own name, and the names of the dicts or lists that contain it.
+        """
         outer = self.parent.names(self.path[-1]) if self.members is self.value and self.parent else ()
         return frozenset((key, *outer))
 
     def is_plain_layer(self) -> bool:
-        """Return whether `==` tells if the members have changed, which it does not for tensors or lists."""
+        """Return whether this is a module with only constant attributes, or a module's dict of submodules.
+
+        A fast `==` then tells whether its members have changed, which it does not for tensors or lists.
+        """
         if not isinstance(self.value, nn.Module):
             return self.path[-1:] == ("_modules",)
         return all(is_constant(value) for name, value in self.members.items() if name not in _INTERNAL)
 
     def batch_methods(self) -> tuple[FunctionType, ...]:
-        """Return the user's methods of the nearest object that run for each batch, whoever calls them."""
+        """Return the user-written methods of this watched object that run for each batch, such as `forward`.
+
+        They include those that an outer object's per-batch methods call. For a dict or list, these are the
+        methods of the object that contains it.
+        """
         if self.parent is None or not is_users_class(self.kind):
             return ()
         outer = self.parent.batch_methods()
@@ -133,7 +150,10 @@ class Owner:
         return batch_methods(self.kind, (*PER_BATCH, *_called_on(name, outer), *SOURCE.called[self.kind]))
 
     def is_cache(self, key: Any) -> bool:
-        """Return whether each process may set this member for itself, when it reads or computes a batch."""
+        """Return whether the attribute or item `key` is a cache that each process fills for its own batches.
+
+        Unlike other changed attributes, a cache is not copied to the workers.
+        """
         written = {name for method in self.batch_methods() for name in usage_of(method.__code__).written}
         if key in written:
             return self._is_written_cache(key, written)
@@ -148,7 +168,10 @@ class Owner:
         )
 
     def _is_written_cache(self, key: Any, written: set[str]) -> bool:
-        """Like `is_cache`, for one of the members that are `written` for each batch."""
+        """Guess whether an attribute that is written for each batch is a cache, and not a statistic.
+
+        `written` has the names of all attributes of the object that its per-batch methods write.
+        """
         value = self.seen.get(key, _ABSENT).value
         is_scalar = type(value) in PLAIN or (is_dense(value) and not value.ndim)
         if self.path[0] in DATA or not is_scalar:
@@ -163,7 +186,7 @@ class Owner:
 
 
 class Change(NamedTuple):
-    """A member that has been set, changed in place or deleted."""
+    """A change of one attribute or item in the script's objects: it was set, written in place or deleted."""
 
     owner: Owner
     key: Any
@@ -172,25 +195,27 @@ class Change(NamedTuple):
 
     @property
     def path(self) -> Path:
-        """The keys that lead to it, which are the same in every process."""
+        """The attribute names and keys that lead to the changed value, the same in every process."""
         return (*self.owner.path, self.key)
 
     @property
     def is_added(self) -> bool:
-        """Whether the script adds or appends to this member anywhere."""
+        """Whether the script's source adds or appends to this attribute anywhere, so that it may be a sum."""
         return isinstance(self.owner.value, Counter) or bool(SOURCE.added & self.owner.names(self.key))
 
 
 class Attributes:
-    """Watches the objects in `roots`."""
+    """Detects changed attributes in the script's objects (`roots`), and in the objects inside them."""
 
     def __init__(self) -> None:
         self.roots: dict[str, Any] = {}
         self.owners: dict[Path, Owner] = {(): Owner((), self.roots, None)}
         self.classes: dict[type, None] = {}
-        """The user's classes among the objects."""
+        """The user's own classes, and their user-defined bases, among the watched objects; used as an ordered
+        set."""
         self._layers: dict[Owner, dict[str, Any]] = {}
-        """The members of each module that has only constants and submodules, for a fast comparison."""
+        """For each watched module that has only constants and submodules, a copy of its `__dict__`, so that
+        one `==` detects a change."""
         self._others: dict[Owner, None] = {self.owners[()]: None}
         self._ids: set[int] = set()
         self._mutable: dict[Path, tuple[Owner, Seen]] = {}
@@ -199,7 +224,10 @@ class Attributes:
         return id(value) in self._ids
 
     def scan(self) -> list[Change]:
-        """Return the changes since the last scan, including all members of a new object."""
+        """Return the attributes of the script's objects, such as its model, that changed since the last call.
+
+        For an object that is newly watched, all its attributes count as changed.
+        """
         changed = self._changed_layers()
         changed += [
             owner
@@ -220,7 +248,7 @@ class Attributes:
             return list(self._layers)
 
     def update(self, owner: Owner) -> list[Change]:
-        """Return the changes of one object."""
+        """Check one watched object again, and record and return the changes of its attributes."""
         if self.owners.get(owner.path) is not owner:
             return []
         if owner.parent and owner.members is owner.value and not _has_members(owner.path, owner.value):
@@ -248,7 +276,7 @@ class Attributes:
         return [inner for change in changes for inner in self._remember(change)]
 
     def get(self, path: Path) -> Any:
-        """Return the value that the last scan has found at `path`, or MISSING."""
+        """Return the attribute at `path` in the script's objects, as the last scan saw it, or `MISSING`."""
         owner = self.owners.get(path[:-1])
         return MISSING if owner is None else owner.seen.get(path[-1], _ABSENT).value
 
@@ -289,13 +317,13 @@ class Attributes:
 
 @cache
 def _called_on(name: str, methods: tuple[FunctionType, ...]) -> frozenset[str]:
-    """Return what `methods` use of the attribute `name`, such as `read` for `self.name.read()`."""
+    """Return the members of the attribute `name` that `methods` use, such as `read` in `self.name.read()`."""
     chains = (chain for method in methods for chain in usage_of(method.__code__).chains)
     return frozenset(chain[-1] for chain in chains if chain[-2:-1] == (name,))
 
 
 def describe(path: Path) -> str:
-    """Return a path as the user would write it."""
+    """Return an attribute's path as the user would write it, such as `model.encoder.temperature`."""
     return ".".join(str(key) for key in path if key not in _MODULE_PARTS)
 
 

@@ -31,11 +31,15 @@ _LOCAL: Final = re.compile(r"\b(getpid|gethostname|mkdtemp|os\.open|fileno|curre
 _REDUCES: Final = re.compile(r"reduce_fx=\S*sum|all_gather|accelerator\.gather|reduce\(")
 
 Chain = tuple[str, ...]
-"""The names and string keys of an expression such as `self.sums["loss"]`."""
+"""The names and string keys of an expression, such as `("self", "sums", "loss")` for `self.sums["loss"]`."""
 
 
 class Usage(NamedTuple):
-    """What a function does with names."""
+    """The names that one of the user's functions uses and writes, according to its source.
+
+    `chains` has its expressions such as `self.a.b` as tuples of names, and `lines` the file and number of
+    each of its lines.
+    """
 
     chains: frozenset[Chain]
     names: frozenset[str]
@@ -44,48 +48,70 @@ class Usage(NamedTuple):
 
 
 class NameIndex:
-    """The uses of each variable, attribute and key in the files that have been added, whatever its owner."""
+    """An index of how the user's source files use each variable, attribute and string key.
+
+    It goes by the bare name, whatever object that belongs to. Every process runs the same script, and the
+    index is used to guess how a changed attribute should be synchronized between them.
+    """
 
     def __init__(self) -> None:
         self.files: dict[str, ast.Module] = {}
         self.read: dict[str, set[tuple[str, int]]] = defaultdict(set)
         self.assigned: set[str] = set()
-        """The attributes and keys that the script assigns."""
+        """The names of the attributes and string keys that the user's source assigns to anywhere."""
         self.reassigned: set[str] = set()
-        """Those that are assigned outside a constructor."""
+        """The names of the attributes and string keys that the user's source assigns to outside an
+        `__init__`."""
         self.added: set[str] = set()
-        """Attributes, keys and containers to which the script adds or appends."""
+        """The names of the attributes, keys and containers that the user's source adds to, subtracts from or
+        appends to, as in `self.total += x`."""
         self.sum_lines: set[tuple[str, int]] = set()
-        """Where it does so with `a = a + b`, which reads the sum without using it."""
+        """The file and line of each statement like `a = a + b` in the user's source. Its read of `a` only
+        continues the sum, and does not count as a use of the value."""
         self.accumulated: set[str] = set()
-        """Variables to which it adds, and objects whose `update` or `add` it calls."""
+        """The names of the plain variables that the user's source adds to, and of the objects whose `update`
+        or `add` it calls, such as a metric."""
         self.updated: set[str] = set()
-        """Computed from their own value in another way, as a maximum or a moving average is."""
+        """The names of the attributes that the user's source computes from their own value other than by
+        adding, such as a maximum or a moving average."""
         self.counters: set[str] = set()
-        """Increased by a constant in every call of a function."""
+        """The names of the attributes that one of the user's functions changes by a constant in every call,
+        as in `self.steps += 1`."""
         self.restarted: set[str] = set()
-        """Sums that the forward pass itself resets."""
+        """The names of the attributes that a per-batch method such as `forward` both resets and adds to, so
+        that they are no running sums across batches."""
         self.reduced: set[str] = set()
-        """Used by a statement that adds up the values of all processes."""
+        """The names that occur in a statement of the user's source that combines values across processes,
+        such as with `all_reduce` or `all_gather`."""
         self.per_process: set[str] = set()
-        """Computed from the time, the rank or a random number."""
+        """The names that the user's source computes from the time, the rank or a random number, and whose
+        values may therefore differ between processes."""
         self.roles: dict[str, bool] = {}
-        """Attributes that hold a process's rank or ID; True where only a variable's name suggests that."""
+        """The names of the attributes that hold something specific to one process, such as its rank or PID.
+        The value is True if that is only a guess from the name of the assigned variable."""
         self.conditional: set[str] = set()
-        """Assigned in an `if` statement that tests for the chief."""
+        """The names that the user's source assigns to inside an `if` that tests the rank, or whether this is
+        the main process (the chief)."""
         self.loop_variables: set[str] = set()
         self.divisors: dict[str, list[ast.expr]] = defaultdict(list)
         self.intervals: set[object] = set()
-        """The right operands of `%`, as in `step % 100`, by their `value_of`."""
+        """The right operands of `%` in the user's source, such as 100 for `step % 100`: a literal's value, or
+        else the expression's text."""
         self.copies: dict[str, set[str]] = defaultdict(set)
-        """The variables to which each attribute is assigned, as in `total = model.loss.item()`."""
+        """For each attribute name, the variables that the user's source copies it into, as in `total =
+        model.loss.item()`."""
         self.ratios: dict[str, tuple[str, str]] = {}
-        """The operands of each assignment such as `self.avg = self.sum / self.count`."""
+        """For each attribute that is assigned a quotient, as in `self.avg = self.sum / self.count`, the names
+        of the dividend and the divisor."""
         self.called: dict[type, set[str]] = defaultdict(set)
-        """The methods of each class that a forward pass calls through a variable."""
+        """For each class, the names of the methods that the user's per-batch code calls on an object of that
+        class, such as one in a global variable. Those methods run for each batch too."""
 
     def add(self, filename: str) -> ast.Module:
-        """Index a file once, and return its tree, which is empty if there is no valid source."""
+        """Index the names in one of the user's source files, unless that has been done, and return its AST.
+
+        The tree is empty if the file has no valid source.
+        """
         if filename not in self.files:
             self.files[filename] = source_of(filename).tree
             self._index(filename)
@@ -93,7 +119,11 @@ class NameIndex:
 
     @cache  # noqa: B019 -- there is one index
     def line_of(self, names: frozenset[Any]) -> str:
-        """For a message, name the line that adds to an attribute, or else the last one that changes it."""
+        """Return the file and line at which the user's source changes an attribute in `names`, for a warning.
+
+        A line with an augmented assignment such as `+=` is preferred, and then the last one. If there is no
+        such change, the script's current line is returned.
+        """
         places = []
         for file, tree in self.files.items():
             for node in ast.walk(tree):
@@ -182,7 +212,11 @@ SOURCE: Final = NameIndex()
 
 @cache
 def set_from_batch(trees: tuple[ast.Module, ...]) -> frozenset[str]:
-    """Return the attributes that every process computes from a loop's items, also in functions it calls."""
+    """Return the names of the attributes that the user's source computes from a `for` loop's items.
+
+    Each process sets those from its own batch. Functions that the loop calls are searched too, but not code
+    that only the main process (the chief) runs.
+    """
     nodes = [node for tree in trees for node in ast.walk(tree)]
     attributes: set[str] = set()
     called: set[str] = set()
@@ -204,7 +238,11 @@ def set_from_batch(trees: tuple[ast.Module, ...]) -> frozenset[str]:
 def _dependent(
     nodes: Iterable[ast.AST], variables: set[str], called: set[str], *, always: bool = False
 ) -> Iterator[str]:
-    """Yield the attributes that depend on `variables`, and add the variables and calls that do."""
+    """Yield the names of the attributes that the statements in `nodes` compute from `variables`.
+
+    Variables that depend on those are added to `variables`, and the functions that are called with them to
+    `called`. With `always`, every statement counts as dependent, as inside an `if` that tests one of them.
+    """
     for node in nodes:
         decides = False
         match node:
@@ -223,7 +261,7 @@ def _dependent(
 
 
 def value_of(node: ast.expr) -> object:
-    """Return the value of a literal, and the text of any other expression."""
+    """Return the value of an AST expression if it is a literal, and else its source text."""
     return node.value if isinstance(node, ast.Constant) else ast.unparse(node)
 
 
@@ -261,7 +299,10 @@ def _restarted(function: ast.FunctionDef) -> Iterator[str]:
 
 
 def chain_of(node: ast.AST) -> Chain:
-    """Return the names in a variable with attributes and subscripts; none for any other expression."""
+    """Return the names in an expression such as `self.sums["loss"]`, here `("self", "sums", "loss")`.
+
+    The tuple is empty unless the expression is a variable with attributes and subscripts.
+    """
     match node:
         case ast.Name(name):
             return (name,)
@@ -278,17 +319,20 @@ def chain_of(node: ast.AST) -> Chain:
 
 
 def name_of(node: ast.AST) -> Chain:
-    """Return the last name of a chain, if there is one."""
+    """Return the last name or string key of an expression: `("loss",)` for `self.sums["loss"]`.
+
+    The tuple is empty unless the expression is a variable, with or without attributes and subscripts.
+    """
     return chain_of(node)[-1:]
 
 
 def _attribute_of(node: ast.AST) -> Chain:
-    """Return the last name of a chain, unless that is a plain variable."""
+    """Return an expression's last attribute or string key: `("b",)` for `a.b`, and `()` for a plain `a`."""
     return chain_of(node)[1:][-1:]
 
 
 def names_of(node: ast.AST) -> set[str]:
-    """Return all the variables, attributes and string keys in a node."""
+    """Return the names of all the variables, attributes and string keys in an AST node."""
     return {name for inner in ast.walk(node) for name in name_of(inner)}
 
 
@@ -326,7 +370,7 @@ def is_users_class(kind: type) -> bool:
 
 @cache
 def usage_of(code: CodeType) -> Usage:
-    """Return what a function of the user's does with names."""
+    """Return the names that one of the user's functions uses and writes, by parsing its source."""
     chains: set[Chain] = set()
     written: set[str] = set()
     lines: set[tuple[str, int]] = set()
@@ -342,7 +386,10 @@ def usage_of(code: CodeType) -> Usage:
 
 
 def _written_in(function: ast.AST) -> set[str]:
-    """Return the attributes that a function changes. `self.x = self.x.to(device)` keeps its value."""
+    """Return the names of the attributes that a function changes, according to its AST.
+
+    A move such as `self.x = self.x.to(device)` does not count, since it keeps the value.
+    """
     nodes = set(ast.walk(function))
     for node in ast.walk(function):
         match node:

@@ -23,7 +23,9 @@ from backupsync_worker.chief.state.values import detached, is_dense, is_metric, 
 from backupsync_worker.chief.state.variables import Variables, warn_of_sum
 
 _MAX_BYTES: Final = 24 * 1024
-"""The most that one forward pass sends. It must fit into the output of a micro-batch, beside other values."""
+"""The most bytes of attribute changes, such as `self.correct += n`, that a worker's forward pass sends to the
+chief, the process that runs the optimizer. They must fit into the micro-batch's output, beside other
+values."""
 _STEPS: Final = re.compile(r"loader|\w*dl\b|batches|idx|step|iter|interval|every|freq|\bi\b", re.IGNORECASE)
 _EXAMPLES: Final = re.compile(r"dataset|sampler")
 _TOTALS: Final = re.compile(r"len\(|size|shape|data|sample|example|token|time|elapsed|second", re.IGNORECASE)
@@ -32,7 +34,11 @@ _Names = frozenset[Any]
 
 
 def encode_sums(changes: Iterable[Change]) -> bytes | None:
-    """Encode a forward pass's changes for the chief, and warn of the sums that cannot be sent."""
+    """Encode how a worker's forward pass has changed Python attributes, as in `self.correct += n`.
+
+    The chief, the copy of the script that runs the optimizer and no training forward pass, repeats the
+    changes. This warns of the sums that cannot be sent. Returns None if the chief needs no record.
+    """
     updates = []
     size = 0
     replaced: set[Path] = set()
@@ -62,7 +68,12 @@ def _is_number(value: Any) -> bool:
 
 
 def _update_of(change: Change) -> tuple[str, Any] | None:
-    """Return how the chief repeats a change, if it should. Raises TypeError if it cannot."""
+    """Return the operation that repeats a change of an attribute made by a worker's forward pass.
+
+    The chief, the copy of the script that runs the optimizer, applies it to its own attribute. The result is
+    "add", "extend" or "set" with the operand, or None if the change should not be repeated. Raises TypeError
+    if it cannot be.
+    """
     old = change.before
     value = detached(change.value)
     if is_metric(value) or (change.key in SOURCE.restarted and change.key in SOURCE.reduced):
@@ -106,7 +117,10 @@ def _list_update(change: Change) -> tuple[str, Any] | None:
 
 
 def _default(owner: Owner, key: Any) -> Any:
-    """Return what a sum starts with, which may be an attribute of the class."""
+    """Return the value from which a running sum starts, if `owner` has no attribute or item `key` yet.
+
+    That is the class attribute of the same name if it is a number, or else 0.
+    """
     start = 0 if owner.members is owner.value else getattr(owner.kind, key, 0)
     return start if _is_number(start) else 0
 
@@ -119,20 +133,27 @@ def _like(value: Any, other: Any) -> Any:
 class _Sum:
     total: Any = 0
     mean: Any = 0
-    """Like `total`, but it advances by the processes' mean, as a counter of steps must."""
+    """The running value of an attribute that the forward pass adds to, if each step adds the mean of the
+    worker processes' additions instead of their total. That is right for a counter of steps."""
     shown: bytes = b""
-    """The encoded value that the chief's attribute was last set to: `total` or `mean`."""
+    """The encoded value that the job last wrote into a summed attribute, such as `self.correct`, of the chief
+    (the process that runs the optimizer): either the total or the mean of the workers' additions so far. If
+    the attribute differs from it, the script has assigned to it since."""
     varies: bool = False
-    """Whether two forward passes of a step have added different amounts."""
+    """Whether the workers have added different amounts to a summed attribute, such as `self.correct`, within
+    one step, which a counter of steps would not."""
     is_table: bool = False
-    """Whether the batch selects the elements that change. Then every process gets the total."""
+    """Whether the batch selects which elements of a summed attribute the forward pass adds to, as in counts
+    per class. Every process then gets the total over the workers, and not the mean."""
 
 
 class Sums:
-    """Adds the workers' sums to the chief's attributes.
+    """Repeats on the chief what the workers' forward passes add to attributes, as in `self.correct += n`.
 
-    The chief gets the total of all processes where it needs one, as for an accuracy. The workers get the
-    mean, so that their attributes advance once per step.
+    The chief is the copy of the script that runs the optimizer, and no training forward pass. If the source
+    suggests that an attribute counts steps, the chief adds the mean of the workers' increments to it.
+    Otherwise it adds their total, as for an accuracy. The workers' own copies are then set to the running
+    mean, so that each grows as fast as it would in one process of DDP.
     """
 
     def __init__(self, attributes: Attributes, variables: Variables) -> None:
@@ -142,7 +163,12 @@ class Sums:
         self._names: _Names = frozenset()
 
     def for_workers(self, path: Path, value: Any) -> Any:
-        """Return the value that the workers get for one of the chief's attributes."""
+        """Return what the workers' copies of the attribute at `path` should be set to.
+
+        `value` is the attribute in the chief, the process that runs the optimizer. If it sums what the
+        workers' forward passes add, they usually get their mean, even if the chief has the total. Any other
+        `value` is returned unchanged.
+        """
         running = self._sums.get(path)
         if running is None or running.is_table or running.shown != encode_exactly(value):
             return value
@@ -151,7 +177,12 @@ class Sums:
         return running.mean.to(running.total.dtype) if isinstance(value, Tensor) else running.mean
 
     def add(self, records: list[bytes], batches: int) -> dict[Path, str]:
-        """Repeat the changes of `batches` forward passes per process. Return what was done at each path."""
+        """Repeat the changes of Python attributes that the workers' forward passes have made in one step.
+
+        This runs in the chief, the copy of the script that runs the optimizer instead of those passes.
+        `records` has one result of `encode_sums` for each forward pass, of which each process ran `batches`.
+        Returns the operation ("add", "extend" or "set") for each changed attribute.
+        """
         updates: dict[tuple[Path, str], list[Any]] = defaultdict(list)
         for record in records:
             for path, operation, value in map(decode_exactly, decode_exactly(record)):
@@ -190,9 +221,12 @@ class Sums:
     def _add(
         self, owner: Owner, key: Any, values: list[Any], batches: int, processes: int
     ) -> dict[str, bool]:
-        """Add the `values` that the `processes` have added, as their total or as their mean.
+        """Add to one attribute the total or the mean of what the workers' forward passes added (`values`).
 
-        If that choice is a guess, return its description, with whether it is the mean.
+        The attribute is `key` of `owner`, and each of `processes` processes ran `batches` forward passes.
+        This runs in the chief, the copy of the script that runs the optimizer. If the choice between total
+        and mean is a guess, it returns `{description: whether it is the mean}` for a warning. Otherwise it
+        returns an empty dict.
         """
         path = (*owner.path, key)
         running = self._sums[path]
@@ -240,7 +274,14 @@ class Sums:
 
 @cache
 def _is_per_step(names: _Names, sums: _Names) -> tuple[bool | None, bool]:
-    """Return whether the chief should get the mean, or None if that is open, and whether names decided it."""
+    """Judge from the script's source whether a running sum needs the workers' mean or their total.
+
+    The sum is an attribute that each worker's forward pass adds to, and that the process with the optimizer
+    must update too. `names` are the names of that attribute, and `sums` those of all such attributes.
+
+    The first result is True for the mean, False for the total, or None if the source does not tell. The
+    second is whether that is only a guess.
+    """
     linked: set[Any] = set()  # the sums that form a ratio with one of the names
     for name in sums:
         for divisor in _divisors({name}):
@@ -292,7 +333,10 @@ def _counts_steps(expression: str) -> bool:
 
 
 def check_loop_sums() -> None:
-    """Warn if the loop that calls this adds up `loss * len(batch)`, and divides it by the dataset's size."""
+    """Warn if the script's training loop sums `loss * len(batch)`, and divides by the dataset's size.
+
+    The result is too small, because each process sees only some of the batches.
+    """
     if world_size() <= 1:
         return
     for frame in script_frames():
@@ -315,13 +359,17 @@ def check_loop_sums() -> None:
 
 
 def divided_by_all_examples(loop: ast.stmt, scope: ast.AST) -> tuple[str, ast.expr] | None:
-    """Return a sum over the examples of `loop` and its divisor, unless the loop has counted that too."""
+    """Find a sum like `total += loss * len(batch)` in `loop` that is later divided by the dataset's size.
+
+    `scope` is the function or module that contains the loop. Returns the sum's text and the divisor. Returns
+    None if there is none, or if the result is right, as when the loop has counted the divisor itself.
+    """
     values = {
         chain_of(node.targets[0]): node.value for node in ast.walk(scope) if isinstance(node, ast.Assign)
     }
 
     def expanded(node: ast.AST) -> str:
-        """Return the text of a node, followed by that of the values of its variables."""
+        """Return the source text of an AST node, followed by the expressions assigned to its variables."""
         assigned = [values[name,] for name in names_of(node) if (name,) in values]
         return " ".join(map(ast.unparse, [node, *assigned]))
 

@@ -29,17 +29,25 @@ from backupsync_worker.chief.state.values import PLAIN, fingerprint, is_dense, i
 from backupsync_worker.chief.state.variables import Variables, warn_of_difference
 
 KEY: Final = "attributes"
-"""The entry of `Training.published`."""
+"""The key in `Training.published` under which the chief, the copy of the script that runs the optimizer,
+sends the changed Python attributes of its objects to the workers."""
 TRAINABLE: Final = ("requires_grad",)
 _FIRST_COMPARISONS: Final = 48
 _COMPARE_EVERY: Final = 32
-"""Comparing variables takes time, so it is done in each of the first steps, and then at this interval."""
+"""After the first `_FIRST_COMPARISONS` steps, workers check only once in this many steps that the forward
+pass's global and closure variables match those of the script's main process (the chief), because that takes
+time."""
 _UNSET: Final = ""
-"""The owner in an entry that has been withdrawn."""
+"""The value of `Entry.owner`, normally a class name, that says that an attribute is no longer copied to the
+workers. It matches no class, so workers ignore the entry."""
 
 
 class State(ABC):
-    """The objects whose attributes the chief publishes."""
+    """Watches the script's objects, such as its model and dataset, for changes of their Python attributes.
+
+    One subclass sends the changes from the chief, the copy of the script that runs the optimizer. The other
+    applies them on the workers, which compute the gradients.
+    """
 
     def __init__(self) -> None:
         self.attributes = Attributes()
@@ -48,7 +56,10 @@ class State(ABC):
         self._parameters: list[nn.Parameter] = []
 
     def watch(self, **roots: Any) -> None:
-        """Watch these objects. A new one is taken to be the same in every process."""
+        """Start watching these objects of the script for changed attributes, to keep the workers up to date.
+
+        Each is named by its keyword. A new object is taken to start out the same in every process.
+        """
         if "model" in roots:
             self._parameters = list(roots["model"].parameters())
         watched = self.attributes.roots
@@ -66,12 +77,15 @@ class State(ABC):
         self._on_new([change for change in changes if change.path[0] in new_names], replaced)
 
     def watch_data(self, data: TrainingData | None) -> None:
-        """Watch a loader's dataset and collate function, instead of the last one's."""
+        """Watch a loader's dataset and collate function for changes, in place of the previous loader's."""
         if data is not None:
             self.watch(dataset=data.dataset, collate_fn=data.collate)
 
     def watch_callbacks(self, callbacks: Iterable[Any]) -> None:
-        """Watch a trainer's callbacks, of which a worker may have fewer."""
+        """Watch a trainer's callbacks for changed attributes, to keep the workers' callbacks up to date.
+
+        They are matched by class name, because a worker may have fewer callbacks than the main process.
+        """
         named: dict[str, Any] = {}
         for callback in callbacks:
             name = type(callback).__name__
@@ -88,15 +102,22 @@ class State(ABC):
 
     @abstractmethod
     def _on_changes(self, changes: list[Change]) -> None:
-        """Handle what the script has changed."""
+        """Handle the attributes of watched objects that this process's script has changed."""
 
     def _on_new(self, members: list[Change], replaced: set[str]) -> None:  # noqa: ARG002
-        """Handle the members of new objects, of which those in `replaced` take the place of others."""
+        """Handle the attributes (`members`) of script objects that have just begun to be watched for changes.
+
+        `replaced` has the names of those objects that take the place of earlier ones, such as a new dataset.
+        """
         self._on_changes(members)
 
 
 class ChiefState(State):
-    """Publishes every attribute that has ever changed."""
+    """Sends the workers the attributes that the script has changed in its objects on the chief.
+
+    The chief is the copy of the script that runs the optimizer. Caches and other values that belong to one
+    process are left out. Of a large value only a fingerprint is sent, which workers compare with their own.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -107,7 +128,10 @@ class ChiefState(State):
         self._has_batch = False
 
     def share(self, path: Path, shared: bool = True) -> None:
-        """Publish an attribute from now on although the forward pass sets it, or never publish it."""
+        """Override whether changes of the script's attribute at `path` are copied to the workers.
+
+        With `shared`, it is sent from now on, even if the forward pass sets it. Otherwise it is never sent.
+        """
         if self._shared.get(path) == shared:
             return
         self._shared[path] = shared
@@ -120,12 +144,20 @@ class ChiefState(State):
             self._on_changes([Change(owner, path[-1], seen, seen.value)])
 
     def before_batch(self) -> None:
-        """Collect the changes before a plain loop takes a batch."""
+        """Collect the changed attributes for the workers, just before the script's own loop takes a batch.
+
+        Later changes in the step are sent with a mark, so that a worker can keep its own value. This process,
+        the chief, only runs the optimizer and gets a dummy batch, so they may be computed from meaningless
+        data.
+        """
         self._on_changes(self._scan())
         self._has_batch = True
 
     def publish(self, step: int) -> bytes:
-        """Return the message for the workers."""
+        """Return the message that gives the workers the attributes that this process's script changed.
+
+        Changes made since the script took its batch are marked with `step`, the number of the training step.
+        """
         changes = self._scan()
         if self._has_batch and not self._steps:  # these are computed from the placeholder
             self._shared |= {change.path: False for change in changes if is_dense(change.value)}
@@ -141,7 +173,12 @@ class ChiefState(State):
         return self._table.encode()
 
     def add_sums(self, records: Iterable[bytes | None], batches: int) -> set[Path]:
-        """Repeat what `batches` forward passes per process have added, and return the paths."""
+        """Add the workers' increments of attributes, as in `self.correct += n`, to this process's attributes.
+
+        This process, the chief, runs no forward pass itself. `records` has the encoded increments (see
+        `encode_sums`) of each of the workers' forward passes. `batches` is the number of those passes per
+        process. Returns the attributes' paths.
+        """
         sent = list(filter(None, records))
         if not sent:
             return set()
@@ -193,7 +230,7 @@ class ChiefState(State):
                 self._send(change, after_batch)
 
     def _drop_members(self, change: Change) -> None:
-        """Withdraw the entries inside an object that has been replaced."""
+        """Stop sending the workers the attributes inside the object that `change` has replaced."""
         if not isinstance(change.before.value, Tensor):
             path = change.path
             inside = [other for other in self._table.entries if other[: len(path)] == path and other != path]
@@ -248,7 +285,7 @@ class ChiefState(State):
             self._table.put(Entry(owner.path, entry.owner, encode_exactly(dict.fromkeys(owner.seen))))
 
     def _is_used(self, change: Change) -> bool:
-        """Return whether the code that runs for each batch may read this attribute."""
+        """Return whether the script's code that runs for each batch may read the attribute in `change`."""
         owner = change.owner
         key = change.key
         while owner.parent is not None:
@@ -278,29 +315,44 @@ def _is_split(change: Change) -> bool:
 
 
 def _may_describe_others(change: Change) -> bool:
-    """Return whether a value may be valid only together with the objects that have changed beside it."""
+    """Return whether a changed value may make sense only together with other attributes of its object.
+
+    An example is a cached length. If those other attributes cannot be sent to the workers, this value is not
+    sent either.
+    """
     if change.path[0] == "model" and type(change.value) in (int, str, bool) and len(change.path) == 2:
         return False
     return not isinstance(change.value, float) and change.key not in ("training", *TRAINABLE)
 
 
 class WorkerState(State):
-    """Applies the chief's attributes, and compares those that cannot be sent."""
+    """Copies into a worker's objects the attributes that the script has changed on the chief.
+
+    The chief is the copy of the script that runs the optimizer. A value that cannot be sent is only compared,
+    and a difference gives a warning.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.reason = reasons.STATE_DIFFERS
         self.on_other_data: Callable[[str], None] = lambda _: None
         self._pending: set[Path] = set()
-        """The attributes that may differ from their entries."""
+        """The paths of the attributes that this worker must set again, because they may differ from the
+        values received from the chief, the copy of the script that runs the optimizer."""
         self._unchecked: set[Path] = set()
         self._own_changes: Counter[Path] = Counter()
-        """How often the script has set each attribute while it held a batch."""
+        """For each watched attribute, how often this worker's own loop has changed it between taking a batch
+        and the forward pass. One that it keeps changing is not overwritten with the value from the script's
+        main process (the chief)."""
         self._applied_at: int | None = None
         self._compares = False
 
     def apply(self, message: bytes, step: int, *, only_data: bool = False) -> bool:
-        """Take the state that the chief had before the step's batch. Return whether the data has changed."""
+        """Set this worker's attributes to the values that the chief had before it took the batch of `step`.
+
+        The chief, the copy of the script that runs the optimizer, has sent them in `message`. Returns whether
+        the dataset or the collate function has changed. With `only_data`, only those two are set.
+        """
         self._receive(message)
         self._applied_at = None if only_data else step
         changed = False
@@ -315,7 +367,13 @@ class WorkerState(State):
         return changed
 
     def apply_after_batch(self, message: bytes, step: int, first_step: int) -> None:
-        """Take the chief's remaining changes, except for what a plain loop may compute from its batch."""
+        """Before a worker's forward pass, copy the attributes that the script set after taking its batch.
+
+        They come in `message` from the chief, the copy of the script that runs the optimizer. It runs the
+        same training loop, but on a dummy batch. So an attribute that the script seems to compute from the
+        batch keeps this worker's own value. If the current `step` is `first_step`, that is assumed of every
+        attribute that the chief set after taking this step's batch.
+        """
         changed_here = self._receive(message)
         self._own_changes.update(changed_here)
         for entry in self._due():
@@ -339,7 +397,13 @@ class WorkerState(State):
 
     @contextmanager
     def forward_pass(self, *, scan: bool = True) -> Iterator[list[Change]]:
-        """Surround a forward pass, and then list its changes. `scan` if the script has run since `apply`."""
+        """Wrap a forward pass, and yield a list that afterwards holds the attributes that it changed.
+
+        The list omits those of the dataset and the collate function. This also warns of values that differ
+        from those in the script's main process, the chief. `scan` looks for earlier changes first, so that
+        they are not taken for the forward pass's. It is needed if the script's own code has run since the
+        chief's values were applied.
+        """
         if scan:
             self._on_changes(self._scan())
         self._compare()
@@ -396,7 +460,10 @@ class WorkerState(State):
                 warn_of_difference(describe(path), self.reason)
 
     def _set(self, entry: Entry, data: bytes | None) -> bool:
-        """Set or delete an attribute, and return whether that has changed it."""
+        """Set this worker's attribute that `entry` names to the received, encoded `data`; None deletes it.
+
+        Returns whether that has changed this worker's attribute.
+        """
         owner = self._owner_of(entry)
         if entry.fingerprint is not None or owner is None:
             return False
@@ -429,7 +496,10 @@ def _delete_keys(old: Any, keys: Iterable[Any]) -> None:
 
 
 def _overwrite(old: Any, value: Any) -> bool:
-    """Change a list or tensor in place, because the script may have other references to it."""
+    """Copy `value` into the list, tensor or array `old` in place, and return whether that was possible.
+
+    The script may have other references to `old`, which should see the change.
+    """
     if type(old) is not type(value):
         return False
     if isinstance(old, list):
@@ -447,5 +517,8 @@ worker_state: Final = cache(WorkerState)
 
 
 def own_state() -> State:
-    """Return the state for this process's role."""
+    """Return the object that keeps the script's Python attributes in sync between the job's processes.
+
+    It is a `ChiefState` in the process that runs the optimizer, and a `WorkerState` in a worker.
+    """
     return chief_state() if is_chief() else worker_state()

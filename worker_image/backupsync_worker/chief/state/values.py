@@ -19,25 +19,34 @@ from backupsync_worker.chief.state.source import is_users_class
 
 PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes})
 MAX_ITEMS: Final = 256
-"""The longest list, set or dict that counts as a setting, which is sent. A longer one counts as data."""
+"""The most items in a list, set or dict attribute of the script's objects that is still sent to the workers
+when it changes in the chief, the copy of the script that runs the optimizer. A longer one counts as data, and
+is only compared between the copies."""
 _MAX_ELEMENTS: Final = 2048
-"""The same limit for the elements of a tensor or an array."""
+"""The most elements in a tensor or array attribute of the script's objects that is still sent to the workers
+when the process that runs the optimizer changes it. A larger one is only compared between the processes."""
 _SAMPLES: Final = 32
-"""About how many items of a larger value are compared."""
+"""About how many items are sampled from a large list, dict or array to tell whether it has changed, or
+differs between the processes that run the user's script."""
 _FINGERPRINT_DEPTH: Final = 3
 _FINGERPRINT_PARTS: Final = 1024
-"""A fingerprint reads at most this many numbers and strings, so that its cost is bounded."""
+"""The most numbers and strings that are read from a value to compute its fingerprint, the summary by which it
+is compared between the processes that run the user's script. This bounds the cost."""
 _WEIGHT_PERIOD: Final = 7
-"""A number's weight depends on its position modulo this, so that the sum changes if numbers are reordered."""
+"""The number of different weights in the weighted sum by which a value's floats are compared between
+processes. A float's weight depends on its position modulo this, so that the sum changes if they are
+reordered."""
 _ROUNDING_TOLERANCE: Final = 1e-4
-"""The relative difference up to which two machines' sums count as equal."""
+"""The relative difference up to which a value's floats, compared by their weighted sum, count as equal in two
+processes that run the user's script. Machines may round differently."""
 
 Fingerprint = tuple[int, float]
-"""A checksum, and a weighted sum of the floating-point numbers, which machines may round differently."""
+"""A summary of a value, for comparing it between the processes that run the user's script: a checksum of its
+exact parts, and a weighted sum of its floating-point numbers, which machines may round differently."""
 
 
 def is_dense(value: Any) -> bool:
-    """Return whether `value` is an ordinary tensor without a gradient, or an array of numbers."""
+    """Return whether `value` is an ordinary tensor that does not require grad, or an array of numbers."""
     if type(value) is Tensor:
         special = value.requires_grad or value.is_meta or value.is_nested or value.is_quantized
         return value.layout is torch.strided and not special and not value.is_complex()
@@ -45,21 +54,24 @@ def is_dense(value: Any) -> bool:
 
 
 def is_simple(value: Any) -> bool:
-    """Return whether `value` is a number, a flag, a string, or a small list or tensor of them."""
+    """Return whether `value` is plain data that is small enough to send to the workers when it changes.
+
+    That is None, a number, a flag, a string, or a small list, set, tuple, tensor or array of such.
+    """
     if type(value) in (list, set):
         return len(value) <= MAX_ITEMS and all(map(is_constant, value))
     return is_constant(value) or (is_dense(value) and math.prod(value.shape) <= _MAX_ELEMENTS)
 
 
 def is_constant(value: Any) -> bool:
-    """Return whether `value` is simple and cannot change in place."""
+    """Return whether `value` is immutable plain data: a number, a string, None, or a short tuple of such."""
     if type(value) in (tuple, frozenset, torch.Size):
         return len(value) <= MAX_ITEMS and all(map(is_constant, value))
     return type(value) in PLAIN or isinstance(value, np.number | np.bool_ | range)
 
 
 def detached(value: Any) -> Any:
-    """Return a loss without its graph, and any other value as it is."""
+    """Detach `value` if it is a scalar tensor, such as a loss, and return any other value as it is."""
     return value.detach() if type(value) is Tensor and not value.dim() else value
 
 
@@ -69,7 +81,10 @@ def is_metric(value: Any) -> bool:
 
 
 def version_of(value: Any) -> Any:
-    """Return something that differs once `value` has changed in place; None if that is not watched."""
+    """Return a cheap token for detecting that `value` has changed in place; None for an unsupported type.
+
+    It covers only a sample of a large collection or array, and of a dict only the size and keys.
+    """
     if isinstance(value, Tensor):
         return None if isinstance(value, nn.Parameter) or value.is_inference() else value._version
     if isinstance(value, list):
@@ -84,7 +99,10 @@ def version_of(value: Any) -> Any:
 
 
 def has_version(value: Any, version: Any) -> bool:
-    """Return whether `value` is as it was when `version_of` returned `version`."""
+    """Return whether `value` seems unchanged since `version_of` returned `version`.
+
+    Only a sample of a large value is compared, so a change can be missed.
+    """
     if type(value) is Tensor and version is not None:
         return bool(value._version == version)
     current = version_of(value)
@@ -94,7 +112,10 @@ def has_version(value: Any, version: Any) -> bool:
 
 
 def fingerprint(value: Any, names: Collection[str] = ()) -> Fingerprint:
-    """Summarize a sample of `value`. Of an object's attributes, only those in `names` count."""
+    """Return a checksum and a floating-point sum of a sample of `value`, to compare it between processes.
+
+    Of the attributes of a user's object, only those in `names` count.
+    """
     checksum = 0
     total = 0.0
     parts: list[Any] = []
@@ -111,7 +132,7 @@ def fingerprint(value: Any, names: Collection[str] = ()) -> Fingerprint:
 
 
 def matches(first: Fingerprint, second: Fingerprint) -> bool:
-    """Return whether two fingerprints are equal, apart from rounding."""
+    """Return whether two values' fingerprints (checksum and float sum) are equal, apart from rounding."""
     first_checksum, first_total = first
     second_checksum, second_total = second
     return first_checksum == second_checksum and math.isclose(

@@ -31,15 +31,23 @@ from backupsync_worker.chief.state.values import (
 )
 
 _DIFFERENCES: Final = 3
-"""How many comparisons in a row must differ."""
+"""In how many comparisons in a row a global or closure variable of the forward pass must differ between a
+worker and the script's main process (the chief) before the job warns. A variable that changes often gives a
+warning only if it is a number, and the worker has skipped a batch."""
 _MAX_VARIABLES: Final = 64
-"""How many variables are compared, which limits the size of the chief's message."""
+"""The most global and closure variables of the forward pass that are checked for differences between the
+script's processes. This limits the size of the message with their fingerprints."""
 _STEADY_SHARE: Final = 0.25
-"""A variable that changes in at least this share of the comparisons is taken to depend on the batch."""
+"""Workers warn if a global or closure variable differs between the script's processes. A variable that has
+changed in at least this fraction of the checks is taken to depend on the batch, and may therefore differ."""
 
 
 def warn_of_difference(name: str, reason: reasons.Reason) -> None:
-    """Report that a worker trains with another value than the chief has."""
+    """Warn that training uses the variable or attribute `name`, which differs between chief and worker.
+
+    The chief runs the script's optimizer, but the gradients are computed with the workers' value. `reason` is
+    the warning's CamelCase name.
+    """
     notice(
         reason,
         f"training uses {name}, which has another value on the chief than on a worker",
@@ -59,7 +67,11 @@ def warn_of_sum(name: str) -> None:
 
 
 class Variables:
-    """The variables that the user's code reads for each batch, apart from the watched attributes."""
+    """Compares the forward pass's global and closure variables between a worker and the chief.
+
+    The chief is the copy of the script that runs the optimizer. Unlike the attributes of the model and other
+    watched objects, these variables are never synchronized, so a difference gives a warning.
+    """
 
     def __init__(self, attributes: Attributes) -> None:
         self._attributes = attributes
@@ -75,7 +87,10 @@ class Variables:
         self._ignored: set[str] = set()
 
     def find(self) -> dict[str, Any]:
-        """Return the value of each variable, and update `names`."""
+        """Return the global, closure and class variables that the user's per-batch code reads, by name.
+
+        This also updates `names` and `lines` from that code.
+        """
         classes = self._attributes.classes
         variables: dict[str, Any] = {}
         pending: list[Any] = [method for kind in classes for method in batch_methods(kind)]
@@ -102,7 +117,12 @@ class Variables:
         }
 
     def _follow(self, chain: Chain, value: Any, variables: dict[str, Any]) -> list[Any]:
-        """Add the value of a chain to `variables`, and return the functions that its use may call."""
+        """Resolve an expression such as `cfg.loss.weight` (`chain`), whose first name has `value`.
+
+        The result is added to `variables`, which are compared between the script's processes, unless it
+        belongs to a library, or to an object whose attributes are synchronized. Returns the objects and
+        methods that using the expression may call.
+        """
         followed = 1
         is_watched = value in self._attributes
         is_library = isinstance(value, ModuleType) and not is_users_file(vars(value).get("__file__") or "")
@@ -123,7 +143,12 @@ class Variables:
         return [value, *batch_methods(kind, method or ("forward", "__call__"))]
 
     def on_chief(self) -> dict[str, Fingerprint]:
-        """Return the fingerprints to compare. A value that has never changed may be the placeholder's."""
+        """Return fingerprints of the forward pass's global and closure variables, for the workers to compare.
+
+        This runs on the chief, the copy of the script that steps the optimizer. Left out are variables that
+        may differ per process or batch, and most that have never changed, which may be computed from the
+        dummy batch that the chief gets.
+        """
         values = self.find()
         batch_variables = {name for name in SOURCE.loop_variables if isinstance(values.get(name), Tensor)}
         compared = {}
@@ -136,7 +161,12 @@ class Variables:
 
     @contextmanager
     def on_worker(self, chiefs_variables: dict[str, Fingerprint], reason: reasons.Reason) -> Iterator[None]:
-        """Surround a forward pass: compare the variables with the chief's, and notice those it adds to."""
+        """Wrap a forward pass on a worker, and check the global and closure variables that it uses.
+
+        This warns, under the name `reason`, of those that keep differing from `chiefs_variables`, their
+        fingerprints in the script's main process. It also warns of running sums in such variables, which
+        never reach that process.
+        """
         values = self.find()
         before = self._fingerprints(values)
         versions = {name: version_of(value) for name, value in values.items() if isinstance(value, Tensor)}
@@ -168,7 +198,10 @@ class Variables:
         return summaries
 
     def _is_sum(self, name: str, value: Any) -> bool:
-        """Return whether the script adds to a variable, and reads it outside the forward pass."""
+        """Return whether the script adds to the variable `name`, and reads it outside the forward pass.
+
+        Adding to an item or attribute of its `value` counts too, as does a metric module in that value.
+        """
         names = name.split(".")
         inner = value if isinstance(value, dict) else getattr(value, "__dict__", {})
         has_metric = isinstance(value, nn.Module) and any(map(is_metric, value.modules()))
@@ -178,7 +211,7 @@ class Variables:
 
 
 def _scope(function: FunctionType, callee: Any) -> dict[str, Any]:
-    """Return the values of the names that a function takes from outside."""
+    """Return the values that a function gets from outside: globals, closure cells, defaults and `self`."""
     code = function.__code__
     outer = usage_of(code).names.difference(code.co_varnames, code.co_cellvars)
     scope = {name: function.__globals__.get(name, MISSING) for name in outer}

@@ -28,9 +28,11 @@ from backupsync_worker.ddp.balancing.global_batches import (
 from backupsync_worker.ddp.start import Rank
 
 _BLOCK: Final = 4
-"""The consecutive batches that share their sizes, and one request to the store."""
+"""The number of consecutive batches for which the ranks' batch sizes stay fixed, so that they need only one
+lookup in torch's store."""
 _FIRST_STEPS: Final = 4
-"""After this many steps with a weight, a step without one is an error."""
+"""Once a script has multiplied its loss by `loader.weight` correctly in this many steps, a step that does not
+is always an error. Before that it only causes a warning, as long as the weight is still 1."""
 _USE_WEIGHT: Final = (
     "multiply a mean loss by the weight of its own batch, as in (loss * loader.weight).backward(); if the "
     "loop fetches ahead or leaves out batches, iterate over ((batch, loader.weight) for batch in loader) in "
@@ -38,58 +40,72 @@ _USE_WEIGHT: Final = (
     f"ranks, as in the Trainer: {GUIDE} has the steps for it, and for Accelerate and Lightning"
 )
 _TRIAL_BATCHES: Final = 1
-"""A script may train on this many batches, as to check the model, and then begin the same epoch again."""
+"""How many batches a script may train on, for example to check its model, and then begin the same epoch again
+without a warning about a repeated order."""
 _balancer: Final = cache(Balancer)
-"""A script that makes a new loader in each epoch keeps its sizes."""
+"""Returns the `Balancer`, which chooses the ranks' batch sizes, for a dataset's length and size limits. It is
+cached, so that a script that makes a new loader in each epoch keeps its batch sizes."""
 _recent_epochs: Final[MutableMapping[object, list["_Epoch"]]] = WeakIdKeyDictionary()
-"""The last shuffled epochs of each dataset, as a script may make a new loader in each epoch."""
+"""The last shuffled epochs of each dataset, for warning if an epoch repeats the previous order. They are kept
+by dataset, as a script may make a new loader in each epoch."""
 
 
 @dataclass
 class _Batch:
-    """The rank's part of a global batch."""
+    """One rank's part of a global batch (all ranks' examples for one step), sized by the rank's speed."""
 
     size: int
     weight: float | None
-    """None if the ranks could not agree on it."""
+    """The factor for the batch's loss: its size over the mean size in all ranks. None if torch's store has
+    failed, so that the ranks could not agree on their sizes."""
     key: str
-    """Names the sizes of its block in the store."""
+    """The key in torch's store that holds all ranks' sizes for this batch and a few adjacent ones."""
     first: bool
-    """Whether it is the first batch that its epoch delivers."""
+    """Whether this is the first batch that its epoch delivers."""
     usual_size: int
-    """Differs from `size` in a short last batch."""
+    """The batch size that is currently chosen for this rank's speed. This batch's actual `size` differs from
+    it only if it is an epoch's short last batch."""
     loading: float = 0.0
-    """The seconds that a loader process took for it, over the number of such processes."""
+    """The seconds that a loader process took to load the batch, divided by the number of loader processes; 0
+    without any."""
     iteration_at_fetch: int = 0
     passes_at_fetch: int = 0
-    """The number of backward passes when the script got it."""
+    """How many backward passes the rank had run when the script got this batch."""
     read: bool = False
-    """Whether the script has read its weight before a backward pass."""
+    """Whether the script has read the loss factor `loader.weight` for this batch before its backward pass."""
     abandoned: bool = False
-    """Whether the script left the loop before a backward pass."""
+    """Whether the script left its loop over the loader without a backward pass on this batch."""
 
 
 @dataclass
 class _Epoch:
-    """One iteration over the loader."""
+    """The state of one loop of the script over the balanced loader."""
 
     number: int
-    """How many epochs were trained before it, which identifies it in all ranks."""
+    """How many epochs were trained before this one. The number identifies the epoch in all ranks."""
     skipped: int
-    """How many batches are left out at its start."""
+    """How many batches `skip_first_batches` leaves out at the start of the epoch."""
     order: str = ""
-    """The name of its order, once the first batch is drawn."""
+    """A string that identifies the epoch's order of examples, for comparing it among the ranks. Empty until
+    the first batch is drawn."""
     first_indices: list[int] | None = None
-    """Its first global batch, which stands for its order; None unless the sampler shuffles."""
+    """The dataset indices of all ranks' first batches of the epoch, which are compared to detect an epoch
+    that repeats the previous order. None unless the sampler shuffles."""
     trained_batches: int = 0
     drawn: deque[_Batch] = field(default_factory=deque)
     """The batches that the sampler has drawn, and the loader has not delivered yet."""
     in_step: bool = True
-    """False once the script may be training on another batch than the last one that it fetched."""
+    """Whether the script is known to train on the batch that it fetched last. It becomes False if the script
+    fetches ahead or in another thread, and the epoch's batches are then no longer timed."""
 
 
 class BalancedLoader:
-    """The result of `backupsync.ddp.balance`. Attributes such as `sampler` are the original loader's."""
+    """The loader that `backupsync.ddp.balance` returns, whose batches are smaller on slower ranks.
+
+    The script iterates over it on the thread that called `balance`; fetching on another thread causes a
+    warning or an error. All ranks must divide the examples of a step among themselves in the same way, so
+    that each example is read by exactly one of them. Attributes such as `sampler` are the original loader's.
+    """
 
     def __init__(self, loader: DataLoader[Any], max_batch_size: int, multiple_of: int = 1) -> None:
         self._loader = loader
@@ -100,9 +116,13 @@ class BalancedLoader:
         self._current: tuple[_Epoch, _Batch] | None = None
         self._end_iteration: Callable[[], None] = lambda: None
         self._ended_at: int | None = None
-        """The number of backward passes when the loader was last exhausted."""
+        """How many backward passes the rank had run when the loader was last exhausted. Further passes that
+        use the loss factor `loader.weight` without a new batch show that the script trains on stored
+        batches."""
         self._first_read_at: int | None = None
-        """The number of backward passes when the script first read the weight without having a batch."""
+        """How many backward passes the rank had run when the script first read the loss factor
+        `loader.weight` without having fetched a batch. Another such read after further passes suggests that
+        it trains on a different loader."""
         self._skip = 0
         self._weight: float | None = 1.0
         self._divided = copy.copy(loader)
@@ -111,7 +131,10 @@ class BalancedLoader:
 
     @property
     def weight(self) -> float:
-        """The factor for every loss of the last batch: its size over the mean size in all ranks."""
+        """The factor by which the script must multiply each loss of the batch that it fetched last.
+
+        It is this rank's batch size divided by the mean size in all ranks.
+        """
         if self._weight is None:
             raise BackupSyncError(
                 "the ranks cannot agree on their batch sizes, because torch's store has failed; "
@@ -136,7 +159,10 @@ class BalancedLoader:
                 target.set_epoch(epoch)
 
     def skip_first_batches(self, count: int) -> None:
-        """Let the next iteration begin after `count` batches, without loading them. The length stays."""
+        """Make the next loop over the loader skip `count` batches without loading them.
+
+        `len()` is unchanged.
+        """
         if not isinstance(count, Integral) or not 0 <= count <= len(self):
             raise BackupSyncError(
                 f"skip_first_batches({count!r}): pass the number of this epoch's batches that have been "
@@ -181,9 +207,10 @@ class BalancedLoader:
         return self._iterate(iter(self._divided), balancer, epoch)
 
     def _start(self) -> Balancer | None:
-        """Return the balancer, and create it as soon as there are several ranks in DDP mode.
+        """Return the `Balancer`, which chooses the batch sizes, and create it if necessary.
 
-        A script may turn on DDP mode, or create its process group, after its loader.
+        Return None until there are several ranks in DDP mode. A script may turn that on, or create its
+        process group, after its loader.
         """
         if self._balancer:
             return self._balancer
@@ -235,7 +262,11 @@ class BalancedLoader:
         self._ended_at = reporter.backward_passes
 
     def _end_batch(self, balancer: Balancer, fetching: _Epoch | None) -> None:
-        """Check what the script has done with its last batch. `fetching` is None at the start of an epoch."""
+        """Record the script's last batch for timing the rank, and check how its loss was scaled.
+
+        The script must multiply the loss by `loader.weight`. `fetching` is the epoch from which it now
+        fetches the next batch; None at the start of an epoch.
+        """
         if self._current is None:
             return
         epoch, batch = self._current
@@ -269,7 +300,7 @@ class BalancedLoader:
         self._report_misuse(balancer, cause)
 
     def _check_order(self, balancer: Balancer, epoch: _Epoch) -> None:
-        """Call for each trained batch. Warns if its epoch has the order of the one before."""
+        """Warn if a shuffled epoch has the same order as the one before. Call it for each trained batch."""
         epoch.trained_batches += 1
         if epoch.trained_batches != _TRIAL_BATCHES + 1 or epoch.first_indices is None:
             return
@@ -309,7 +340,7 @@ class BalancedLoader:
 
 
 class _Batches:
-    """The batch sampler that gives this rank its part of each of the original's global batches."""
+    """A batch sampler that yields this rank's part of all ranks' examples for a step, sized by its speed."""
 
     next_epoch: tuple[Balancer, _Epoch]
 
@@ -355,7 +386,10 @@ class _Batches:
 
 
 class _TimedIndices(list[int]):
-    """Times a batch in a loader process, from unpickling its indices to collating, with the same dataset."""
+    """A batch's list of indices, which also measures how long a loader process takes to load the batch.
+
+    The time runs from unpickling the indices to collating, so the dataset needs no wrapper.
+    """
 
     _received: ClassVar[float] = 0.0
 

@@ -21,28 +21,37 @@ from backupsync.wire.ddp_messages import Done
 from backupsync_worker.ddp.reporter import Reporter
 
 _REPORTED: Final = 4
-"""The measurements that a rank keeps in the store, as rank 0 may read just before or after it writes."""
+"""How many of its latest step times a rank keeps in torch's store. It keeps several, as rank 0 may read just
+before or after it writes."""
 _MAX_LEAD: Final = 1024
-"""More passes than a host can be ahead of its GPU, and thereby of another rank."""
+"""How many recent backward passes, steps and sets of batch sizes a rank remembers in order to fit the ranks'
+batch sizes to their speeds. It is more steps than a rank's CPU can run ahead of its GPU, and thereby of
+another rank."""
 _KEEP_EQUAL: Final = "keep equal"
-"""The key that is in the store once the ranks have trained on different orders."""
+"""The key in torch's store that makes all ranks use equal batch sizes, regardless of their speeds. It is set
+once their loaders have turned out to give different global batches."""
 
 
 class TrainedBatch(NamedTuple):
-    """A batch for which the script has read the weight and run a backward pass."""
+    """A batch for which the script has read `loader.weight` and run a backward pass.
+
+    That weight is the factor on the loss that makes up for the ranks' unequal batch sizes.
+    """
 
     size: int
     iterations: range
-    """Those that ended while the script had the batch: none with accumulation, and two for a GAN."""
+    """The iterations that ended between fetching this batch and the next. There is usually one, but none in
+    the middle of gradient accumulation, and two if a GAN trains both its models on the batch."""
     loading: float
-    """The time that a loader process took for it, over the number of such processes."""
+    """The seconds that a loader process took to load the batch, divided by the number of loader processes."""
     key: str
     order: str
-    """The name of its epoch's order."""
+    """A string that identifies the order of examples in the batch's epoch, for comparing it among the
+    ranks."""
 
 
 class _Timing(NamedTuple):
-    """A rank's measurement, as it is written to the store."""
+    """A rank's measured time per batch at one batch size, as it is written to torch's store."""
 
     number: int
     batch_size: int
@@ -50,7 +59,10 @@ class _Timing(NamedTuple):
 
 
 class Balancer:
-    """The batch sizes of one dataset. Raises BackupSyncError if the ranks have different limits."""
+    """Measures this rank's time per batch of a dataset, and agrees with the other ranks on batch sizes.
+
+    Raises BackupSyncError if the ranks have passed different `max_batch_size` or `multiple_of`.
+    """
 
     def __init__(self, reporter: Reporter, examples: int, limits: Limits, rank: int, ranks: int) -> None:
         self.reporter = reporter
@@ -69,43 +81,60 @@ class Balancer:
                 )
         self._passes: deque[Done] = deque(maxlen=_MAX_LEAD)
         self._steps: deque[list[TrainedBatch]] = deque([[]], maxlen=_MAX_LEAD)
-        """The batches of each step that has not been reported. The last step is still being trained."""
+        """The trained batches of each step whose time has not yet been written to torch's store. The last
+        entry is the step that is still being trained."""
         self._reported: deque[_Timing] = deque(maxlen=_REPORTED)
         self._keys: deque[str] = deque()
-        """In rank 0, the keys of the sizes in the store, so that old ones can be deleted."""
+        """In rank 0, the keys under which recent batch sizes are in torch's store, so that old ones can be
+        deleted."""
         self._seen = dict.fromkeys(self._ranks, 0)
-        """In rank 0, the number of each rank's last measurement that it has used."""
+        """For each rank, the sequence number of its latest step time that rank 0 has used to compute batch
+        sizes. Only rank 0 updates it."""
         self._workers: dict[int, Worker] = {}
         self._compared_orders: set[str] = set()
         self._trained_epochs = 0
         self._epoch_at_weight = -1
         self._passes_at_weight = 0
-        """The epoch and the number of backward passes when the script last read a weight for training."""
+        """How many backward passes the rank had run when the script last read `loader.weight`, the factor on
+        a batch's loss, for training."""
         reporter.listeners.append(self._passes.append)
 
     @property
     def _store(self) -> Any:
-        """A store that outlived its process group would give the script's next group the old addresses."""
+        """The current default store of torch.distributed, with this balancer's key prefix.
+
+        It is not cached: a store that outlived its process group would give the script's next group the old
+        addresses.
+        """
         c10d: Any = dist.distributed_c10d
         return c10d.PrefixStore(self._prefix, c10d._get_default_store())
 
     def trained_epochs(self) -> int:
-        """Count the epochs in which a backward pass has followed the reading of a weight.
+        """Count the epochs in which the script has trained: it read `loader.weight`, and then ran backward.
 
-        This is the same in all ranks, even if one of them has also evaluated or run backward passes alone.
+        That weight is the factor on a batch's loss. The count is the same in all ranks, even if one of them
+        has also evaluated or run backward passes alone.
         """
         if self._passes_at_weight < self.reporter.backward_passes:
             self._trained_epochs = max(self._trained_epochs, self._epoch_at_weight + 1)
         return self._trained_epochs
 
     def on_weight(self, epoch: int) -> None:
-        """Note that the script has read the weight of a batch before its backward pass."""
+        """Note that the script has read `loader.weight` for a batch of `epoch`, before its backward pass.
+
+        That weight is the factor on the batch's loss, so reading it shows that the script trains in this
+        epoch.
+        """
         self.trained_epochs()  # counts the epoch of the previous weight before it is replaced
         self._epoch_at_weight = epoch
         self._passes_at_weight = self.reporter.backward_passes
 
     def sizes(self, key: str) -> list[int] | None:
-        """Return every rank's size for the batches with this key, or None if the store has failed."""
+        """Return every rank's batch size for some batches of an epoch; None if torch's store has failed.
+
+        `key` names those batches in the store, and is the same in all ranks. The first rank that asks for a
+        key fixes its sizes for all. Without a process group, the sizes are equal.
+        """
         equal = [self._limits.batch_size] * len(self._ranks)
         if not dist.is_initialized():
             return equal
@@ -118,12 +147,18 @@ class Balancer:
             return None
 
     def announce_order(self, order: str) -> None:
-        """Tell the other ranks that this one draws batches in this order. It need not train on them."""
+        """Record in torch's store which order of examples this rank draws, so that the ranks can compare.
+
+        The rank need not train on these batches.
+        """
         with suppress(RuntimeError, ValueError):  # the store or the process group may be gone
             self._store.set(f"orders/{order}/{self._rank}", "drawn")
 
     def add(self, batch: TrainedBatch) -> None:
-        """Take note of a batch, and report the steps that the device has finished."""
+        """Record a batch that this rank has trained on, and write its finished steps' times to torch's store.
+
+        Rank 0 then also computes new batch sizes.
+        """
         self._steps[-1].append(batch)
         if batch.iterations:
             self._steps.append([])
@@ -139,7 +174,7 @@ class Balancer:
                 self._expire_keys(batch.key)
 
     def _expire_keys(self, current_key: str) -> None:
-        """Delete the sizes that no rank can still need."""
+        """Delete from torch's store the batch sizes that are so old that no rank can still need them."""
         if self._keys and self._keys[-1] == current_key:
             return
         self._keys.append(current_key)
@@ -154,10 +189,12 @@ class Balancer:
         return finished_iterations > iteration
 
     def _compare_order(self, order: str) -> None:
-        """Keep the batches equal, and thereby each rank's own, unless all ranks have drawn this order.
+        """Go back to equal batch sizes, with a warning, unless all ranks have shuffled the examples alike.
 
-        Call after a step with it has finished: every rank took part in that, so it has announced its order.
-        A rank with another length or batch size has another prefix in the store, and is missing too.
+        `order` identifies this rank's order of examples. With equal sizes, each rank gets the batches of its
+        original loader. Call this after a step with the order has finished: every rank took part in that, so
+        it has recorded its order in torch's store. A rank with another length or batch size has another key
+        prefix, and so counts as different too.
         """
         if order in self._compared_orders:
             return
@@ -186,7 +223,10 @@ class Balancer:
             self._store.set(f"times/{self._rank}", json.dumps(list(self._reported)))
 
     def _decide(self) -> None:
-        """In rank 0, compute the sizes from each rank's next unused measurement, and publish them."""
+        """In rank 0, compute new batch sizes from the ranks' step times, and write them to torch's store.
+
+        They are written only once every rank has reported several step times.
+        """
         keys = [f"times/{rank}" for rank in self._ranks]
         if not self._store.check(keys):
             return

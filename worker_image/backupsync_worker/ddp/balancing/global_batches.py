@@ -31,15 +31,20 @@ _SAMPLER_LOSS: Final = (
 
 
 class Order(NamedTuple):
-    """The examples of all ranks in one epoch."""
+    """The order in which all ranks together read the dataset's examples in one epoch."""
 
     indices: Iterable[int]
     name: str
-    """Equal in ranks that have computed the same order from datasets of the same length."""
+    """A string that identifies the order of examples. It is equal in ranks that have computed the same order
+    from datasets of the same length."""
 
 
 def checked_batch_sampler(loader: Any) -> BatchSampler:
-    """Return the batch sampler. Raises BackupSyncError unless every rank can compute the global batches."""
+    """Return the loader's batch sampler, after checking that `balance()` can work with the loader.
+
+    `balance()` moves examples from slow DDP ranks to faster ones. So this raises BackupSyncError unless every
+    rank can compute which examples all the others read.
+    """
     if not _iterates_as(loader, DataLoader):
         raise _refusal(
             "loader",
@@ -66,10 +71,12 @@ def checked_batch_sampler(loader: Any) -> BatchSampler:
 
 
 def has_usable_sampler(batches: Any) -> bool:
-    """Whether a script with this batch sampler can balance, and lose nothing. It runs none of their code.
+    """Whether a loader with this batch sampler could use `balance()` without losing any behavior.
 
-    It cannot know that of a custom sampler. If a framework has wrapped a batch sampler to divide it among the
-    ranks, a DistributedSampler can replace torch's default samplers.
+    `balance()` moves examples from slow DDP ranks to faster ones, which needs a batch size of at least 2.
+    None of the sampler's code is run, so the answer for a custom sampler is False. Torch's default samplers
+    count if a framework has wrapped their batch sampler to divide it among the ranks, because a
+    DistributedSampler can replace them.
     """
     wrapped = getattr(batches, "batch_sampler", None)
     plain = batches if wrapped is None else wrapped
@@ -81,7 +88,7 @@ def has_usable_sampler(batches: Any) -> bool:
 
 
 def global_order(sampler: Any) -> Order:
-    """Return the first index of every rank, then the second of every rank, and so on."""
+    """Return an epoch's example indices for all ranks, interleaved: each rank's first, then second, etc."""
     if _iterates_as(sampler, DistributedSampler):
         whole = copy.copy(sampler)
         whole.rank = 0
@@ -151,7 +158,10 @@ def _world_size() -> int:
 
 @contextmanager
 def _restored_random_state() -> Iterator[None]:
-    """A sampler may draw from the global generators, or seed them."""
+    """Restore the random state of Python, NumPy and torch after the block.
+
+    A sampler may draw from these generators, or seed them.
+    """
     python_state = random.getstate()
     numpy_state = np.random.get_state()
     try:

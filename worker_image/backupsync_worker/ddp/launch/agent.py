@@ -41,9 +41,11 @@ from backupsync_worker.ddp.stopping.stop_agreement import StopAgreement
 
 POLL_SECONDS: Final = 0.1
 _NO_TIMEOUT: Final = timedelta(days=20)
-"""The planner has the deadlines. This fits into the 32 bits of milliseconds that the store waits for."""
+"""A rendezvous timeout so long that it never applies, since the operator and `backupsync run` have their own
+deadlines. It still fits into the 32 bits of milliseconds that torch's store accepts."""
 _STORE_TIMEOUT: Final = timedelta(seconds=300)
-"""How long worker 0 keeps the store open for the others after its own script has ended, as under torchrun."""
+"""How long worker 0 at most keeps torch's rendezvous store open for the other workers after its own script
+has ended, as under torchrun."""
 _STOPPED_CODES: Final = (-signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGTERM, 128 + signal.SIGINT)
 """The exit codes of a script that its stop signal has ended, or that exits as if it had."""
 
@@ -51,7 +53,10 @@ _log = logging.getLogger(__name__)
 
 
 class Agent(LocalElasticAgent):
-    """Runs the script in each process of a worker. Call `run` in another thread than the other methods."""
+    """torchrun's elastic agent for one worker, which starts the script in each of its processes.
+
+    Call `run` in another thread than the other methods.
+    """
 
     def __init__(self, launch: WorkerLaunch, spec: JobSpec, files: RankFiles) -> None:
         _silence_torch_elastic()
@@ -78,7 +83,7 @@ class Agent(LocalElasticAgent):
         self._stop_time: float | None = None
         self._stop_signal = signal.SIGTERM
         self._was_told_to_stop = False
-        """False if it only stops with the other workers."""
+        """Whether this worker itself was told to stop; False if it only stops with the other workers."""
         self._step_seconds = step_wait_seconds(
             spec.run_policy.suspend_grace_seconds, saves_on_sigterm=bool(spec.program.saves_on_sigterm)
         )
@@ -87,18 +92,27 @@ class Agent(LocalElasticAgent):
         self._exit_code: int | None = None
 
     def request_stop(self, *, interrupt: bool = False) -> None:
-        """Stop the ranks of all workers with SIGTERM; or SIGINT, if the first request is an `interrupt`."""
+        """Ask for the ranks of all workers to be stopped with a signal. It does not wait for that.
+
+        The signal is SIGTERM, or SIGINT if any call has passed `interrupt` before the agent begins the stop.
+        """
         self._was_told_to_stop = True
         if interrupt:
             self._stop_signal = signal.SIGINT
         self._stop_time = self._stop_time or time.time()
 
     def has_stopped(self) -> bool:
-        """Whether a stop was requested and no process runs. `run` may still wait for other workers."""
+        """Whether a stop was requested and none of this worker's ranks is running.
+
+        `run` may still wait for other workers.
+        """
         return self._stop_time is not None and not self._has_processes
 
     def exit_code(self) -> int | None:
-        """Return the worker's exit code at its end; None if the processes could not be started."""
+        """Return the worker's exit code once its ranks have ended or it was told to stop.
+
+        Return None if the ranks could not be started.
+        """
         if self._exit_code is None and self._stop_time:
             return Exit.RESTART
         return self._exit_code
@@ -126,7 +140,10 @@ class Agent(LocalElasticAgent):
         return result
 
     def _exit_barrier(self) -> None:
-        """Let only worker 0 wait, because it hosts the store. The others exit and free their GPUs."""
+        """Replace torchrun's exit barrier, so that only worker 0 waits for the other workers to finish.
+
+        Worker 0 hosts torch's rendezvous store. The others exit at once, and free their GPUs.
+        """
         store: Any = self.get_worker_group().store
         keys = [f"backupsync/finished/{rank}" for rank in range(self._nodes)]
         with suppress(RuntimeError):  # a worker is gone, which the planner handles
@@ -135,7 +152,10 @@ class Agent(LocalElasticAgent):
                 store.wait(keys, _STORE_TIMEOUT)
 
     def _wait(self, pids: dict[int, int], agreement: StopAgreement) -> dict[int, int | None]:
-        """Return the exit codes by rank once one process has failed, all have exited, or a stop begins."""
+        """Wait until a rank has failed, all have exited, or a stop begins; return the exit codes by rank.
+
+        The code of a rank that still runs is None.
+        """
         while True:
             codes = {rank: _exit_code_of(pid) for rank, pid in pids.items()}
             if agreement.signal is not None:
@@ -147,7 +167,11 @@ class Agent(LocalElasticAgent):
             time.sleep(POLL_SECONDS)
 
     def _stop(self, pids: dict[int, int], agreement: StopAgreement) -> None:
-        """Wait until all ranks have exited, and signal those that do not reach the agreed step in time."""
+        """Wait until this worker's ranks have exited; signal those that do not reach their last step in time.
+
+        `pids` maps each rank to its process ID. Normally each rank signals itself, after the step on which
+        all workers have agreed to stop through `agreement`.
+        """
         number = agreement.signal or self._stop_signal
         agreement.signal = number
         deadline = time.monotonic() + self._step_seconds
@@ -179,7 +203,12 @@ class Agent(LocalElasticAgent):
             )
 
     def _signal(self, rank: int, pid: int, number: signal.Signals, request: int) -> bool:
-        """Signal a rank, but not the processes of its loaders. Returns False if it already has its signal."""
+        """Send a rank the signal `number`; return False if it has exited or was already signalled.
+
+        Normally only the rank's own process gets it, and not its data loaders. The whole process group gets
+        it if the rank has answered the stop request numbered `request` by saying that it does not train,
+        because the training may then be in a child process.
+        """
         if _exit_code_of(pid) is not None or not self._files.stop.claim_signal(rank):
             return False
         proposal = self._files.stop.proposal(rank, request)
@@ -190,9 +219,10 @@ class Agent(LocalElasticAgent):
         return True
 
     def _report(self, pids: dict[int, int], codes: dict[int, int | None]) -> int:
-        """Write the first failure as the termination message, and return the worker's exit code.
+        """Write the ranks' first failure as the pod's termination message; return the worker's exit code.
 
-        After a stop, `codes` are the exit codes at its beginning.
+        `codes` has each rank's exit code, or None if it was still running. If the ranks were told to stop,
+        `codes` is from the moment before the stop began.
         """
         failures = self._failures(codes)
         if self._stop_time is not None:
@@ -218,7 +248,11 @@ class Agent(LocalElasticAgent):
         return [failure for failure in failures if failure]
 
     def _report_stop(self, codes: Mapping[int, int | None]) -> None:
-        """Say why the worker has stopped, and whether its script failed instead of saving."""
+        """After a requested stop, write the termination message, if there is anything to report.
+
+        It says if the worker only stopped because others did, and if its script failed instead of saving.
+        `codes` maps each rank to its exit code.
+        """
         lines = [] if self._was_told_to_stop else [STOPPED_WITH_OTHERS]
         failures = [
             failure
@@ -236,7 +270,10 @@ class Agent(LocalElasticAgent):
 
 
 def _exit_code_of(pid: int) -> int | None:
-    """Return a child's exit code as `subprocess` does, but leave it to torch to reap the child."""
+    """Return a child's exit code as `subprocess` does, or None while it runs, without reaping it.
+
+    torch must reap the child itself.
+    """
     status = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     if status is None:
         return None
@@ -244,7 +281,7 @@ def _exit_code_of(pid: int) -> int | None:
 
 
 def _end_blocked_ranks(pids: list[int]) -> None:
-    """Stop the ranks that have outlived a failure. torch would delay the restart by 30 s for them."""
+    """Terminate the ranks that still run after another has failed. torch would wait 30 s for them."""
     deadline = time.monotonic() + BLOCKED_GRACE_SECONDS
     for pid in pids:
         if _exit_code_of(pid) is None:
@@ -257,9 +294,10 @@ def _end_blocked_ranks(pids: list[int]) -> None:
 
 @contextmanager
 def _killed_afterwards(groups: Iterable[int], directory: Path) -> Iterator[None]:
-    """Kill these process groups at the end. If this process is killed, also remove its `directory`.
+    """Kill the ranks' process groups after the block, or as soon as this process is killed.
 
-    torch gives each process a session of its own, which the local backend's SIGKILL does not reach.
+    In the second case, its temporary `directory` is removed too. torch gives each rank a session of its own,
+    which the SIGKILL from `backupsync run` does not reach.
     """
     command = [sys.executable, "-I", "-S", leftovers.__file__, str(directory), *map(str, groups)]
     killer = subprocess.Popen(  # noqa: S603
@@ -272,7 +310,7 @@ def _killed_afterwards(groups: Iterable[int], directory: Path) -> Iterator[None]
 
 
 def _silence_torch_elastic() -> None:
-    """Its log would repeat our reports, and warn that it runs in a thread."""
+    """Turn off torch's elastic log, which would repeat our reports and warn that it runs in a thread."""
     for name in list(logging.root.manager.loggerDict):
         if name.startswith("torch.distributed.elastic"):
             logging.getLogger(name).disabled = True

@@ -29,13 +29,19 @@ from backupsync_worker.runtime.stacks import Frame
 _SIGNAL: Final = getattr(signal, "SIGRTMAX", 0) - 2
 _DUMP_SECONDS: Final = 0.3
 _TOUCH_SECONDS: Final = 1.0
-"""How often a rank touches a file, to show that its threads get the GIL."""
+"""How often a rank's background thread touches a marker file, which shows the torchrun agent that no native
+call is holding the GIL."""
 _BLOCKED_SECONDS: Final = 3 * _TOUCH_SECONDS
-"""Python code hands over the GIL within milliseconds, so none has run if the file is this old."""
+"""A rank counts as blocked in native code if its background thread has not touched its marker file for this
+long. Python code hands over the GIL within milliseconds, so none has run in that time."""
 
 
 def worker_credentials(launch: WorkerLaunch, spec: JobSpec, proof: type[RankProof]) -> Credentials:
-    """Return the credentials of a worker's agent or supervisor, which name the worker's first rank."""
+    """Return the credentials with which a DDP worker's torchrun agent or supervisor joins the aggregator.
+
+    `proof` is the type of the authentication message, which tells the two apart. Neither process is a rank
+    itself, so they identify themselves by the worker's first rank.
+    """
     rank = launch.rank * spec.worker.process_count
     wire = spec.aggregation.wire
     return Credentials(launch.endpoint, launch.uid, launch.key(), rank, launch.attempt, wire, proof)
@@ -43,7 +49,10 @@ def worker_credentials(launch: WorkerLaunch, spec: JobSpec, proof: type[RankProo
 
 @contextmanager
 def agent_connected(launch: WorkerLaunch, spec: JobSpec, directory: Path) -> Iterator[None]:
-    """Send heartbeats during the block."""
+    """Connect a worker's torchrun agent to the aggregator during the block.
+
+    It sends heartbeats, and on request the stack of a rank that is blocked.
+    """
     connection = Connection()
     connection.heartbeat = Heartbeat
     connection.read_stack = partial(_read_stack, directory)
@@ -56,7 +65,10 @@ def agent_connected(launch: WorkerLaunch, spec: JobSpec, directory: Path) -> Ite
 
 
 def offer_stack(directory: Path, rank: int) -> None:
-    """Call in a rank. The signal goes to a thread of its own, so it interrupts none of the script's calls."""
+    """Let the torchrun agent read this rank's stack with a signal, even while the rank holds the GIL.
+
+    Call it in the rank. The signal goes to a thread of its own, so it interrupts none of the script's calls.
+    """
     if sys.platform == "linux" and signal.getsignal(_SIGNAL) == signal.SIG_DFL:
         marker = directory / f"running-{rank}"
         marker.touch()

@@ -38,7 +38,10 @@ _log = logging.getLogger(__name__)
 
 
 def main(launch: WorkerLaunch) -> int:
-    """Run the worker's processes and return its exit code, which is never the script's own."""
+    """Run a DDP worker, which starts the script's ranks, and return the worker's exit code.
+
+    That is one of BackupSync's own codes, or 128 plus a signal's number, and never the script's own.
+    """
     with saved_output(launch) as output:
         code = _run_worker(launch, output)
     if code == 128 + signal.SIGKILL:  # as an exit code it would mean out of memory, which the backend decides
@@ -67,7 +70,7 @@ def _run_worker(launch: WorkerLaunch, output: SavedOutput) -> int:
 
 
 def _run_attempt(spec: JobSpec, launch: WorkerLaunch, files: RankFiles) -> int:
-    """Run the ranks of one attempt, and return the exit code with which it ends."""
+    """Start this worker's ranks once, wait until they have ended, and return the worker's exit code."""
     if problem := _gpu_problem(spec, launch):
         return _fail(Exit.NO_GPU, problem)
     files.launch.write_bytes(msgspec.json.encode(launch))
@@ -83,7 +86,10 @@ def _gpu_problem(spec: JobSpec, launch: WorkerLaunch) -> str:
 
 
 def _gpu_problem_in_child(spec: JobSpec, launch: WorkerLaunch) -> str:
-    """Check without initializing CUDA in this process, whose later forks could then not use it."""
+    """Return an error message if torch cannot use the worker's GPUs, and else "".
+
+    The check runs in a child process. If this process initialized CUDA, its later forks could not use it.
+    """
     if not launch.gpus:
         return ""
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("fork")) as pool:
@@ -105,16 +111,22 @@ def _missing_program(program: ProgramSpec, directory: Path) -> str:
 
 
 def threads_for(spec: JobSpec, cpus: int, environment: Mapping[str, str], standalone: bool = False) -> str:
-    """Return OMP_NUM_THREADS. As under torchrun, a node's only process gets its CPUs, and others get one."""
+    """Return the value of OMP_NUM_THREADS for the worker's ranks.
+
+    `training.threads` comes first, and then the value in `environment`. By default, as under torchrun, the
+    only rank of a node gets all its `cpus`, and several ranks get one thread each. With `standalone`, all
+    workers share one node, so the ranks of all of them count.
+    """
     on_node = spec.worker.process_count * (spec.aggregation.total if standalone else 1)
     default = cpus if on_node == 1 else 1
     return str(spec.training.threads or environment.get("OMP_NUM_THREADS") or default)
 
 
 def _run_agent(agent: Agent, launch: WorkerLaunch, *, interrupts: bool) -> int:
-    """Run the agent in a thread, where it handles no signals: it would give a script only 30 s to save.
+    """Run torchrun's elastic agent until the ranks have ended, and return the worker's exit code.
 
-    With `interrupts`, Ctrl-C reaches the script as SIGINT.
+    The agent runs in a thread so that it installs no signal handlers, which would give a script only 30 s to
+    save. With `interrupts`, Ctrl-C reaches the script as SIGINT.
     """
     done: Future[object] = Future()
 
@@ -137,7 +149,10 @@ def _run_agent(agent: Agent, launch: WorkerLaunch, *, interrupts: bool) -> int:
 
 
 def _wait_for_worker_zero(rank: int, host: str, port: int) -> None:
-    """Wait until its name resolves and it listens. torch would retry ever more slowly, and log each try."""
+    """Wait until worker 0's host name resolves and, in the other workers, until its store listens.
+
+    torch would retry ever more slowly, and log each try.
+    """
     logged_at = time.monotonic()
     while True:
         try:

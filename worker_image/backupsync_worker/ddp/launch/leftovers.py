@@ -17,14 +17,15 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 CLEAN_UP_SECONDS: Final = 5.0
-"""The time for that. torch's manager begins only two seconds after its last client has gone."""
+"""How long Python's resource tracker and torch's shared memory manager get to remove the dead ranks' shared
+memory, before they are killed too. torch's manager begins only two seconds after its last client has gone."""
 _POLL_SECONDS: Final = 0.02
 _CLEANERS: Final = (b"resource_tracker", b"torch_shm_manager")
-"""Parts of their command lines."""
+"""Parts of the command lines of the processes that remove the ranks' shared memory."""
 
 
 class Process(NamedTuple):
-    """A process that has not exited."""
+    """The ids of a running process on this machine, of its parent and of its process group."""
 
     pid: int
     parent: int
@@ -61,7 +62,10 @@ def _cleans_up(process: Process) -> bool:
 
 
 def _kill_groups_at_end_of_input(directory: str, groups: Collection[int]) -> None:
-    """If the input ends without a line, the agent was killed, and cannot remove its directory."""
+    """Kill the ranks' process groups once stdin, a pipe from the torchrun agent, ends or has a line.
+
+    If it ends without a line, the agent was killed, so its temporary `directory` is removed too.
+    """
     if not sys.stdin.readline():
         shutil.rmtree(directory, ignore_errors=True)
     kill_processes(lambda process: process.group in groups)

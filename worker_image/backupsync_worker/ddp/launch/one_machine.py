@@ -26,14 +26,17 @@ _NO_SUCH_GPU: Final = re.compile(
 
 
 def present_one_node() -> None:
-    """Set the variables in which `torchrun --standalone` differs from several nodes."""
+    """Set LOCAL_RANK and the related variables as if all ranks ran under one `torchrun --standalone`."""
     rank = os.environ["RANK"]
     world = os.environ["WORLD_SIZE"]
     os.environ.update(LOCAL_RANK=rank, LOCAL_WORLD_SIZE=world, GROUP_RANK="0", GROUP_WORLD_SIZE="1")
 
 
 def watch_claimed_ranks(launch: WorkerLaunch, warn: Callable[[Remark], None]) -> None:
-    """Warn if the script gives the process group, or a sampler for all ranks, its local rank as the rank."""
+    """Patch torch to call `warn` if the script passes its LOCAL_RANK where its global rank is needed.
+
+    This covers `init_process_group`, and a `DistributedSampler` whose `num_replicas` is the world size.
+    """
     names = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
     rank, local_rank, world, local_world = (int(os.environ[name]) for name in names)
     if rank == local_rank:
@@ -72,7 +75,10 @@ def watch_claimed_ranks(launch: WorkerLaunch, warn: Callable[[Remark], None]) ->
 
 
 def explain_missing_gpu(error: BaseException, launch: WorkerLaunch, world: int) -> None:
-    """If the script failed because it chose a GPU that it cannot see, add the remedy to its error."""
+    """If `error` says that the script chose a GPU that it cannot see, add a note on how to fix that.
+
+    The advice depends on the worker's launch configuration, and on the job's world size, `world`.
+    """
     if isinstance(error, SystemExit):  # Hydra and click catch the actual error
         error = error.__context__ or error
     if not _NO_SUCH_GPU.search(str(error)):

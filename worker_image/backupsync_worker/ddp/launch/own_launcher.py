@@ -38,16 +38,19 @@ if TYPE_CHECKING:
 
 _BROADCAST_BYTES: Final = 512
 _ADDRESS_SECONDS: Final = 15.0
-"""How long a rank waits in its first iteration for an aggregator that only observes. It then trains on, and
-connects when it can."""
+"""How long a rank waits in its first iteration for rank 0 to start the monitoring-only aggregator. It then
+trains on, and connects when it can."""
 _SEARCH_SECONDS: Final = 0.1
-"""How often a rank asks torch's store for that aggregator's address."""
+"""How often a rank asks torch's store for the address of the aggregator that only observes."""
 _LATE_SEARCH_SECONDS: Final = 10.0
-"""The same after `_ADDRESS_SECONDS`, since all ranks may go on asking for as long as the job runs."""
+"""How often a rank asks torch's store for the aggregator's address once its initial wait is over. This is
+rare, since all ranks may go on asking for as long as the job runs."""
 _STANDSTILL_SECONDS: Final = 10.0
-"""Without progress for this long before the first iteration, rank 0 starts such an aggregator."""
+"""If the ranks make no progress for this long before their first iteration, rank 0 starts a monitoring-only
+aggregator, so that the hang can be reported."""
 _MARKER: Final = "BACKUPSYNC_DDP_MARKER"
-"""Names a file that child processes create, to tell their parent that they have used DDP mode."""
+"""The environment variable with the path of a file that child processes create, to tell their parent that
+they have used DDP mode."""
 
 
 class Options(NamedTuple):
@@ -61,7 +64,11 @@ class Options(NamedTuple):
 
 
 def enable(options: Options) -> None:
-    """See `backupsync.ddp.enable`."""
+    """Turn on DDP mode in this process, as the implementation of `backupsync.ddp.enable`.
+
+    If it is already on, the options are ignored, unless the rank only monitors because of
+    `BACKUPSYNC_OBSERVE`.
+    """
     if isinstance(Rank.current, _OwnRank) and Rank.current.is_passive:
         _validate(options)
         Rank.current.activate(options)
@@ -80,7 +87,11 @@ def enable(options: Options) -> None:
 
 
 def observe(torch_version: str) -> str:
-    """Make this process a passive rank, unless it is no rank or has DDP mode. Returns any obstacle."""
+    """Turn on monitoring in this process, without skipping backward passes, as `BACKUPSYNC_OBSERVE` asks.
+
+    It does nothing if no launcher such as torchrun has given the process a rank, or if DDP mode is already
+    on. Return a message if the version of torch prevents monitoring, and else "".
+    """
     if Rank.current is not None or launcher_rank() is None:
         return ""
     if untested := untested_torch_warning(torch_version):  # its hooks might raise in the script
@@ -119,7 +130,11 @@ def _validate(options: Options) -> None:
 
 
 def _processes_per_worker(world: int, options: Options) -> int:
-    """Raises BackupSyncError if the options do not fit the world size."""
+    """Return how many ranks form one worker, given the world size.
+
+    Raises BackupSyncError if that number does not divide `world`, or if there are not more workers than
+    backup workers. The latter is allowed with a single rank, and if torchrun may have restarted with fewer.
+    """
     backups = options.backup_workers
     default = _default_processes_per_worker(world, backups)
     processes = options.processes_per_worker or default
@@ -135,7 +150,11 @@ def _processes_per_worker(world: int, options: Options) -> int:
 
 
 def _default_processes_per_worker(world: int, backups: int) -> int:
-    """Return the ranks of a node if there are several nodes with equally many, and otherwise 1."""
+    """Return how many of the `world` ranks form one worker by default: those of one node, or else 1.
+
+    A node is a worker if there are several with equally many ranks. Outside torchrun, there must also be more
+    nodes than backup workers (`backups`).
+    """
     local_world = int(os.environ.get("LOCAL_WORLD_SIZE") or _ranks_per_slurm_node(world))
     nodes = int(os.environ.get("GROUP_WORLD_SIZE") or world // local_world)
     if nodes <= 1 or local_world * nodes != world:
@@ -145,7 +164,10 @@ def _default_processes_per_worker(world: int, backups: int) -> int:
 
 
 def _ranks_per_slurm_node(world: int) -> int:
-    """Return the world size if Slurm did not start the ranks, or its nodes have different numbers of them."""
+    """Return the number of ranks on each Slurm node.
+
+    Return the world size if Slurm did not start the ranks, or its nodes have different numbers of them.
+    """
     if "," in os.environ.get("SLURM_TASKS_PER_NODE", ""):  # as in "4(x2),3"
         return world
     nodes = int(os.environ.get("SLURM_NNODES", "1"))
@@ -160,7 +182,7 @@ def _is_first_on_one_of_several_nodes() -> bool:
 
 
 def _credentials(address: str, rank: int) -> Credentials | None:
-    """Parse the result of `_start_aggregator`."""
+    """Parse the aggregator's address, "port key [host]", into a rank's credentials; None if it is empty."""
     words = address.split()
     if not words:
         return None
@@ -172,27 +194,38 @@ def _credentials(address: str, rank: int) -> Credentials | None:
 
 
 class _OwnRank(Rank):
+    """A rank under the user's own launcher, which must start or find an aggregator by itself.
+
+    This module creates one per process, and registers its `exit` with `atexit`. The hooks call it on the
+    training thread, while a thread of its own may search for the aggregator. A rank that only monitors
+    (`is_passive`) must add no collective, because the other ranks may not have BackupSync's hooks.
+    """
+
     def __init__(self, options: Options, *, is_passive: bool = False) -> None:
         self.options = options
         self.is_passive = is_passive
         self._aggregator: subprocess.Popen[bytes] | None = None
         self._has_ddp_aggregator = False
-        """Whether the ranks have begun to start the aggregator that permits skips."""
+        """Whether the ranks have begun to start the full aggregator, which lets slow ranks skip backward
+        passes and replaces any monitoring-only one."""
         self._was_used = False
         self._pid: int | None = os.getpid()
-        """The process that must call `exit`, which may be a forked child; None once it has."""
+        """The ID of the process that must run this object's `exit` method: the one that created it, or a
+        forked child that trains. None once `exit` has run."""
         self._parent_pid = None if _MARKER in os.environ else self._pid
-        """The process that warns if neither it nor a child has used DDP mode; None if that is another."""
+        """The ID of this process if it was the first to turn on DDP mode, and so must warn at exit if neither
+        it nor a child has trained a DDP model. None if an ancestor does that."""
         marker = Path(os.environ.get("TMPDIR", "/tmp"), f"backupsync-{secrets.token_hex(16)}")  # noqa: S108
         self._marker = Path(os.environ.setdefault(_MARKER, str(marker)))
         self._lock = threading.Lock()
         self._has_iterated = False
         self._search: threading.Thread | None = None
-        """Looks for an aggregator that only observes."""
+        """The thread that starts or finds the monitoring-only aggregator; None until one is needed."""
         self._search_lock = threading.Lock()
         self._search_over = threading.Event()
         self._is_announced = False
-        """Whether rank 0 has said that it starts such an aggregator."""
+        """Whether rank 0 has told the other ranks, through torch's store, that it is starting a
+        monitoring-only aggregator."""
         self._was_observed = False
         node = os.environ.get(NODE_VARIABLE) or socket.gethostname()
         super().__init__(backups=options.backup_workers, node=node)
@@ -201,7 +234,7 @@ class _OwnRank(Rank):
             self.check_rdma(f"node {node}")
 
     def activate(self, options: Options) -> None:
-        """Give a passive rank the options of `enable`."""
+        """Let a rank that was only monitored skip backward passes, as `backupsync.ddp.enable` asks."""
         self.options = options
         self.backups = options.backup_workers
         self.connection.has_backups = options.backup_workers > 0
@@ -240,7 +273,10 @@ class _OwnRank(Rank):
         return beat
 
     def _start_search(self) -> threading.Thread:
-        """The search has a thread of its own, because torch's store can block for a long time."""
+        """Return the thread that starts or finds the monitoring-only aggregator, starting it on first use.
+
+        This needs its own thread, because torch's store can block for a long time.
+        """
         with self._search_lock:
             if self._search is None:
                 self._search = threading.Thread(target=self._find_observer, name="backupsync", daemon=True)
@@ -248,7 +284,10 @@ class _OwnRank(Rank):
             return self._search
 
     def _find_observer(self) -> None:
-        """Start or find an aggregator that only observes, however long it takes, unless DDP mode has one."""
+        """Connect to the monitoring-only aggregator, however long that takes; rank 0 first starts it.
+
+        It gives up once the ranks start the full aggregator, which lets slow ranks skip backward passes.
+        """
         import torch.distributed as dist  # noqa: PLC0415 -- the script has imported it
 
         from backupsync_worker.ddp.agreement import SharedAddress  # noqa: PLC0415
@@ -308,14 +347,20 @@ class _OwnRank(Rank):
                     self._marker.touch()
 
     def _claim_warnings(self) -> None:
-        """Rank 0 may not have DDP mode, so any rank can be the one that prints."""
+        """Find out through torch's store whether this is the one rank that prints BackupSync's warnings.
+
+        It can be any rank, since the script may not have enabled BackupSync in rank 0.
+        """
         if self._pid is not None:  # at exit, the rank that hosts torch's store may be gone
             from backupsync_worker.ddp.agreement import claim_warnings  # noqa: PLC0415 -- it imports torch
 
             self._prints = claim_warnings()
 
     def _warn_unused(self, fact: str, remedy: str) -> None:
-        """Print the warning, because there may be no aggregator."""
+        """Warn that DDP mode has had no effect.
+
+        The warning is printed, because there may be no aggregator.
+        """
         self._claim_warnings()
         if self._prints:
             say(f"warning: {fact}; {remedy}")
@@ -339,7 +384,11 @@ class _OwnRank(Rank):
             )
 
     def _connect(self, ddp: Any) -> None:
-        """Send the port and a new key through the process group, as anybody can read torch's store."""
+        """Start the aggregator in rank 0 and connect to it, once. All ranks must call this together.
+
+        Its port and a new secret key are broadcast through the process group of the DDP model `ddp`, and not
+        through torch's store, which anybody can read.
+        """
         if self._has_ddp_aggregator:
             return
         import torch  # noqa: PLC0415 -- the script imports it first
@@ -365,9 +414,10 @@ class _OwnRank(Rank):
             self.connection.open(credentials)
 
     def _start_aggregator(self, world: int, options: Options, *, local: bool) -> str:
-        """Start it as a process, as a thread would compete for the GIL. Returns its address, or "".
+        """Start the aggregator, and return its address, or "" if it has failed to start.
 
-        The address has its port, its key and, unless all ranks are `local`, its host.
+        The address has its port, its key and, unless all ranks are `local`, its host. The aggregator runs as
+        a process, since a thread would compete for the GIL.
         """
         local |= os.environ.get("LOCAL_WORLD_SIZE") == str(world)
         processes = _processes_per_worker(world, options)
@@ -401,7 +451,10 @@ class _OwnRank(Rank):
         return f"{port} {key.hex()} {host}"
 
     def exit(self) -> None:
-        """Disconnect, and let the aggregator print its summary."""
+        """At the process's exit, disconnect from the aggregator.
+
+        The rank that has started the aggregator also stops it, and waits briefly while it prints its summary.
+        """
         if self._pid != os.getpid():
             return
         self._pid = None

@@ -15,14 +15,20 @@ _EDITED: Final = Remark(
 
 
 class ProgramEdits:
-    """Follows the link that the kubelet points at each new version of a ConfigMap."""
+    """Detects that the mounted ConfigMap with the job's script was edited.
+
+    It reads the `..data` link, which the kubelet points at each new version.
+    """
 
     def __init__(self, directory: str) -> None:
         self._link = Path(directory, "..data").absolute()
         self._version = self._read_version()
 
     def find(self) -> Remark | None:
-        """Return a warning if the directory is a ConfigMap that has changed since the last call."""
+        """Return a warning if the script's ConfigMap has changed since the last check, and else None.
+
+        The constructor makes the first check. For a directory that is not a ConfigMap, it is always None.
+        """
         if self._version is None or (version := self._read_version()) == self._version:
             return None
         self._version = version

@@ -25,11 +25,15 @@ _MARKERS: Final = re.compile(r"^ +[~^]+\n", re.MULTILINE)
 _OTHER_PACKAGE: Final = re.compile(r"-packages/(?!torch/|backupsync)")
 _SUMMARY_LENGTH: Final = 200
 _SHORT_TRACEBACK: Final = 600
-"""A traceback of this length fits into an event with all its frames."""
+"""A traceback of up to this many characters fits into a Kubernetes event with all its frames. A longer one
+loses its library frames."""
 
 
 class RankFiles:
-    """A temporary directory of one worker, for one attempt."""
+    """The temporary directory that a worker's torchrun agent shares with its ranks for one run.
+
+    It holds their launch configuration, their failures, and the files with which they agree on a stop.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -37,18 +41,21 @@ class RankFiles:
         self.stop = StopFiles(directory)
 
     def crash_output(self, rank: int) -> Path:
-        """Return the file for `faulthandler`."""
+        """Return the file to which `faulthandler` writes a rank's stack if the rank crashes."""
         return self.directory / f"crash-{rank}"
 
     def record(self, rank: int, error: BaseException) -> RankFailure:
-        """Record the exception that ends a process."""
+        """Write the exception that ends a rank to a file for the torchrun agent, and return the failure."""
         failure = RankFailure(rank, time.time(), *_describe(error))
         with suppress(OSError):  # the exit code still tells of the failure
             (self.directory / f"failure-{rank}").write_text(format_rank_failure(failure), encoding="utf-8")
         return failure
 
     def failure(self, rank: int, code: int | None) -> RankFailure | None:
-        """Return the failure of a process, if any. Its exit `code` is None while it runs or shuts down."""
+        """Return why a rank has failed, or None if it has not, as far as is known.
+
+        `code` is its exit code, or None while it runs or shuts down.
+        """
         if code == 0:
             return None
         recorded = parse_rank_failure(_read(self.directory / f"failure-{rank}"))
@@ -66,7 +73,7 @@ class RankFiles:
 
 @contextmanager
 def temporary_rank_files() -> Iterator[RankFiles]:
-    """Create the directory, and remove it afterwards."""
+    """Create the temporary directory that a worker shares with its ranks, and remove it after the block."""
     with tempfile.TemporaryDirectory(prefix="backupsync-", ignore_cleanup_errors=True) as directory:
         yield RankFiles(Path(directory))
 
@@ -80,7 +87,7 @@ def _exited(code: object) -> str:
 
 
 def _describe(error: BaseException) -> tuple[str, str]:
-    """Return the cause and the traceback of a failure."""
+    """Return a one-line cause, such as "raised ValueError at ...", and the traceback of a rank's error."""
     if not isinstance(error, SystemExit):
         if "Duplicate GPU detected" in str(error):
             error.add_note(_SHARED_GPU)
@@ -95,7 +102,11 @@ def _describe(error: BaseException) -> tuple[str, str]:
 
 
 def _with_traceback(cause: str, error: BaseException) -> tuple[str, str]:
-    """Add the script's line and the error's text to `cause`. A long traceback loses its library frames."""
+    """Return a one-line description of a rank's `error`, and its traceback.
+
+    The description starts with `cause`, such as "raised ValueError", followed by the script's line and the
+    error's text. A long traceback loses its library frames.
+    """
     report = traceback.TracebackException.from_exception(error)
     text = _MARKERS.sub("", "".join(report.format()))
     frames = [(file, int(line)) for file, line in _FRAME.findall(text)]
@@ -108,7 +119,11 @@ def _with_traceback(cause: str, error: BaseException) -> tuple[str, str]:
 
 
 def _script_files(frames: list[tuple[str, int]]) -> set[str]:
-    """Return the user's files. Installed packages count only if the program itself is installed."""
+    """Return the files of a traceback's frames that belong to the user's own code.
+
+    If there are none, the program is taken to be an installed package, and the files of all packages but
+    torch and BackupSync are returned.
+    """
     files = {file for file, _ in frames if not file.startswith("<")}
     user_files = {file for file in files if is_user_file(Path(file))}
     return user_files or set(filter(_OTHER_PACKAGE.search, files))
@@ -123,7 +138,10 @@ def _script_line(frames: list[tuple[str, int]]) -> str:
 
 
 def _summary(message: str) -> str:
-    """Return one line of an error's text. A DataLoader puts the error of its process last."""
+    """Return ": " and one shortened line of an error's text, or "" if the text is empty.
+
+    That is the first line, or the last one if a DataLoader has re-raised the error of its worker process.
+    """
     lines = message.strip().splitlines()
     if not lines:
         return ""

@@ -20,12 +20,14 @@ from backupsync_worker.runtime.device_access import DeviceProblem, find_access_p
 _DEVICE_DIRECTORY: Final = Path("/dev/infiniband")
 _LIBRARY: Final = "libibverbs.so.1"
 _NEEDED_LOCKED_BYTES: Final = 2**30
-"""NCCL locks several MiB for each channel and peer, and its manual asks for no limit at all. This is well
-above the usual defaults, from 64 KiB to 64 MiB, and below a limit that was raised for RDMA."""
+"""The limit on locked memory that counts as enough. NCCL locks several MiB for each channel and peer, and its
+manual asks for no limit at all. This is well above the usual defaults, from 64 KiB to 64 MiB, and below a
+limit that was raised for RDMA."""
 _TOO_FEW_LOCKED_BYTES: Final = 16 * 2**20
-"""Below this, as with systemd's default of 8 MiB, NCCL fails when it registers its first buffers."""
+"""The limit on locked memory that is certainly too low. Below it, as with systemd's default of 8 MiB, NCCL
+fails when it registers its first buffers."""
 _MAP_LOCKED: Final = 0x2000
-"""Linux's flag on amd64 and arm64, which Python's mmap module lacks."""
+"""The value of Linux's `mmap` flag MAP_LOCKED on amd64 and arm64, which Python's mmap module lacks."""
 _NO_LIBRARY: Final = "no library"
 _COUNT_DEVICES: Final = f"""
 import ctypes
@@ -38,13 +40,18 @@ else:
     library.ibv_get_device_list(ctypes.byref(count))
     print(count.value)
 """
-"""It runs in another process, as the library reads its variables only once, and a script may set some."""
+"""The Python program that counts the RDMA devices with libibverbs. It runs in another process, as that
+library reads its environment variables only once, and the user's script may still set some."""
 _COUNT_SECONDS: Final = 10.0
-"""A driver that does not answer must not keep the script from starting."""
+"""The timeout for counting the RDMA devices. A driver that does not answer must not keep the script from
+starting."""
 
 
 def rdma_warning(where: str) -> Remark | None:
-    """Return a warning with all that keeps NCCL from using the RDMA devices of `where`, if it has any."""
+    """Return a warning that lists what keeps NCCL from using this machine's RDMA devices, or None.
+
+    `where` names the worker or the node in the message.
+    """
     devices = _devices()
     if not devices or _is_turned_off():
         return None
@@ -63,7 +70,10 @@ def rdma_warning(where: str) -> Remark | None:
 
 
 def use_tcp_if_rdma_must_fail() -> None:
-    """Keep the job training where NCCL would choose RDMA and then fail, unless the user has made a choice."""
+    """Set NCCL_IB_DISABLE=1 if too little memory can be locked for RDMA, unless the user has set it.
+
+    NCCL would otherwise choose RDMA, and then fail.
+    """
     if _devices() and not _can_lock(_TOO_FEW_LOCKED_BYTES):
         os.environ.setdefault("NCCL_IB_DISABLE", "1")
 
@@ -106,7 +116,11 @@ def _locking_problem() -> DeviceProblem | None:
 
 
 def _can_lock(size_bytes: int) -> bool:
-    """Ask the kernel, which knows whether IPC_LOCK is in effect. A mapping without access takes no memory."""
+    """Whether this process may lock `size_bytes` of memory.
+
+    It tries a locked mapping, since only the kernel knows whether IPC_LOCK is in effect. A mapping without
+    access takes no memory.
+    """
     try:
         mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | _MAP_LOCKED, prot=0).close()
     except OSError as error:

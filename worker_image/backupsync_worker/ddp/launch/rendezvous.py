@@ -8,17 +8,21 @@ from torch.distributed.elastic.rendezvous.static_tcp_rendezvous import StaticTCP
 
 
 class Rendezvous(StaticTCPRendezvous):
-    """Without libuv, rank 0 hosts the script's store, because clients of the agent's ignore USE_LIBUV."""
+    """torchrun's static rendezvous, with a fallback for a torch that was built without libuv.
+
+    Without libuv, rank 0 hosts a TCPStore for the script instead of sharing the torchrun agent's, because
+    clients of the agent's store ignore USE_LIBUV.
+    """
 
     _has_libuv = True
 
     @property
     def use_agent_store(self) -> bool:
-        """Whether the script's processes connect to the agent's store."""
+        """Whether the ranks share the torchrun agent's TCPStore, which they do unless torch lacks libuv."""
         return self._has_libuv
 
     def next_rendezvous(self) -> RendezvousInfo:
-        """Wait for all workers."""
+        """Wait until all workers have joined the rendezvous, and retry without libuv if torch lacks it."""
         try:
             return super().next_rendezvous()
         except RuntimeError as error:

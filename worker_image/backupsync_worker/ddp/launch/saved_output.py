@@ -16,21 +16,27 @@ _FIRST_WORKER_BYTES: Final = 8 << 20
 _OTHER_WORKER_BYTES: Final = 256 << 10
 _READ_BYTES: Final = 64 << 10
 _DRAIN_SECONDS: Final = 2.0
-"""A process that the script has left behind may keep a pipe open."""
+"""How long an exiting worker waits for its remaining output to be copied. There is a limit because a process
+that the script has left behind may keep a pipe open."""
 
 
 class SavedOutput:
-    """A file for each attempt. It keeps the end of the output: at least the limit, and at most twice that."""
+    """Saves the end of a worker's stdout and stderr, in separate files for each restart of its ranks.
+
+    It rotates between two files, so it keeps between one and two times the size limit of a file. That limit
+    is 8 MiB for worker 0, and 256 KiB for the others.
+    """
 
     def __init__(self, launch: WorkerLaunch) -> None:
         self.attempt = launch.attempt
-        """The attempt to which the output from now on belongs."""
+        """The number of the current start of the worker's ranks, which selects the file that output is
+        written to."""
         self._launch = launch
         self._limit = _OTHER_WORKER_BYTES if launch.rank else _FIRST_WORKER_BYTES
         self._file: BinaryIO | None = None
 
     def write(self, data: bytes) -> None:
-        """Append to the file of the current attempt."""
+        """Append output to the current log file, and rotate that if it is full. Errors are ignored."""
         launch = self._launch
         older, newer = saved_output_paths(
             launch.working_directory or ".", launch.uid, launch.rank, self.attempt
@@ -55,7 +61,10 @@ class SavedOutput:
 
 @contextmanager
 def saved_output(launch: WorkerLaunch) -> Iterator[SavedOutput]:
-    """Also write the stdout and stderr of this process and its children to a file, except a terminal."""
+    """During the block, copy the stdout and stderr of this process and its children to a log file.
+
+    A stream that is a terminal is not copied, and nothing is if the job has no working directory.
+    """
     streams = [fd for fd in (1, 2) if launch.working_directory and not os.isatty(fd)]
     originals = {fd: os.dup(fd) for fd in streams}
     targets = {}

@@ -38,19 +38,24 @@ from backupsync_worker.ddp.launch.saved_output import SavedOutput
 from backupsync_worker.runtime.signals_and_restart import kill_children
 
 RENDEZVOUS_PORTS: Final = 100
-"""The attempts in one pod of worker 0 take turns on this many ports. A rank on a node that was cut off may
-still be running, and must not find the store of a later attempt."""
+"""The number of rendezvous ports through which worker 0's pod cycles, one for each restart of the ranks. A
+rank on a node that was cut off may still be running, and must not find the store of a later restart."""
 _POLL_SECONDS: Final = 0.05
 _REPORT_SECONDS: Final = 1.0
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 _FINAL_CODES: Final = (Exit.SUCCESS, Exit.NO_GPU)
-"""After these, another attempt in the same pod is of no use."""
+"""The exit codes of a worker after which its pod ends, because restarting the ranks in it would be of no
+use."""
 
 _log = logging.getLogger(__name__)
 
 
 def launch_of_attempt(launch: WorkerLaunch, start: wire.StartRanks) -> WorkerLaunch:
-    """Return the launch configuration for a later attempt in the pod that was created with `launch`."""
+    """Return the launch configuration for restarting the ranks in the pod that was created with `launch`.
+
+    It takes from `start` the attempt number, which each restart of the ranks raises. On a cluster, it also
+    has a new rendezvous address.
+    """
     launch = structs.replace(launch, attempt=start.attempt)
     if not launch.rendezvous_host:  # on one machine, no process of an earlier attempt can be left
         return launch
@@ -61,12 +66,13 @@ def launch_of_attempt(launch: WorkerLaunch, start: wire.StartRanks) -> WorkerLau
 
 
 class _Link:
-    """Reports the supervisor's state to the aggregator, and holds the latest command."""
+    """The connection of a pod's supervisor to the aggregator, which holds the latest command received."""
 
     def __init__(self, launch: WorkerLaunch, spec: JobSpec) -> None:
         self.command: wire.Command | None = None
         self.silence = SilenceTimer()
-        """The time since the latest command."""
+        """Measures the time since the aggregator's latest command, so that the pod can end if the aggregator
+        is gone."""
         self.connection = Connection()
         self.connection.on_command = self._take
         self.connection.start(worker_credentials(launch, spec, wire.SupervisorProof))
@@ -75,7 +81,7 @@ class _Link:
         self._reported_at = 0.0
 
     def report(self, state: wire.SupervisorState) -> None:
-        """Send the state if it has changed or is due again."""
+        """Send the supervisor's state to the aggregator, if it has changed or a periodic report is due."""
         now = time.monotonic()
         self.silence.advance(now, longest_gap=_REPORT_SECONDS)
         if self.connection.is_open and (state != self._reported or now >= self._reported_at + self._interval):
@@ -89,7 +95,11 @@ class _Link:
 
 
 class Supervisor:
-    """Runs one attempt after the other. `run_attempt` is called in the forked process."""
+    """Keeps a DDP worker's pod alive, and starts or stops its ranks whenever the aggregator says so.
+
+    For each start of the ranks, it forks a process that calls `run_attempt`, which runs them under a torchrun
+    agent and returns the exit code.
+    """
 
     def __init__(
         self,
@@ -108,7 +118,7 @@ class Supervisor:
         self._oom_kills = oom_kills()
 
     def run(self) -> int:
-        """Return the exit code of the last attempt, once the pod has to end."""
+        """Start and restart the ranks until the pod has to end; return the exit code of their last run."""
         adopt_orphans()
         for number in _STOP_SIGNALS:
             signal.signal(number, self._forward_signal)
@@ -136,7 +146,10 @@ class Supervisor:
 
     @contextmanager
     def _connected(self) -> Iterator[_Link]:
-        """Connect for the block. No fork may happen in it, as the connection's threads may hold locks."""
+        """Connect to the aggregator for the block.
+
+        Do not fork in it: the connection's threads may hold locks.
+        """
         link = _Link(self._launch, self._spec)
         try:
             yield link
@@ -144,7 +157,10 @@ class Supervisor:
             link.connection.close()
 
     def _supervise(self, launch: WorkerLaunch) -> WorkerLaunch | None:
-        """Run one attempt. Return the next one, or None if the pod has to end."""
+        """Run the ranks once, and then wait for the command to restart them.
+
+        Return the launch configuration for that restart, or None if the pod has to end.
+        """
         if launch is not self._launch:
             self._output.attempt = launch.attempt
             logs.configure(
@@ -198,7 +214,10 @@ class Supervisor:
             os._exit(code)
 
     def _await_agent(self, link: _Link, files: RankFiles) -> int:
-        """Carry out the aggregator's commands until the agent has exited, and return its exit code."""
+        """Carry out the aggregator's commands until the torchrun agent exits; return its exit code.
+
+        Requests to stop after a step are exchanged with the ranks through `files`.
+        """
         kill_at: float | None = None
         requested_stop: wire.StopAfterStep | None = None
         while (code := self._reap()) is None:
@@ -221,7 +240,7 @@ class Supervisor:
         return code
 
     def _reap(self) -> int | None:
-        """Reap all children that have exited, and return the agent's exit code if it is one of them."""
+        """Reap all exited children; return the torchrun agent's exit code if it is among them, else None."""
         while True:
             pid, status = os.waitpid(-1, os.WNOHANG)
             if not pid:
@@ -232,7 +251,10 @@ class Supervisor:
                 return 128 - code if code < 0 else code
 
     def _await_next_attempt(self, link: _Link) -> WorkerLaunch | None:
-        """Return the attempt that the aggregator starts; None if there will be none."""
+        """Wait for the aggregator's command to start the ranks, and return their launch configuration.
+
+        Return None if the pod has to end instead.
+        """
         link.silence.reset()
         while not (self._is_terminated or link.connection.is_incompatible):
             link.report(self._state)
@@ -250,7 +272,11 @@ class Supervisor:
         return None
 
     def _forget_failure(self) -> None:
-        """Exit like a pod without ranks, as the planner may already expect the result of the next attempt."""
+        """Discard the exit code and message of the ranks' last run, unless the script failed to save.
+
+        The pod then exits like one that ran no ranks. The operator may already expect the result of the next
+        restart, and would mistake the old failure for it.
+        """
         if termination_message.SAVE_FAILED not in self._state.message:
             self._state = structs.replace(self._state, exit_code=None, message="")
 
@@ -266,6 +292,6 @@ def _read_message(files: RankFiles) -> str:
 
 
 def _kill_leftover_processes() -> None:
-    """Kill and reap what the ranks have started, also in sessions of their own."""
+    """Kill and reap the processes that the DDP ranks have left behind, even those that called `setsid`."""
     kill_processes(lambda process: process.parent == os.getpid())
     kill_children()

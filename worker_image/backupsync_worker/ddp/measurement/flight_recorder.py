@@ -13,14 +13,14 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 _MAX_GROUPS: Final = 64
-"""As many process groups as a heartbeat can describe."""
+"""The most process groups whose counts of collectives a rank reports in a heartbeat to the aggregator."""
 _GLOO: Final = "gloo"
 _EQUAL_SIZES: Final = ("all_reduce", "broadcast")
 """The collectives in which all ranks must pass the same number of elements."""
 
 _REREAD_SECONDS: Final = 2.0
-"""How long an entry counts as unfinished without being read again. torch finishes it in another thread, a
-moment after it has updated the status that shows a change."""
+"""The flight recorder is read again after this long if it had unfinished collectives, even if its status is
+unchanged. torch marks an entry as finished in another thread, a moment after it has updated that status."""
 
 Entry = dict[str, Any]
 
@@ -31,21 +31,28 @@ class Collective(NamedTuple):
     name: str
     group: str
     number: int | None
-    """Its number in its process group; None for a send or a receive."""
+    """The collective's number in its process group; None for a send or a receive."""
 
 
 class Recording(NamedTuple):
-    """What the flight recorders say."""
+    """The unfinished collectives, sends and receives in torch's flight recorders."""
 
     entries: list[Entry]
-    """The unfinished operations, the oldest of each backend first."""
+    """The unfinished operations in torch's flight recorder, the oldest of each backend (such as NCCL)
+    first."""
     complete: bool = True
-    """False if a backend has started a collective that was not recorded."""
+    """Whether the flight recorder has entries for every backend that has started a collective. If not, an
+    unfinished collective may be missing."""
     disabled: bool = False
-    """Whether that is certain to stay so. NCCL records its first collective only once it has connected."""
+    """Whether torch's flight recorder is certainly off for a backend in use. One missing collective does not
+    prove that, as NCCL records its first only once it has connected."""
 
     def awaited(self, *, waits_in_call: bool) -> Collective | None:
-        """Return what the rank waits for. `waits_in_call` says that its stack ends in torch.distributed."""
+        """Return the unfinished collective, send or receive that the rank waits for, or None.
+
+        `waits_in_call` says that the rank's stack ends in torch.distributed. Only then does a Gloo send or
+        receive count, since a script may post one and work on.
+        """
         # On Gloo, a script may post a receive long before it needs the result, and work in the meantime.
         posted = [entry for entry in self.entries if _backend_of(entry) == _GLOO and entry.get("is_p2p")]
         awaited = [entry for entry in self.entries if entry not in posted]
@@ -55,7 +62,10 @@ class Recording(NamedTuple):
 
 
 class FlightRecorder:
-    """Reading the entries holds the GIL for tens of milliseconds, so it is repeated only if needed."""
+    """Reads the unfinished collectives from torch's flight recorders, and caches them.
+
+    Reading the entries holds the GIL for tens of milliseconds, so it is repeated only if needed.
+    """
 
     def __init__(self) -> None:
         self._state: object = None
@@ -63,7 +73,10 @@ class FlightRecorder:
         self._read_at = 0.0
 
     def read(self, progress: int) -> Recording:
-        """Return the current recording. `progress` changes whenever the rank starts an operation."""
+        """Return the rank's unfinished collectives, from the cache if nothing has changed.
+
+        `progress` is a counter that changes whenever the rank starts an operation.
+        """
         started = _started_by_backend()
         if not started:
             return Recording([])
@@ -78,7 +91,11 @@ class FlightRecorder:
 
 
 def interpret(entries: list[Entry], started: dict[str, int], *, records_gloo: bool) -> Recording:
-    """Find the unfinished entries. `started` has the number of collectives that each backend has started."""
+    """Find the unfinished entries of torch's flight recorder, and whether it has missed a backend.
+
+    `started` has the number of collectives that each backend has started. `records_gloo` says that this
+    version of torch has a flight recorder for Gloo.
+    """
     recorded = {_backend_of(entry) for entry in entries}
     if entries and records_gloo:  # before torch 2.16, Gloo counts sends and receives without recording them
         recorded.add(_GLOO)
@@ -88,7 +105,7 @@ def interpret(entries: list[Entry], started: dict[str, int], *, records_gloo: bo
 
 
 def started_collectives() -> dict[str, int]:
-    """Return how many collectives this rank has started in each of its first process groups."""
+    """Return how many collectives this rank has started in each process group, for up to 64 groups."""
     started = {}
     for group, name in _groups():
         with suppress(RuntimeError):  # not every backend numbers its collectives
@@ -123,9 +140,11 @@ def finished_on_gpus() -> list[object]:
 
 
 def _unfinished(entries: list[Entry]) -> list[Entry]:
-    """The old NCCL backend never finishes the parts of a coalesced operation, only a later entry for all.
+    """Return the flight recorder's entries whose operation is still pending, oldest first.
 
-    A GPU runs a group's operations in order, so those before a finished one are over. Gloo keeps no order.
+    The old NCCL backend never marks the parts of a coalesced operation as finished, only a later entry for
+    all of them. A GPU runs a group's operations in order, so those before a finished one count as over. Gloo
+    keeps no order.
     """
     unfinished = []
     overtaken: set[tuple[str, str]] = set()
@@ -164,7 +183,7 @@ def _groups() -> list[tuple[Any, str]]:
 
 
 def _started_by_backend() -> dict[str, int]:
-    """Return the most collectives that each backend, such as `gloo` or `nccl2`, has started in one group."""
+    """Return, for each backend such as `gloo`, how many collectives it has started in its busiest group."""
     started: dict[str, int] = {}
     for group, _ in _groups():
         for device in group._device_types:
@@ -176,7 +195,7 @@ def _started_by_backend() -> dict[str, int]:
 
 
 def _readers() -> dict[str, Callable[..., bytes]]:
-    """Return the function that dumps each backend's recorder."""
+    """Return torch's function that dumps the flight recorder of each backend, by the backend's name."""
     c10d = sys.modules["torch._C._distributed_c10d"]
     functions = {"nccl": "_dump_nccl_trace", _GLOO: "_dump_fr_trace"}
     readers = {backend: getattr(c10d, name) for backend, name in functions.items() if hasattr(c10d, name)}

@@ -27,7 +27,8 @@ from backupsync_worker.runtime.stacks import Frame, HandledException, Stack, pri
 
 _MAX_FRAMES: Final = 24
 _INNERMOST: Final = 12
-"""Of the frames outside these, a stack has only those of the user's own code."""
+"""How many innermost frames are always included in the stack that a hung rank reports. Of the outer frames,
+only those of the user's own code are."""
 _OURS: Final = (
     "/backupsync_worker/ddp/",
     "/backupsync/ddp/",
@@ -36,15 +37,18 @@ _OURS: Final = (
     "/torch/_compile.py",
     "/_dynamo/eval_frame.py",
 )
-"""The files of our hooks and their wrappers, which stacks leave out."""
+"""Parts of the paths of BackupSync's hooks and their wrappers. Frames in these files are left out of reported
+stacks."""
 _MAX_STACK_LENGTH: Final = 4096
-"""The characters that the protocol allows."""
+"""The most characters that the wire protocol allows for the stack in a heartbeat."""
 _NOT_COLLECTIVES: Final = ("destroy", "get_", "is_", "_", "<")
 """The prefixes of the functions in torch.distributed that are not reported as a collective."""
 _CONTROL_FLOW: Final = (StopIteration, GeneratorExit)
-"""Exceptions that are no errors."""
+"""The exceptions that are normal control flow, and so are not mentioned when a rank hangs while it handles
+one."""
 _LONGEST_GAP: Final = 2.0
-"""A longer gap between two heartbeats means that the process was paused, which is not standing still."""
+"""The most seconds that one gap between heartbeats adds to the time for which a rank has been stuck. A longer
+gap means that the process was paused, which is not a hang."""
 _NO_RECORDER: Final = Remark(
     reasons.OBSERVATION_LIMITED,
     "torch's flight recorder has no records of a backend in use, so the report of a hang may lack the "
@@ -55,7 +59,10 @@ _NO_RECORDER: Final = Remark(
 
 
 class Stillness:
-    """Measures for how long a rank has not moved. A loop that polls or retries only repeats its lines."""
+    """Measures for how long a rank has neither made progress nor reached a new line of its script.
+
+    A loop that polls or retries only repeats its lines, and so counts as stuck.
+    """
 
     def __init__(self) -> None:
         self._timer = SilenceTimer()
@@ -68,7 +75,10 @@ class Stillness:
         return self._timer.seconds
 
     def update(self, now: float, work: object, place: object) -> None:
-        """Note where the rank is. `work` changes when it makes progress or fetches a batch."""
+        """Reset the timer if the rank has made progress, or has reached a new line (`place`) of its script.
+
+        `work` is any value that changes when the rank makes progress or fetches a batch.
+        """
         self._timer.advance(now, _LONGEST_GAP)
         if work != self._work:
             self._work = work
@@ -79,7 +89,10 @@ class Stillness:
 
 
 class RankMonitor:
-    """Watches the training thread. `gpu_phase` gives the oldest phase that its GPU has not finished."""
+    """Watches a rank's training thread, and builds the heartbeats that show its progress or where it hangs.
+
+    `gpu_phase` returns the oldest phase of the step that its GPU has not finished.
+    """
 
     def __init__(
         self,
@@ -89,7 +102,8 @@ class RankMonitor:
         gpu_phase: Callable[[], str] = lambda: "",
     ) -> None:
         self.progressed = time.monotonic()
-        """When the rank last made progress."""
+        """When the rank last started or finished a collective or finished a backward pass, by
+        `time.monotonic()`."""
         self._node = node[:253]
         self._host = host
         self._warn = warn
@@ -98,7 +112,8 @@ class RankMonitor:
         self._started: dict[str, int] = {}
         self._operations = 0
         self._finished_on_gpus: list[object] | None = None
-        """None until the host has been idle for a while."""
+        """The collectives that the GPUs had finished at the last check; None until the host has been idle for
+        a while."""
         self._recorder = FlightRecorder()
         self._stillness = Stillness()
         self._created_groups = 0
@@ -133,7 +148,7 @@ class RankMonitor:
         return Heartbeat(self._node, self._progress, self._last_position, counts)
 
     def position(self) -> Position:
-        """Describe where the rank is, and what it waits for."""
+        """Describe the script's line at which this rank is, and any collective that it waits for."""
         stack = self._training_stack()
         if not user_line(stack.frames):
             stack = _thread_that_delays_exit() or stack
@@ -168,7 +183,10 @@ class RankMonitor:
         return before if before == self._exception else ""
 
     def _is_working(self) -> bool:
-        """A thread that waits for other ranks keeps its stack, and fetches no batch."""
+        """Whether the training thread has changed its stack or fetched a batch in the last `IDLE_SECONDS`.
+
+        A thread that waits for other ranks does neither.
+        """
         return time.monotonic() - max(self._frames_changed_at, self._host.fetched_at) < IDLE_SECONDS
 
     def is_idle(self) -> bool:
@@ -203,7 +221,10 @@ class RankMonitor:
 
 
 def position_of(frames: list[Frame]) -> Position:
-    """Describe a stack, without source code or values."""
+    """Describe a rank's stack for a report of a hang, without source code or values.
+
+    The result has the script's line, the formatted frames, and whether they are inside a data loader.
+    """
     script_frames = [frame for frame in frames if not _is_ours(frame)]
     outer = [frame for frame in script_frames[:-_INNERMOST] if user_line([frame])]
     shown = outer + script_frames[-_INNERMOST:]
@@ -221,7 +242,11 @@ def _is_ours(frame: Frame) -> bool:
 
 
 def _line_of(frames: list[Frame]) -> str:
-    """Name the user's innermost line or, in a program that is installed as a package, the innermost line."""
+    """Return the file and line of the innermost frame in the user's own code.
+
+    If there is none, as in a program that is installed as a package, use the innermost frame outside
+    BackupSync. Return "" if there is none of those either.
+    """
     if line := user_line(frames):
         return line
     others = [frame for frame in frames if not _is_ours(frame) and not frame.file.startswith("<")]
@@ -233,7 +258,10 @@ def _line_of(frames: list[Frame]) -> str:
 
 
 def _thread_that_delays_exit() -> Stack | None:
-    """Once the script has ended, Python waits for its threads. Return one that is in the user's code."""
+    """Return the stack of a thread in the user's code that keeps Python from exiting, or None.
+
+    That is a non-daemon thread that still runs after the main thread has ended.
+    """
     if threading.main_thread().is_alive():
         return None
     stacks = read_stacks()
@@ -242,7 +270,10 @@ def _thread_that_delays_exit() -> Stack | None:
 
 
 def _describe_exception(exception: HandledException | None) -> str:
-    """Give only the type and the line, because the text may hold the user's data."""
+    """Describe an exception by its type and line, or return "" if there is none or it is no error.
+
+    Its message is left out, because that may hold the user's data.
+    """
     if exception is None or issubclass(exception.kind, _CONTROL_FLOW):
         return ""
     name = printable(exception.kind.__name__[:100])
@@ -251,7 +282,10 @@ def _describe_exception(exception: HandledException | None) -> str:
 
 
 def _called_collective(frames: list[Frame]) -> str:
-    """Name what a stack waits in. The flight recorder may be off, and may lack `isend` and `irecv`."""
+    """Return the torch.distributed function in which a stack waits, or "" if there is none.
+
+    The stack is needed because the flight recorder may be off, and may lack `isend` and `irecv`.
+    """
     c10d_functions = [frame.function for frame in frames if frame.file.endswith("/distributed_c10d.py")]
     if c10d_functions:
         outermost = c10d_functions[0]

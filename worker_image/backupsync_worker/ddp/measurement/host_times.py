@@ -21,30 +21,39 @@ HostPhase = Literal["other", "forward", "backward", "waiting"]
 
 
 class HostTimes:
-    """What the training thread is doing, and what it has done since the last report."""
+    """Measures what only the CPU sees of a training step, such as data loading and garbage collection.
+
+    It also holds the phase that the training thread is in, such as forward or backward. The times are reset
+    whenever a forward and backward pass is reported.
+    """
 
     def __init__(self) -> None:
         self.thread: int | None = None
         self._phase: HostPhase = "other"
         self._phase_began = time.monotonic()
         self._in_passes = 0.0
-        """The seconds in forward and backward."""
+        """The seconds that the training thread has spent in forward and backward since the last pass was
+        reported."""
         self._lines: Counter[tuple[str, str]] = Counter()
-        """How often the thread was seen in each phase and line of the script."""
+        """How many stack samples have found the training thread at each (phase, line of the script), since
+        the last forward and backward pass was reported."""
         self._compiled_graphs = 0
         self.in_loader = False
         self.after_model = False
-        """Whether the model has returned in the current forward pass."""
+        """Whether the model's `forward` has returned, so that the rest of the time before backward is spent
+        on the loss and on logging."""
         self.out_of_data = False
-        """Whether the training data has ended since the last forward pass."""
+        """Whether a loader of training data has run out of batches since the last forward pass."""
         self.fetched_at = -math.inf
-        """When any data loader was last asked for a batch."""
+        """The `time.monotonic()` at which any data loader was last asked for a batch; -inf if none was."""
         self.progress = Progress()
         self.can_balance: dict[int, bool] = {}
-        """Whether `balance` accepts the loader of each dataset that was read since the last report."""
+        """For each dataset read for the current micro-batch, by its `id()`, whether `backupsync.ddp.balance`,
+        which gives slow ranks smaller batches, would accept its loader."""
         self._can_balance = False
         self.waited = 0.0
-        """The total time in collectives, which a loader may call too."""
+        """The total seconds that the rank has waited in collectives. They are subtracted from loading times,
+        as a data loader may call collectives too."""
         self.loading = LoadingTimes()
         self.loader_seconds = 0.0
         """How long the latest call of a loader took, without collectives and garbage collection."""
@@ -54,7 +63,7 @@ class HostTimes:
 
     @property
     def phase(self) -> HostPhase:
-        """What the thread is doing."""
+        """The phase that the training thread is in: forward, backward, waiting, or other (between passes)."""
         return self._phase
 
     @phase.setter
@@ -66,14 +75,17 @@ class HostTimes:
         self._phase_began = now
 
     def on_gc(self, event: str, _: object) -> None:
-        """The callback for `gc.callbacks`."""
+        """Add the time of each garbage collection to the current phase, as a callback in `gc.callbacks`."""
         if event == "start":
             self._gc_began = time.monotonic()
         elif self._gc_began:
             self._gc[self.phase] += time.monotonic() - self._gc_began
 
     def sample(self, frames: list[Frame]) -> None:
-        """Note where the thread is. Another thread calls this a few times per second."""
+        """Count the script's line in a sample of the training thread's stack, to find where time goes.
+
+        Another thread calls this a few times per second.
+        """
         phase = self.phase
         if phase == "other" or (phase == "forward" and self.after_model):
             # For an evaluation, name the call of the model, and not a line inside it.
@@ -84,7 +96,7 @@ class HostTimes:
 
     @contextmanager
     def calling_loader(self) -> Iterator[None]:
-        """Measure `loader_seconds`."""
+        """Time a call of a data loader in the block, and store the result in `loader_seconds`."""
         began = self._own_clock()
         self.in_loader = True
         try:
@@ -94,21 +106,28 @@ class HostTimes:
             self.loader_seconds = max(0.0, self._own_clock() - began)
 
     def note_batch(self, dataset: object) -> None:
-        """Call when a loader has delivered a batch."""
+        """Record that a loader has delivered a batch of `dataset`, and how long the call took."""
         self.loading.add_fetch(id(dataset), self.loader_seconds, has_ended=False)
         self.progress.count_batch(dataset)
 
     def note_end_of_data(self, dataset: object) -> None:
-        """Call when a loader has no more batches."""
+        """Record that a loader of `dataset` has no more batches, and how long the call took."""
         self.loading.add_fetch(id(dataset), self.loader_seconds, has_ended=True)
         self.out_of_data |= self.loading.was_read_before(id(dataset))
 
     def _own_clock(self) -> float:
-        """Return a time that stands still during collectives and garbage collection between passes."""
+        """Return the time on a clock for timing data loaders.
+
+        It stands still while the rank waits in a collective, and during garbage collections outside the
+        forward and backward passes.
+        """
         return time.monotonic() - self._gc["other"] - self.waited
 
     def complete(self, done: Done) -> Done:
-        """Add these times to a report, and begin anew."""
+        """Return the report of a forward and backward pass with the CPU's measurements filled in.
+
+        They are then reset for the next pass.
+        """
         began = self._completed_at
         self._completed_at = time.monotonic()
         loading = self.loading.take(done.iteration, self._completed_at - began)

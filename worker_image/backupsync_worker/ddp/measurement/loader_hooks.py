@@ -21,7 +21,11 @@ from backupsync_worker.ddp.reporter import Reporter
 
 
 class LoaderHooks:
-    """Each hook gets the original method first. Loaders inside a loader or in other threads are not timed."""
+    """The wrappers of DataLoader methods that time a script's data loaders.
+
+    Each takes the method that it wraps as its first argument. Loaders inside a loader or in other threads are
+    not timed.
+    """
 
     def __init__(
         self,
@@ -31,7 +35,8 @@ class LoaderHooks:
         balances: Callable[[], bool],
     ) -> None:
         self._balances = balances
-        """Whether the script already balances its batches."""
+        """A function that says whether the script already uses `backupsync.ddp.balance`, so that it need not
+        be recommended."""
         self._reporter = reporter
         self._host = reporter.host
         self._steps = steps
@@ -40,7 +45,7 @@ class LoaderHooks:
         self._workers_started_at: float | None = None
 
     def start(self, original: Function, loader: Any) -> Any:
-        """Wrap `DataLoader.__iter__`."""
+        """Wrap `DataLoader.__iter__`, to time how long the loader takes to start."""
         self._host.fetched_at = time.monotonic()
         if self._host.in_loader or not self._reporter.is_timed():
             return original(loader)
@@ -53,13 +58,13 @@ class LoaderHooks:
         return iterator
 
     def reset(self, original: Function, iterator: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Wrap the method that runs the sampler for a new epoch, once the loader's processes exist."""
+        """Wrap `_reset` of a loader's iterator, to note when the loader's processes have started."""
         if kwargs.get("first_iter"):
             self._workers_started_at = time.monotonic()
         return original(iterator, *args, **kwargs)
 
     def fetch(self, original: Function, iterator: Any) -> Any:
-        """Wrap `__next__` of a loader's iterator."""
+        """Wrap `__next__` of a loader's iterator, to count the batch and time the wait for it."""
         self._host.fetched_at = time.monotonic()
         dataset = getattr(iterator, "_dataset", None)
         if self._host.in_loader or not self._reporter.is_timed():
@@ -96,7 +101,10 @@ class LoaderHooks:
 
 
 def can_balance(iterator: Any) -> bool:
-    """Whether to recommend `balance` for the loader of this iterator. It does not raise."""
+    """Whether to recommend `backupsync.ddp.balance` for the loader of this iterator. It does not raise.
+
+    That function gives slow ranks fewer examples, and needs torch's own DataLoader with a suitable sampler.
+    """
     if type(iterator) not in (_SingleProcessDataLoaderIter, _MultiProcessingDataLoaderIter):
         return False  # a loader of another library, which `balance` refuses
     with suppress(AttributeError, TypeError):  # a sampler of another library

@@ -6,24 +6,25 @@ from typing import Final, NamedTuple
 from backupsync.ddp.decisions import WARM_UP
 
 _RECENT: Final = 4
-"""A dataset is training data if it was also read this many iterations ago, or fewer. A step of a script with
-several models is several iterations."""
+"""A dataset counts as training data if it was also read within this many previous iterations. It is more than
+1, because one step of a script with several models counts as several iterations."""
 
 
 class Loading(NamedTuple):
-    """The wait for training data in one pass."""
+    """How long a rank has waited for training data for one forward and backward pass."""
 
     seconds: float | None = None
-    """None if no loader has delivered training data lately."""
+    """The time that the rank waited for the training data of one forward and backward pass; None if no loader
+    has delivered training data lately."""
     loader_start: float = 0.0
     worker_start: float = 0.0
     datasets: tuple[int, ...] = ()
-    """The identities of the datasets that it came from."""
+    """The `id()` of each dataset that supplied the training data of one forward and backward pass."""
 
 
 @dataclass
 class _Reading:
-    """What has happened to one dataset since the last report."""
+    """The loading time and the batches of one dataset since the last backward pass was reported."""
 
     seconds: float = 0.0
     loader_start: float = 0.0
@@ -33,7 +34,10 @@ class _Reading:
 
 
 class LoadingTimes:
-    """Knows each dataset by its identity. The caller measures the times."""
+    """Adds up how long a rank waits for each dataset, and tells training data from evaluation data.
+
+    Datasets are identified by their `id()`. The caller measures the times.
+    """
 
     def __init__(self) -> None:
         self._readings: dict[int, _Reading] = {}
@@ -43,20 +47,25 @@ class LoadingTimes:
         self._trained_in = -_RECENT - 1
         """The last iteration that read training data."""
         self._starting: dict[int, int] = {}
-        """The datasets whose loader has not yet delivered a batch, with its number of new processes."""
+        """The datasets, by `id()`, whose loader has started but not yet delivered a batch. Each has the
+        number of new loader processes whose start may delay that batch."""
         self._running_seconds = 0.0
-        """The time of all passes, apart from the starts of their loaders."""
+        """The total time of all forward and backward passes after the first few iterations, including the
+        time between them but not the start of data loaders. It gives the usual time per batch."""
         self._running_batches = 0
-        """The batches that these passes used."""
+        """The number of training batches read after the first few iterations, from which the usual time per
+        batch is computed."""
 
     def was_read_before(self, dataset: int) -> bool:
-        """Whether a recent pass has read this dataset."""
+        """Whether the dataset with this `id()` was read in one of the last few iterations."""
         return dataset in self._read_in
 
     def add_start(self, dataset: int, seconds: float, worker_seconds: float, new_workers: int) -> None:
-        """Note a call of `iter(loader)`, which spent `worker_seconds` of its time on starting processes.
+        """Record a call of `iter(loader)` that took `seconds`, `worker_seconds` of them to start processes.
 
-        `new_workers` is their number, if nothing but their start can make the first batch slower than others.
+        `dataset` is the `id()` of the loader's dataset. `new_workers` is the number of new loader processes,
+        on whose start a slow first batch is blamed. It is 0 if that batch may be slow for another reason, as
+        with an iterable dataset.
         """
         reading = self._reading(dataset)
         reading.seconds += seconds
@@ -65,7 +74,10 @@ class LoadingTimes:
         self._starting[dataset] = new_workers
 
     def add_fetch(self, dataset: int, seconds: float, *, has_ended: bool) -> None:
-        """Note a call of `next`."""
+        """Record how long it took to fetch a batch from the dataset with this `id()`.
+
+        `has_ended` means that there was none left.
+        """
         reading = self._reading(dataset)
         reading.seconds += seconds
         reading.has_ended |= has_ended
@@ -79,7 +91,10 @@ class LoadingTimes:
                 reading.worker_start += max(0.0, seconds - batch_seconds)
 
     def take(self, iteration: int, pass_seconds: float) -> Loading:
-        """Return the times of a pass that took `pass_seconds` in all, and begin anew."""
+        """Return how long the rank has waited for training data since the last call, and reset the times.
+
+        Call it after each forward and backward pass. `pass_seconds` is the total time since the last call.
+        """
         self._read_in = {
             dataset: read_in for dataset, read_in in self._read_in.items() if iteration - read_in <= _RECENT
         }

@@ -6,31 +6,41 @@ from backupsync.wire.ddp_messages import Counts
 
 
 class Progress:
-    """The hooks write these counts, and the heartbeat's thread reads them."""
+    """Counts a rank's batches, backward passes and collectives, so that a hang can be detected.
+
+    The hooks write these counts, and the heartbeat's thread reads them.
+    """
 
     def __init__(self) -> None:
         self.operations = 0
-        """The calls that have returned: of collectives, sends, receives, waits for them, and backward."""
+        """How many collectives, sends, receives, waits for them and backward passes have returned in this
+        rank. While the count rises, the rank does not hang."""
         self.has_joined = False
-        """Whether the rank has waited in DDP's `join()`, so that its counts may rightly differ."""
+        """Whether the rank has waited in DDP's `join()`, so that it may rightly have fewer batches and
+        backward passes than the other ranks."""
         self._batches = 0
         self._backward_passes = 0
         self._training_data: int | None = None
-        """The identity of the dataset that was read last before a backward pass."""
+        """The `id()` of the training dataset, which is taken to be the one that was read last before a
+        backward pass."""
         self._read_last: int | None = None
         self._other_batches: Counter[int] = Counter()
-        """The batches from other datasets since the last backward pass, which may be for an evaluation."""
+        """The batches read since the last backward pass from datasets other than the training one, by the
+        dataset's `id()`. They may be for an evaluation."""
 
     def counts(self) -> Counts:
-        """Return what the ranks of a healthy job have in common."""
+        """Return the rank's numbers of training batches and backward passes.
+
+        They should be equal in all ranks, so a difference can explain a hang.
+        """
         return Counts(batches=self._batches, backward_passes=self._backward_passes)
 
     def count_operation(self) -> None:
-        """Call when a collective, a send, a receive or a backward pass has returned."""
+        """Count a collective, send, receive or backward pass that has returned: the rank does not hang."""
         self.operations += 1
 
     def count_batch(self, dataset: object) -> None:
-        """Call when a data loader has delivered a batch to the training thread."""
+        """Count a batch that a data loader has delivered from `dataset` to the rank's training thread."""
         self._read_last = id(dataset)
         if self._read_last == self._training_data:
             self._batches += 1
@@ -38,7 +48,10 @@ class Progress:
             self._other_batches[self._read_last] += 1
 
     def count_backward(self) -> None:
-        """Call when a backward pass begins, unless it is nested in another."""
+        """Count a backward pass, and take the dataset that was read last to be the training dataset.
+
+        Call this when the pass begins, unless it is nested in another.
+        """
         self._backward_passes += 1
         if self._read_last is not None:
             self._training_data = self._read_last

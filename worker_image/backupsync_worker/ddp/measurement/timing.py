@@ -15,30 +15,33 @@ from backupsync.inject import InjectedStep
 from backupsync_worker.training.slowness_injection import pause
 
 Phase = Literal["other", "forward", "backward", "all_reduce", "waiting", "after_model", "loading"]
-"""A part of a pass, which is one forward and backward computation on a mini-batch.
+"""A timed part of one forward and backward pass on a mini-batch.
 
 `other` is the time between passes, and includes `loading`, the wait for the data loader. `forward` includes
 `after_model`, the loss and logging after the model has returned. `all_reduce` is the wait for DDP's gradient
-all-reduce. `waiting` holds the other waits, such as those for collectives or for permission to skip.
+all-reduce. `waiting` holds the other waits, such as those for collectives or for permission to skip the
+backward pass.
 """
 _INJECTED_SHARES: Final = {"forward": 1 / 3, "backward": 2 / 3}
-"""The fractions of an injected step time that the forward and backward phases take."""
+"""When `--inject` simulates a fixed step time, the fractions of it that the forward and the backward pass
+take."""
 _CLOSE_SECONDS: Final = 10.0
 """How long an exiting rank waits for its GPU, which may be stuck in a collective."""
 
 
 class _End(NamedTuple):
-    """A CUDA event at the end of some phases."""
+    """A CUDA event that marks the end of a timed phase, with the phases to which the time is added."""
 
     event: Any
     phases: list[Phase]
     then: Callable[[], None] | None = None
     start: Any = None
-    """The event at their start, if they lie within another phase, which goes on."""
+    """The CUDA event from which the time is measured, for a phase nested in another one. None means the end
+    of the previous phase."""
 
 
 class PhaseTimer:
-    """Adds up the time of each phase.
+    """Adds up the time that a training step spends in each phase, such as forward, backward or waiting.
 
     On a GPU the host runs ahead. A thread therefore waits for a CUDA event at the end of each phase, and
     training never has to.
@@ -47,18 +50,21 @@ class PhaseTimer:
     def __init__(self, device: torch.device) -> None:
         self.device = device
         self.seconds: defaultdict[Phase, float] = defaultdict(float)
-        """The time of each phase in the current pass. The reporter clears it when it reports the pass.
-
-        On a GPU, it is up to date only in a callback of `end`, and after `synchronize`.
-        """
+        """The time of each phase, such as forward or waiting, in the current forward and backward pass. It is
+        cleared when the pass is reported to the aggregator. On a GPU, it is up to date only in a callback of
+        `end`, and after `synchronize`."""
         self.after_model = False
-        """While this is set, time in `forward` also counts as `after_model`."""
+        """Whether the model's `forward` has returned. Further time in the phase `forward`, such as for the
+        loss, is then also added to the phase `after_model`."""
         self.unfinished: Phase | Literal[""] = ""
-        """The oldest phase that the host has ended, but the GPU has not."""
+        """The oldest phase of the training step, such as forward, that the CPU has ended but the GPU has not;
+        empty if there is none."""
         self._began: Any = None
-        """The start of the current phase: a time on the CPU, and on a GPU the last event that has passed."""
+        """The start of the phase that is being timed: a clock time on a CPU, and on a GPU the last CUDA event
+        that the device has reached. None before the first phase."""
         self._recorded: Any = None
-        """The last event that the host has recorded."""
+        """The CUDA event that was recorded at the end of the latest phase, which the GPU may not have reached
+        yet; None before the first."""
         self._events: queue.Queue[_End | None] = queue.Queue()
         self._thread = threading.Thread(target=self._follow_device, name="backupsync-timer", daemon=True)
         if device.type == "cuda":
@@ -90,7 +96,10 @@ class PhaseTimer:
 
     @contextmanager
     def also(self, phase: Phase, stream: Any) -> Iterator[None]:
-        """Count a stream's time during the block as `phase`, without ending the current phase."""
+        """Add the duration of the block to `phase`, while it also counts towards the current phase.
+
+        On a GPU, the duration is measured on the CUDA stream `stream`.
+        """
         start = self._record(stream) if self._thread.is_alive() else None
         began = time.monotonic()
         try:
@@ -102,7 +111,7 @@ class PhaseTimer:
                 self._events.put(_End(self._record(stream), [phase], start=start))
 
     def synchronize(self) -> None:
-        """Wait until the device has reached the last call of `end`."""
+        """Block until the GPU has finished the training step's phases so far, and their times are added."""
         self._events.join()
 
     def close(self) -> None:
@@ -112,11 +121,12 @@ class PhaseTimer:
             self._thread.join(_CLOSE_SECONDS)
 
     def stretch(self, phase: Phase, step: InjectedStep, passes: int) -> None:
-        """Pause to make a forward or backward phase as slow as `step` demands.
+        """Simulate a slow rank for `--inject`, by pausing at the end of a forward or backward phase.
 
-        Call `end(phase)` afterwards, so that the pause counts as part of the phase. A fixed step time is
-        divided equally among the iteration's `passes`. Without one, the measured time is multiplied by
-        `step.factor`. The reporter adds `step.extra_seconds` separately, when the script loads data.
+        Call `end(phase)` afterwards, so that the pause counts as part of the phase. `step` describes the
+        slowdown. If it has a fixed step time, that is divided equally among the iteration's `passes`
+        micro-batches. Otherwise the measured time is multiplied by `step.factor`. The pause leaves out
+        `step.extra_seconds`, which is added when the script loads data.
         """
         self.synchronize()
         before = self.seconds[phase]

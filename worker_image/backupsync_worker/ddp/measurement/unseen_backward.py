@@ -22,22 +22,24 @@ from backupsync_worker.ddp.measurement.without_ddp import OBSERVATION_ERRORS, St
 from backupsync_worker.ddp.reporter import Reporter
 
 _STEPS_BEFORE_TIMING: Final = 2
-"""The steps of an optimizer that show that it trains. One does not: torch's distributed checkpoints take a
-step to create the optimizer's state. These steps are counted afterwards, without their times."""
+"""How many steps an optimizer must take before its iterations are timed. One is not enough: torch's
+distributed checkpoints take a step to create the optimizer's state. Once timing starts, these first steps are
+reported as iterations too, but without their times."""
 
 
 class _Communication(NamedTuple):
-    """How often a rank has communicated so far."""
+    """How many collectives, and how many point-to-point sends and receives, a rank has started so far."""
 
     collectives: int | None
-    """None if that is unknown."""
+    """The number of collectives that the rank has started; None if it is unknown."""
     messages: int
 
 
 class UnseenBackwardObserver:
-    """Reports iterations through `steps`, until a backward pass or a DDP model is seen.
+    """Times iterations by the optimizer's steps, in a script that bypasses `torch.autograd.backward`.
 
-    `on_training` is called once, with the device on which the script trains.
+    It reports them through `steps`, until a backward pass or a DDP model is seen. `on_training` is called
+    once, with the device on which the script trains.
     """
 
     def __init__(
@@ -52,15 +54,19 @@ class UnseenBackwardObserver:
         self._at_last_step: WeakKeyDictionary[Optimizer, _Communication] = WeakKeyDictionary()
         self._is_timing = False
         self._counted_optimizers: WeakSet[Optimizer] = WeakSet()
-        """The one of the script's optimizers whose steps end the iterations, for as long as it exists."""
+        """The optimizer whose steps count as the ends of iterations, in a weak set so that it can be freed.
+        While the set is empty, any of the script's optimizers may become that one."""
 
     def install(self) -> None:
-        """Begin to watch the steps of all optimizers."""
+        """Hook the `step()` of all optimizers, to time a script that bypasses `torch.autograd.backward`."""
         hook = Patch.DDP_STEPS.add_hook(register_optimizer_step_post_hook, self._on_step)
         self._step_hook.callback(hook.remove)
 
     def stop(self) -> None:
-        """Stop for good. Do not call this from an optimizer's hook, while torch iterates over the hooks."""
+        """Stop watching the optimizers' steps for good.
+
+        Do not call this from an optimizer's hook, while torch iterates over the hooks.
+        """
         self._step_hook.close()
         if self._is_timing:
             self._is_timing = False

@@ -34,9 +34,11 @@ OBSERVATION_ERRORS: Final = (
     TypeError,
     ValueError,
 )
-"""The errors that end the observation, and must not reach the script."""
+"""The exception types that are caught if BackupSync's own timing code raises them. They end the timing, and
+must not reach the user's script."""
 _MAX_PASSES: Final = 256
-"""After this many passes without any step, the optimizer is taken to be one whose steps cannot be seen."""
+"""After this many backward passes without any `optimizer.step()` being seen, the optimizer is assumed to
+bypass torch's hooks. Iterations then end before the next forward pass instead."""
 _UNSEEN_WAITS: Final = Remark(
     reasons.OBSERVATION_LIMITED,
     "the ranks wait for each other where that cannot be timed, as in compiled collectives, so "
@@ -46,14 +48,22 @@ _UNSEEN_WAITS: Final = Remark(
 
 
 class _Hook(partial[None]):
-    """A module's hook that is pickled as a no-op, as a script may save its model after an interruption."""
+    """A hook that BackupSync adds to a module for timing, and that is pickled as a no-op.
+
+    After an interruption, a script may save its model while the hook is still attached.
+    """
 
     def __reduce__(self) -> tuple[Any, ...]:
         return getattr, (nullcontext(), "__exit__")
 
 
 class StepObserver:
-    """Reports each iteration as one pass, after calling `on_iteration`."""
+    """Finds and times the iterations of a script that has no DDP model, as with FSDP.
+
+    It reports each iteration to the aggregator as one forward and backward pass, and calls `on_iteration`
+    before that. `Hooks` creates it, and calls it from torch's patched functions until the script runs a DDP
+    model. It counts only what the training thread does, and never changes what is trained.
+    """
 
     def __init__(self, reporter: Reporter, on_iteration: Callable[[], None]) -> None:
         self._reporter = reporter
@@ -64,27 +74,34 @@ class StepObserver:
         self._return_hook = ExitStack()
         self._device = torch.device("cpu")
         self._active = False
-        """True from the first backward pass until the observer is stopped."""
+        """Whether the script's iterations are being timed without a DDP model: from the first backward pass
+        until `stop`."""
         self._stopped = False
         self._has_optimizer = False
-        """Whether iterations end with an optimizer's step."""
+        """Whether the script has an optimizer whose steps can be seen, so that they mark the end of each
+        iteration."""
         self._stepped = False
-        """Whether any step has been seen."""
+        """Whether any `optimizer.step()` of the script has been seen."""
         self._compiled = False
         """Whether the script has used torch.compile."""
         self._stepped_in_compiled_code = False
         self._loss: Tensor | None = None
         self._collectives: int | None = None
-        """The collectives that had been started before the iteration's first backward pass."""
+        """How many collectives the rank had started before the iteration's first backward pass; None if that
+        is unknown."""
         self._passes = 0
         self._fetches = 0
-        """The batches that were fetched after a forward pass, since the last backward pass."""
+        """How many batches were fetched after a forward pass, with no backward pass since. More than one
+        shows that the script is evaluating."""
         self.messages = 0
-        """How often the script has sent or received a tensor."""
+        """How many point-to-point sends and receives of torch.distributed the script has made."""
         self._messages_before = 0
 
     def backward(self, loss: Tensor, compute: Callable[[], None]) -> None:
-        """Run a backward pass."""
+        """Time a backward pass of a script without a DDP model; `compute` runs that pass.
+
+        If `loss` is a plain scalar tensor, it is added to the loss that is reported for the iteration.
+        """
         if not self._stopped:
             with self._guarded():
                 self._before_backward(loss)
@@ -96,17 +113,24 @@ class StepObserver:
                     self._after_backward()
 
     def note_message(self) -> None:
-        """Call when the script sends or receives a tensor, which NCCL does not count as a collective."""
+        """Count a point-to-point send or receive of the script, which NCCL does not count as a collective."""
         self.messages += 1
 
     def before_loader_start(self) -> None:
-        """Call before a data loader starts, which is part of the iteration that gets its first batch."""
+        """Before a data loader starts, end the previous iteration if no hook on `optimizer.step()` can.
+
+        The loader's start then counts towards the iteration that gets its first batch.
+        """
         if self._active:
             with self._guarded():
                 self.end_if_due()
 
     def before_fetch(self) -> None:
-        """Call before a data loader fetches a batch."""
+        """Before a batch is fetched, end the previous iteration if no hook on `optimizer.step()` can.
+
+        Repeated fetches without a backward pass show that the script is evaluating, so that time is not
+        counted as a forward pass of training.
+        """
         if self._active:
             with self._guarded():
                 self.end_if_due()
@@ -118,21 +142,31 @@ class StepObserver:
                     self._await_forward()
 
     def after_fetch(self, batch: object) -> None:
-        """Begin the forward pass of a compiled script, which must not see a hook on all modules."""
+        """In a script that uses torch.compile, start timing the forward pass once a batch is fetched.
+
+        Other scripts get a global forward hook for that, which compiled code must not see.
+        """
         if self._active and self._compiled and self._host.phase == "other":
             with self._guarded():
                 self._begin_forward()
                 self._reporter.add_inputs(tensors_in(batch))
 
     def end_if_due(self) -> None:
-        """End the iteration of a script whose optimizer, if any, is compiled or cannot be seen."""
+        """End and report the current iteration if no hook on `optimizer.step()` can do that.
+
+        That is so if the script has no optimizer, or one that is compiled or bypasses torch's hooks.
+        """
         due = self._stepped_in_compiled_code or not self._has_optimizer
         if self._active and due and self._host.phase == "other":
             self._stepped_in_compiled_code = False
             self._end()
 
     def report_iteration(self, loss: Tensor | None) -> None:
-        """Report the time since the last iteration as one pass."""
+        """Report a finished iteration of a script without a DDP model to the aggregator.
+
+        All the time since the previous iteration counts as one forward and backward pass. `loss` is the
+        iteration's training loss, or None if it is unknown.
+        """
         self._reporter.switch("other")
         self._on_iteration()
         if self._reporter.iteration == WARM_UP and not self._reporter.has_waited and not is_only_rank():
@@ -140,7 +174,7 @@ class StepObserver:
         self._reporter.end_pass(loss, last=True, skipped=False, skippable=False, ddp=False)
 
     def stop(self) -> None:
-        """Stop for good, as when the script runs a DDP model."""
+        """Stop timing iterations for good and remove the hooks, as when the script runs a DDP model."""
         if self._active:
             self._reporter.discard_forward()
             self._step_hook.close()
@@ -196,7 +230,10 @@ class StepObserver:
             self._forward_hook.callback(hook.remove)
 
     def _patch_export(self, module: Any) -> None:
-        """A strict `torch.export` fails while there is any hook on all modules."""
+        """Patch `torch.export` to first remove our global forward hook, which would fail a strict export.
+
+        `module` is the Python module `torch.export._trace`.
+        """
 
         def export(original: Function, /, *args: Any, **kwargs: Any) -> Any:
             self._forward_hook.close()
@@ -206,7 +243,10 @@ class StepObserver:
             Patch.DDP_STEPS.wrap(module, "_export", around(export))
 
     def _on_module(self, module: nn.Module, inputs: Any) -> None:
-        """Note the forward pass, and remove this hook once the model or one of its modules gets a tensor."""
+        """A global forward pre-hook that starts timing the forward pass, and records the batch's size.
+
+        It removes itself once the model or one of its modules gets a tensor.
+        """
         if torch.compiler.is_compiling() or not torch.is_grad_enabled() or not self._in_training_thread():
             return
         with self._guarded():
@@ -250,7 +290,11 @@ class StepObserver:
         self._reporter.before_forward(self._device, "")
 
     def _end(self) -> None:
-        """Report the iteration, unless the rank has not yet communicated with the others."""
+        """End the current iteration, and report it to the aggregator.
+
+        It goes on instead if it has had no backward pass, or the rank has not yet communicated with the other
+        ranks, as during gradient accumulation.
+        """
         if not self._passes:
             return
         had_collective = self._collectives is None or self._collectives != count_collectives()
@@ -271,5 +315,8 @@ def _is_being_trained(module: nn.Module) -> bool:
 
 
 def has_instances(kind: type[Optimizer]) -> bool:
-    """Whether such an optimizer was created, at which torch marks the `step` of its class."""
+    """Whether an optimizer of this class or a subclass has been created.
+
+    torch marks the `step` method of a class when it creates the first instance.
+    """
     return getattr(kind.step, "hooked", False) or any(map(has_instances, kind.__subclasses__()))

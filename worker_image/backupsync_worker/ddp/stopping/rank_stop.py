@@ -18,18 +18,20 @@ from backupsync_worker.ddp.stopping.stop_files import Proposal, Request, StopFil
 _POLL_SECONDS: Final = 0.1
 _FAST_POLL_SECONDS: Final = 0.01
 _HANDLER_SECONDS: Final = 0.1
-"""The time for the main thread to run the handler, if the script trains in another thread."""
+"""How long a rank pauses after sending itself the stop signal, so that the main thread can run the script's
+handler even if training is on another thread."""
 HOLD_SECONDS: Final = 5.0
-"""The longest that a rank waits for the threads that its handler starts. The Trainer's timer takes 3 s."""
+"""The longest that a rank pauses after it has sent its script the stop signal, to wait for threads that the
+script's signal handler has started. The Hugging Face Trainer's handler starts a timer of 3 s."""
 
 
 class Activity(NamedTuple):
-    """What a rank is doing when it hears of a stop."""
+    """Whether a DDP rank trains and makes progress, at the time when it is asked to stop."""
 
     trains: bool
-    """Whether it has ever loaded data or trained."""
+    """Whether the rank has ever loaded data or trained."""
     is_idle: bool
-    """Whether it has made no progress lately, as in a hang or a long evaluation."""
+    """Whether the rank has made no progress lately, as in a hang or a long evaluation."""
 
 
 def has_handler(number: signal.Signals) -> bool:
@@ -38,7 +40,10 @@ def has_handler(number: signal.Signals) -> bool:
 
 
 class RankStop:
-    """One rank's part in the agreement that `stop_files` describes."""
+    """Stops a DDP rank's script with a signal such as SIGTERM, after a step that all ranks have agreed on.
+
+    It negotiates that step with the worker's torchrun agent, through files.
+    """
 
     def __init__(self, files: StopFiles, rank: int) -> None:
         self._files = files
@@ -47,7 +52,8 @@ class RankStop:
         self._completed = 0
         """The iterations that were complete at the end of the last step."""
         self._proposed: tuple[int, int] | None = None
-        """The number of the request that this rank has answered, and the iteration that it has proposed."""
+        """The sequence number of the stop request that this rank has answered, and the iteration after which
+        it has offered to stop; None without a request."""
 
     @property
     def is_requested(self) -> bool:
@@ -55,15 +61,21 @@ class RankStop:
         return self._files.requested_signal() is not None or self._files.is_signalled(self._rank)
 
     def listen(self, activity: Callable[[], Activity], on_request: Callable[[], None] = lambda: None) -> None:
-        """Answer the agent in a thread, as the script may be waiting for a rank that needs this answer.
+        """Start a thread that answers the torchrun agent's stop requests with a step to stop after.
 
-        That thread calls `activity` as often as it needs to, and `on_request` once a stop is confirmed.
+        It needs a thread, as the script may be blocked by another rank that waits for all ranks to answer.
+        The thread calls `activity` to learn whether this rank trains, and `on_request` once a stop is
+        confirmed.
         """
         arguments = (activity, on_request)
         threading.Thread(target=self._answer, args=arguments, name="backupsync-stop", daemon=True).start()
 
     def end_step(self, completed: int) -> None:
-        """Call after each step, with the number of complete iterations. It may run the script's handler."""
+        """Signal the script if the ranks have agreed to stop after this step.
+
+        Call it after each step, with the number of complete iterations. It may block until the ranks have
+        agreed, and may run the script's signal handler.
+        """
         with self._lock:
             self._completed = completed
             proposed = self._proposed
@@ -77,7 +89,11 @@ class RankStop:
             self._signal_script(request.signal)
 
     def _await_signal(self, number: int, completed: int) -> Request | None:
-        """Hold the rank until it is known whether it stops after this step. Return the request if it does."""
+        """Block until it is known whether the rank stops now, after `completed` iterations.
+
+        `number` is the sequence number of the stop request. Return that request if the rank stops, and None
+        if it trains on.
+        """
         while not self._files.is_signalled(self._rank):
             request = self._files.current_request()
             if request is None or request.number != number:
@@ -124,7 +140,7 @@ class RankStop:
         return proposal
 
     def _signal_script(self, number: signal.Signals) -> None:
-        """Send the signal, and hold the rank until the handler has had its effect.
+        """Send this process the stop signal, and block until the script's handler has had its effect.
 
         A handler may only start a timer or a thread. If the ranks went on, it would catch them in different
         steps.

@@ -13,7 +13,7 @@ from backupsync_worker.ddp.reporter import Reporter
 
 
 class StepEnds:
-    """Calls `on_end` with the number of complete iterations after each step of an optimizer.
+    """Calls `on_end` after each step of an optimizer, with the number of iterations trained so far.
 
     If the script has no optimizer, or one that is compiled or steps inside backward, the call follows each
     backward pass instead.
@@ -26,7 +26,11 @@ class StepEnds:
         self._has_seen_step = False
 
     def after_backward(self) -> None:
-        """Call after each backward pass."""
+        """Call `on_end` at the end of a backward pass, unless a hook will do so after the optimizer's step.
+
+        Call it after each backward pass. The first call installs that hook for all optimizers. Calls from
+        inside backward, or from a thread other than the training loop's, do nothing.
+        """
         if not self._in_training_loop():
             return
         if not self._has_hook:  # only now, so that it runs after the hook in which `without_ddp` counts
@@ -39,7 +43,10 @@ class StepEnds:
             self._on_end(self._reporter.iteration)
 
     def after_joined_iteration(self) -> None:
-        """Call when the other ranks have trained an iteration, while this one waits in DDP's `join()`."""
+        """Report the end of a training step for a rank that has run out of data and waits in DDP's `join()`.
+
+        Call it after each iteration of the other ranks, since this one takes no steps of its own.
+        """
         self._on_end(self._reporter.iteration)
 
     def _after_optimizer_step(self, *_: object) -> None:

@@ -20,29 +20,37 @@ from backupsync.wire.ddp_messages import StopAfterStep
 from backupsync_worker.ddp.stopping.stop_files import Proposal, Request, StopFiles
 
 OPTIONAL_SIGNAL = signal.SIGTERM
-"""What the script gets from an optional stop."""
+"""The signal that the script gets when the job stops its ranks to replace a straggler. Such a stop is
+optional: it is called off if no step ends in time."""
 _POLL_SECONDS: Final = 0.1
 _FAST_POLL_SECONDS: Final = 0.02
-"""During a stop, the ranks may be waiting for the decision."""
+"""The interval between polls of torch's store during a stop, when the ranks may be waiting to hear after
+which step they stop."""
 _LEAVE_SECONDS: Final = 2.0
-"""How long an exiting agent waits for the store, whose machine may be down."""
+"""How long an exiting torchrun agent waits to tell the others through torch's store that it leaves. The
+store's machine may be down."""
 _NOTICE_FAILURE_SECONDS: Final = 3 * _POLL_SECONDS
-"""How long a failed worker 0 keeps the store open, so that the other agents see the failure in one of their
-next polls. torch logs a stack trace in each agent that still polls a closed store."""
+"""How long worker 0 keeps torch's store open after its script has failed, so that the other workers' torchrun
+agents see the failure in one of their next polls. torch logs a stack trace in each agent that still polls a
+closed store."""
 _CALLED_OFF: Final = "called off"
 _FAILED_KEY: Final = "backupsync/stop/failed"
 
 
 class _AbandonedError(Exception):
-    """The ranks of this worker have ended, or another worker has failed."""
+    """Ends the attempt to agree on a last step: this worker's ranks have ended, or another worker failed."""
 
 
 class _CalledOffError(Exception):
-    """An optional stop does not take place."""
+    """A stop for replacing a straggler was withdrawn or has timed out, so training continues."""
 
 
 def agreed_iteration(proposals: Iterable[Proposal]) -> int | None:
-    """Return the first iteration that no rank has passed, or None if no rank gains from waiting for it."""
+    """Return the iteration after which all ranks stop: the highest that any of them has proposed.
+
+    Return None if the ranks can get their stop signal at once: none of them is training or handles the
+    signal, and the stop can no longer be called off.
+    """
     proposals = list(proposals)
     if not any(proposal.should_wait for proposal in proposals):
         return None
@@ -50,17 +58,24 @@ def agreed_iteration(proposals: Iterable[Proposal]) -> int | None:
 
 
 class StopAgreement:
-    """One agent's part. A thread makes all calls to the store, because they block while worker 0 is down."""
+    """Agrees with the other workers' torchrun agents on the step after which all ranks stop.
+
+    Each agent has one. A thread makes all calls to torch's store, because they block while worker 0 is down.
+    """
 
     def __init__(self, store: Any, files: StopFiles, worker: int, workers: int, ranks: Iterable[int]) -> None:
         self.signal: signal.Signals | None = None
-        """The signal with which this worker or another one is being stopped."""
+        """The signal, such as SIGTERM, with which this DDP worker or another one is being stopped; None until
+        a stop is certain."""
         self.is_impossible = False
-        """Whether no step will be agreed on, so that the ranks should get their signal at once."""
+        """Whether the workers will not agree on a last step, so that the ranks should get their stop signal
+        at once."""
         self.number = 0
-        """That of the current or the next request."""
+        """The sequence number of the current or the next request to stop the ranks. It rises when a request
+        is called off."""
         self._optional_stop: StopAfterStep | None = None
-        """In worker 0, the command from which the current request came, if it is optional."""
+        """In worker 0, the aggregator's command to stop after a step so that a straggler can be replaced;
+        None unless that is why the ranks are being asked to stop. Such a stop can still be called off."""
         self._call_off_at = 0.0
         self._is_confirmed = False
         self._store = store
@@ -74,7 +89,10 @@ class StopAgreement:
         self._thread.start()
 
     def leave(self, *, failed: bool) -> None:
-        """Call when the worker's ranks have ended, so that a later stop does not wait for them."""
+        """Tell the other agents that this worker's ranks have ended, so that no stop waits for them.
+
+        With `failed`, the others give up agreeing on a last step.
+        """
         self._has_failed = failed
         self._leaving.set()
         self._thread.join(_LEAVE_SECONDS)
@@ -142,7 +160,10 @@ class StopAgreement:
         return [self._files.proposal(rank, self.number) for rank in self._ranks]
 
     def _propose_verdict(self) -> None:
-        """Write the verdict if this agent has a reason to, and no other has been faster."""
+        """Write to torch's store whether the requested stop takes place, if this agent can tell.
+
+        The value is the signal's number, or that the stop is called off. The first agent to write decides.
+        """
         command = self._optional_stop
         if self.signal is not None:
             verdict = str(int(self.signal))
@@ -161,7 +182,10 @@ class StopAgreement:
         return latest is None or latest.request != command.request
 
     def _check_verdict(self) -> bool:
-        """Return whether the stop is confirmed, and pass that on to the ranks. Raises _CalledOffError."""
+        """Return whether the agents have confirmed the requested stop, and if so tell this worker's ranks.
+
+        Raises _CalledOffError if they have called it off.
+        """
         if self._is_confirmed:
             return True
         if all(self._files.has_reached(rank, self.number) for rank in self._ranks):
@@ -190,7 +214,7 @@ class StopAgreement:
                 raise _AbandonedError
 
     def _withdraw(self) -> None:
-        """If this worker is leaving, keep the others from waiting for it."""
+        """If this worker's ranks have ended, say so in torch's store, so that no agent waits for them."""
         if self._has_failed:
             self._store.set(_FAILED_KEY, "1")
             if self._worker == 0:

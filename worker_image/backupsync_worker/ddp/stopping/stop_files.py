@@ -21,70 +21,100 @@ T = TypeVar("T")
 
 
 class Request(msgspec.Struct, frozen=True):
-    """An agent's request to its ranks."""
+    """A torchrun agent's request to its ranks to stop after a common step.
+
+    It names the signal that the script will then get.
+    """
 
     signal: signal.Signals
     number: int = 0
-    """How many requests were withdrawn before it."""
+    """The sequence number of the stop request: how many were withdrawn before it."""
     is_confirmed: bool = True
 
 
 class Proposal(msgspec.Struct, frozen=True):
-    """A rank's answer to a stop."""
+    """A rank's answer to a request to stop: the earliest iteration after which it can do so."""
 
     iteration: int = 0
-    """The number of iterations that it will have completed at the end of its next step."""
+    """The number of iterations that the rank will have completed at the end of its next step, which is the
+    earliest that it can stop."""
     should_wait: bool = False
-    """Whether the end of a step is worth waiting for."""
+    """Whether the signal that stops the script should be delayed until a training step ends. It is set if the
+    script is training, if it has a handler for the signal, or if the stop may still be cancelled."""
     trains: bool = True
-    """False if the process has neither loaded data nor trained, as when it only starts other processes."""
+    """Whether the process has loaded data or trained, which it has not if it only starts other processes."""
 
 
 class StopFiles:
-    """The files of one worker. `number` is that of a request. Writing raises OSError."""
+    """The files through which a worker's torchrun agent and its ranks agree on when to stop.
+
+    In its methods, `number` is the sequence number of a stop request. Writing raises OSError.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
     def request(self, request: Request | None) -> None:
-        """Ask all ranks for their proposals, confirm that request, or withdraw it."""
+        """Write the torchrun agent's request that its ranks stop, or withdraw it with None.
+
+        The ranks answer with the step after which they can stop. A request that may still be withdrawn is
+        written again, with `is_confirmed`, once the stop is final.
+        """
         self._write("stop-request", request)
 
     def current_request(self) -> Request | None:
-        """Return the request that has not been withdrawn, if there is one."""
+        """Return the torchrun agent's request to stop the ranks, unless it is absent or withdrawn."""
         return self._read("stop-request", Request)
 
     def requested_signal(self) -> signal.Signals | None:
-        """Return the signal with which the script is being stopped, once that is confirmed."""
+        """Return the signal with which the script is being stopped.
+
+        Returns None if no stop is requested, or if the request may still be withdrawn.
+        """
         request = self.current_request()
         return request.signal if request is not None and request.is_confirmed else None
 
     def propose(self, rank: int, proposal: Proposal, number: int = 0) -> None:
-        """Answer the request."""
+        """Write a rank's answer to stop request `number`: the earliest iteration after which it can stop."""
         self._write(f"stop-{number}-proposal-{rank}", proposal)
 
     def proposal(self, rank: int, number: int = 0) -> Proposal | None:
-        """Return a rank's answer, once it has given one."""
+        """Return a rank's answer to stop request `number`; None until it has given one."""
         return self._read(f"stop-{number}-proposal-{rank}", Proposal)
 
     def decide(self, iteration: int, number: int = 0) -> None:
-        """Tell all ranks how many iterations they complete."""
+        """Tell this worker's ranks to stop once they have completed `iteration` iterations in total.
+
+        `number` is the sequence number of the stop request.
+        """
         self._write(f"stop-{number}-decision", iteration)
 
     def decision(self, number: int = 0) -> int | None:
-        """Return the agreed number of iterations, once there is one."""
+        """Return after how many iterations in total the ranks stop; None until that is agreed.
+
+        `number` is the sequence number of the stop request.
+        """
         return self._read(f"stop-{number}-decision", int)
 
     def mark_reached(self, rank: int, number: int) -> None:
-        """Tell the agent that a rank has completed the agreed iteration."""
+        """Tell the torchrun agent that a rank has completed the iteration after which it is to stop.
+
+        `number` is the sequence number of the stop request.
+        """
         (self._directory / f"stop-{number}-reached-{rank}").touch()
 
     def has_reached(self, rank: int, number: int) -> bool:
-        """Whether a rank has completed the agreed iteration."""
+        """Whether a rank has completed the iteration after which all ranks have agreed to stop.
+
+        `number` is the sequence number of the stop request.
+        """
         return (self._directory / f"stop-{number}-reached-{rank}").exists()
 
     def claim_signal(self, rank: int) -> bool:
-        """Return whether the caller is the first to ask, and so sends the rank its only signal."""
+        """Claim the right to send a rank its stop signal; return False if that was already claimed.
+
+        Both the rank and its torchrun agent may try, and the script must get only one signal.
+        """
         try:
             (self._directory / f"signalled-{rank}").touch(exist_ok=False)
         except OSError as error:
@@ -92,24 +122,30 @@ class StopFiles:
         return True
 
     def is_signalled(self, rank: int) -> bool:
-        """Whether someone has claimed the rank's signal."""
+        """Whether the rank's stop signal has been sent, or is about to be, by it or by its torchrun agent."""
         return (self._directory / f"signalled-{rank}").exists()
 
     def set_optional_stop(self, command: StopAfterStep | None) -> None:
-        """Pass the aggregator's command on to the agent, or withdraw it."""
+        """Pass the aggregator's command to stop after a step on to the torchrun agent; None withdraws it."""
         self._write("optional-stop", command)
 
     def optional_stop(self) -> StopAfterStep | None:
-        """Return the aggregator's command, unless it has been withdrawn or called off."""
+        """Return the aggregator's command that this worker's ranks stop after a training step.
+
+        Returns None if there is none, or if it was withdrawn or has timed out.
+        """
         command = self._read("optional-stop", StopAfterStep)
         return command if command is not None and command.request > self.called_off() else None
 
     def call_off(self, command: StopAfterStep) -> None:
-        """Tell the supervisor that no step has ended in time."""
+        """Record that the command to stop after a step is cancelled, as when no step has ended in time.
+
+        The process that supervises the pod's ranks reports that to the aggregator.
+        """
         self._write("called-off", command.request)
 
     def called_off(self) -> int:
-        """Return the `request` of the latest command that was called off, or 0."""
+        """Return the sequence number of the aggregator's latest cancelled stop command, or 0."""
         return self._read("called-off", int) or 0
 
     def _write(self, name: str, value: object) -> None:

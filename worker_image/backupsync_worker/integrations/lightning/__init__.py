@@ -15,7 +15,7 @@ from backupsync_worker.integrations.lightning.strategy import StrategyMixin
 
 @cache
 def strategy_class(package: str) -> type[Any]:
-    """Return the strategy for the package `lightning.pytorch` or `pytorch_lightning`."""
+    """Return the class `BackupSyncStrategy` for the `package` `lightning.pytorch` or `pytorch_lightning`."""
     lightning = import_module(package)
     members = {"_lightning": lightning, "__doc__": StrategyMixin.__doc__, "__module__": __name__}
     return type("BackupSyncStrategy", (StrategyMixin, lightning.strategies.SingleDeviceStrategy), members)

@@ -19,35 +19,45 @@ _OPTIONS: Final = ("prog_bar", "logger", "on_step", "on_epoch", "add_dataloader_
 
 
 class LogCall(msgspec.Struct, array_like=True):
-    """A call of `self.log()`."""
+    """A worker's `self.log()` call in `training_step`, to repeat in the process that runs the optimizer."""
 
     name: str
     value: float | str
-    """A number, or the path of a torchmetrics object in the module."""
+    """The logged number or, if a torchmetrics object was logged, its submodule path in the
+    LightningModule."""
     reduction: str
     batch_size: int
     options: dict[str, bool]
 
 
 class BatchRecord(msgspec.Struct, array_like=True):
-    """The results of one `training_step` on a worker."""
+    """What one Lightning `training_step` on a worker has returned, logged and changed.
+
+    The chief, which runs the optimizer and the loggers but no `training_step`, repeats these effects.
+    """
 
     index: int
-    """Its position among the accumulated batches of the step."""
+    """The batch's position among those whose gradients are accumulated for one optimizer step."""
     loss: float
     outputs: dict[Any, Any]
     logged: list[LogCall]
     metrics: dict[str, MetricUpdate]
     appended: dict[str, list[Any]]
-    """The items that it has appended to lists of the module."""
+    """The items that `training_step` has appended to each list attribute of the LightningModule, by name."""
     numbers: dict[str, Any]
-    """The numeric attributes of the module that it has changed."""
+    """The new values of the LightningModule's numeric attributes that `training_step` has changed, by
+    name."""
     sums: bytes | None = None
-    """What it has added to attributes, which takes precedence over `numbers`."""
+    """The increments that a worker's `training_step` has made to attributes, as in `self.correct += n`,
+    encoded by `encode_sums`; None if there are none to send. The process that runs the optimizer applies
+    them. They take precedence over an attribute's new value in `numbers`."""
 
 
 class Recorder:
-    """Runs `training_step` on a worker, and records its results."""
+    """Runs Lightning's `training_step` on a worker, and records what it logs and changes.
+
+    The record goes to the chief, which runs the optimizer and the loggers but no `training_step`.
+    """
 
     def __init__(self, trainer: Any, batch_size_of: Callable[[Any], int]) -> None:
         self._trainer = trainer
@@ -62,7 +72,11 @@ class Recorder:
     def run(
         self, training_step: Callable[[], Any], batch: Any, index: int
     ) -> tuple[Tensor, BatchRecord] | None:
-        """Return the loss and the record, or None for a skipped batch. Raises ProgramError."""
+        """Run `training_step`, and return its loss and a record of what else it returned, logged and changed.
+
+        `index` is the position of `batch` among those that are accumulated for one optimizer step. Returns
+        None if `training_step` skipped the batch. Raises ProgramError if the loss is not a tensor.
+        """
         members = vars(self._module)
         lengths = {name: len(value) for name, value in members.items() if isinstance(value, list)}
         numbers = {name: comparable(value) for name, value in members.items() if is_number(value)}
@@ -105,13 +119,21 @@ class Recorder:
         return loss, record
 
     def _is_recorded(self, change: Change) -> bool:
-        """Return whether a change is to one of the module's metrics, or to a list that it collects in."""
+        """Return whether a change that `training_step` made to an attribute is recorded in another way.
+
+        That is so for the module's torchmetrics objects, and for the lists that `training_step` appends to.
+        Such a change is left out of the increments in `BatchRecord.sums`.
+        """
         if is_metric(change.value):
             return any(change.value is metric for metric in self._metrics.metrics.values())
         return change.path[0] == "model" and change.path[1] in self._collecting
 
     def trim_lists(self, lengths: Mapping[str, int]) -> None:
-        """Drop the collected items that the chief's hooks have dropped."""
+        """On a worker, drop the oldest items of the LightningModule's lists that `training_step` appends to.
+
+        `lengths` has their lengths in the chief, the process that runs the optimizer. The hooks that clear
+        such lists run only there.
+        """
         for name in self._collecting & lengths.keys():
             items = getattr(self._module, name)
             del items[: max(0, len(items) - lengths[name])]
@@ -147,12 +169,19 @@ def is_number(value: Any) -> bool:
 
 
 def comparable(value: Any) -> Any:
-    """Return the current value of an attribute, unaffected by later changes in place."""
+    """Return a scalar tensor as a Python number, which later in-place changes cannot affect.
+
+    Any other value is returned as it is.
+    """
     return value.item() if isinstance(value, Tensor) else value
 
 
 def replay(module: Any, log: Callable[..., None], records: list[BatchRecord]) -> None:
-    """Apply all workers' records of one batch to the chief's module, whose `self.log()` is `log`."""
+    """Repeat on `module` what the workers' `training_step` logged, appended and updated for one batch.
+
+    This runs in the chief, which has the optimizer and the loggers but runs no `training_step`. `log` is the
+    module's `self.log()`.
+    """
     for path in dict.fromkeys(path for record in records for path in record.metrics):
         updates = [record.metrics[path] for record in records if path in record.metrics]
         apply_updates(module.get_submodule(path), updates)
@@ -174,7 +203,10 @@ def replay(module: Any, log: Callable[..., None], records: list[BatchRecord]) ->
 
 
 def _reduce(calls: list[LogCall]) -> float:
-    """Combine the workers' values with their `reduce_fx`, as `sync_dist=True` does."""
+    """Combine the values that the workers logged under one name with their `reduce_fx`.
+
+    That is what `sync_dist=True` does under DDP. A mean is weighted by batch size.
+    """
     values = [float(call.value) for call in calls]
     match calls[0].reduction:
         case "sum":

@@ -18,7 +18,10 @@ _log = logging.getLogger(__name__)
 
 
 class Checkpoints:
-    """The complete checkpoints that the chief has saved during `fit()`."""
+    """Saves Lightning's checkpoints during `fit()`, and finds the newest complete one to resume from.
+
+    It is used on the chief, the copy of the script that runs the optimizer.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -26,11 +29,12 @@ class Checkpoints:
         self._suspended = False
         self.resumed_path: str | None = None
         self.resumed: dict[str, Any] = {}
-        """The checkpoint of an earlier chief, until Lightning has restored it."""
+        """The contents of the checkpoint from which the script resumes after a restart. Empty if there is
+        none, and once it has been handed to Lightning."""
         self._resumed_mark: dict[str, Any] = {}
 
     def load_newest(self) -> None:
-        """Load this job's newest checkpoint that is intact, if there is one."""
+        """Read this job's newest intact checkpoint, if any, into `resumed`, for Lightning to restore."""
         load = self._trainer.strategy.checkpoint_io.load_checkpoint
         trusted = {"weights_only": False} if "weights_only" in inspect.signature(load).parameters else {}
         for path in reversed(self._list.paths):
@@ -46,14 +50,20 @@ class Checkpoints:
                 return
 
     def restore_directories(self) -> None:
-        """Keep each ModelCheckpoint in its directory; in a new one it would forget the best models."""
+        """On a resume, point each ModelCheckpoint at the directory that it used before.
+
+        In a new directory it would forget its best models.
+        """
         for callback in self._trainer.checkpoint_callbacks:
             saved_state = self.resumed.get("callbacks", {}).get(callback.state_key, {})
             if directory := saved_state.get("dirpath"):
                 callback.dirpath = directory
 
     def restore_training_state(self) -> None:
-        """Restore what Lightning does not save: frozen parameters, and the decision to stop early."""
+        """On a resume, restore what Lightning itself does not save in a checkpoint.
+
+        That is which parameters are frozen, and whether the Trainer had decided to stop early.
+        """
         mark = self._resumed_mark
         if not mark:
             return
@@ -67,11 +77,14 @@ class Checkpoints:
 
     @property
     def resumes_suspension(self) -> bool:
-        """Whether the chief resumes from the checkpoint of `save_for_suspension`."""
+        """Whether `fit()` resumes from a checkpoint that was saved because the job was suspended."""
         return bool(self._resumed_mark.get("suspended"))
 
     def save(self, checkpoint: dict[str, Any], path: str, storage_options: Any) -> bool:
-        """Write a checkpoint, and return whether a chief can resume from it."""
+        """Write a Lightning checkpoint, and return whether the job can resume from it after a restart.
+
+        It cannot if the checkpoint lacks the optimizer state, or the Trainer was interrupted.
+        """
         trainer = self._trainer
         resumable = "optimizer_states" in checkpoint and not trainer.interrupted
         if resumable:
@@ -88,11 +101,14 @@ class Checkpoints:
         return resumable
 
     def forget(self, path: str) -> None:
-        """Take a deleted checkpoint off the list."""
+        """Remove a deleted checkpoint from the list of those that the job can resume from."""
         self._list.forget(path)
 
     def save_for_suspension(self) -> None:
-        """Save the state before the current batch, which has begun but has changed nothing."""
+        """Save a checkpoint because the job is being suspended or stopped.
+
+        It has the state before the current batch, which has begun but has changed nothing.
+        """
         loop = self._trainer.fit_loop.epoch_loop
         loop.batch_progress.is_last_batch = False
         for progress in (loop.batch_progress, loop.automatic_optimization.optim_progress.optimizer.step):
@@ -102,7 +118,7 @@ class Checkpoints:
         self._trainer.save_checkpoint(self._suspension_path())
 
     def remove_outdated(self) -> None:
-        """Delete the checkpoint of a suspension if there is a newer one."""
+        """Delete the checkpoint that was saved when the job was suspended, if there is a newer one by now."""
         path = self._suspension_path()
         if self._list.is_outdated(path):
             self._trainer.strategy.remove_checkpoint(path)

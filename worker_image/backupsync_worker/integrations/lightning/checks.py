@@ -27,11 +27,16 @@ _REFUSED: Final = {
     "DeepSpeedPrecision": _SHARDS,
     "FSDPPrecision": _SHARDS,
 }
-"""The reason and the remedy for each callback or plugin that is refused."""
+"""The Lightning callbacks and plugins that cannot be used in a job, by class name, each with the reason and
+the fix for the error message."""
 
 
 def check_trainer(trainer: Any) -> None:
-    """Raise ProgramError if the Trainer or its module asks for something that a job cannot do."""
+    """Raise ProgramError if the Lightning Trainer or its module uses a feature that a job cannot run.
+
+    This also warns if `on_train_batch_end` reads its batch. That is only a placeholder in the chief, the
+    process that runs the optimizer and computes no gradients.
+    """
     if problems := [*_module_problems(trainer.lightning_module), *_trainer_problems(trainer)]:
         raise ProgramError("\n".join(problems))
     owners = [trainer.lightning_module, *training_callbacks(trainer)]
@@ -89,7 +94,7 @@ def _trainer_problems(trainer: Any) -> Iterator[str]:
 
 
 def check_epoch_ends(trainer: Any, loader: DataLoader[Any]) -> None:
-    """Raise ProgramError if the Trainer would wait for the end of a stream."""
+    """Raise ProgramError if the Trainer needs an epoch to end, but the training dataset has no length."""
     if isinstance(loader.dataset, Sized) or isinstance(trainer.limit_train_batches, int):
         return
     validates_by_epoch = trainer.enable_validation and isinstance(trainer.val_check_interval, float)

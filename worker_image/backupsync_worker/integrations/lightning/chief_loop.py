@@ -24,10 +24,11 @@ from backupsync_worker.integrations.lightning.user_hooks import overridden, read
 
 
 class ChiefLoop:
-    """Stands in for `training_step` and `backward`.
+    """Replaces Lightning's `training_step` and `backward` with the workers' results.
 
-    The workers compute all accumulated batches of a step during its first batch. Each batch then gets its
-    own logged values and outputs, and the last one gets the mean gradient.
+    It runs in the chief, the copy of the script that steps the optimizer but computes no gradients. The
+    workers compute all accumulated batches of a step during its first batch. Each batch then gets its own
+    logged values and outputs, and the last one gets the mean gradient.
     """
 
     def __init__(self, lightning: ModuleType, trainer: Any, model: ModelWithState) -> None:
@@ -43,13 +44,18 @@ class ChiefLoop:
         self._wants_outputs = any(reads_argument(hook, "outputs") is not False for hook in hooks)
         self._batches: deque[list[BatchRecord]] = deque()
         self._gradients: list[Tensor | None] | None = None
-        """The mean gradient, from a step's first batch until its last."""
+        """The workers' mean gradient for each parameter, kept from the first accumulated batch of a step
+        until the `backward` of its last; else None."""
         self._loss = math.nan
         self._skipped = False
-        """Whether the workers have skipped all batches of the step."""
+        """Whether the current optimizer step has no gradient, because the workers skipped all of its
+        batches."""
 
     def before_batch(self) -> None:
-        """Write the state for the workers, before `on_train_batch_start`, which they also run."""
+        """At a step's first batch, store the Trainer's counters and other state for the workers.
+
+        This must precede `on_train_batch_start`, which the workers run themselves.
+        """
         CALLS.restart(accumulating=self._gradients is not None)
         if self._gradients is not None:
             return
@@ -73,7 +79,12 @@ class ChiefLoop:
         self._model.write(state)
 
     def training_step(self, training: chief.Training) -> dict[str, Any] | None:
-        """Return the mean loss of this batch and one worker's outputs, or None. Raises SaveAndExit."""
+        """Stand in for Lightning's `training_step` in the process that only runs the optimizer.
+
+        At a step's first batch, it has the workers compute the step through `training`. Returns their mean
+        loss for this batch and one worker's outputs, or None if they skipped the step and the loss is finite.
+        Raises SaveAndExit if this process must save a checkpoint and exit.
+        """
         CALLS.restart()
         if self._gradients is None:
             self._exchange(training)
@@ -101,7 +112,7 @@ class ChiefLoop:
             self._state.share(("model", name), shared=False)
 
     def backward(self) -> None:
-        """Add the mean gradient to the parameters if this is the last batch of the step."""
+        """Add the workers' mean gradient to `.grad`, if this is the last accumulated batch of the step."""
         if self._gradients is None or self._trainer.fit_loop._should_accumulate():
             return
         for parameter, mean in zip(self._parameters, self._gradients, strict=True):

@@ -16,7 +16,11 @@ _PREPARATIONS: Final = itertools.count()
 
 
 class ExampleBatches:
-    """Repeats an example batch, on which Lightning's loop advances. Other attributes are the loader's."""
+    """Replaces the training DataLoader, and repeats one placeholder batch to advance Lightning's loop.
+
+    `example` returns that batch. The job draws the real training batches from the dataset of `loader`, from
+    which all other attributes are read.
+    """
 
     def __init__(self, loader: DataLoader[Any], example: Callable[[], Any]) -> None:
         self._loader = loader
@@ -37,9 +41,10 @@ class ExampleBatches:
 
 
 def prepare_once(prepare_data: Callable[[], None]) -> None:
-    """Call `prepare_data` unless another process of this run has done so on this machine, or in this pod.
+    """Call Lightning's `prepare_data` hook, unless another process of this run has done so on this host.
 
-    The chief goes first, and the others wait. If a process dies, the next one takes over.
+    On a cluster, the host is the pod. The chief, which acts as the script's rank 0, goes first, and the
+    others wait. If a process dies, the next one takes over.
     """
     path = run_directory() / f"backupsync-{chief.job_uid()}-prepared"
     call = f"{next(_PREPARATIONS)}\n"

@@ -29,11 +29,15 @@ from backupsync_worker.integrations.lightning.worker_loop import WorkerLoop
 _TRANSFER_HOOKS: Final = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
 
 RunFit = Callable[[Any], None]
-"""Runs Lightning's `fit()` with this `ckpt_path`."""
+"""A function that runs Lightning's original `fit()`, given the `ckpt_path` to resume from."""
 
 
 class Fit:
-    """What the chief and the workers have in common: the loader, and the model that the job trains."""
+    """The base class for running Lightning's `Trainer.fit()` in one of a job's processes.
+
+    Workers compute the gradients, and one more copy of the script, the chief, runs the optimizer. Both keep
+    the training DataLoader and join the job through this class.
+    """
 
     def __init__(self, lightning: ModuleType, trainer: Any) -> None:
         self._lightning = lightning
@@ -41,7 +45,10 @@ class Fit:
         self._loader: DataLoader[Any] | None = None
 
     def replace_loader(self, loader: Any) -> ExampleBatches:
-        """Take over the training DataLoader. Raises ProgramError if the job cannot use it."""
+        """Keep the training DataLoader for the job, and return a placeholder for Lightning's loop.
+
+        Raises ProgramError if the job cannot use the loader.
+        """
         if self._loader is not None:
             raise ProgramError(
                 "train_dataloader holds several loaders, but a job draws its batches from one dataset; "
@@ -53,7 +60,11 @@ class Fit:
         return batches
 
     def watch_attributes(self) -> None:
-        """Remember the attributes while they are still those of a new worker."""
+        """Start watching the module, the datamodule and the callbacks for changed attributes.
+
+        The chief, the copy of the script that runs the optimizer, sends such changes to the workers. This
+        must precede loading a checkpoint, while the values are still those that a new worker has.
+        """
         state = own_state()
         trainer = self._trainer
         if "model" not in state.attributes.roots:
@@ -69,7 +80,10 @@ class Fit:
 
     @cached_property
     def _training(self) -> chief.Training:
-        """The training, which begins as late as possible: hooks may still add layers or move the model."""
+        """The object through which this process takes training steps. The first access joins the job.
+
+        That happens as late as possible, because hooks may still add layers or move the model.
+        """
         assert self._loader is not None
         trainer = self._trainer
         training = chief.start_training(
@@ -83,32 +97,40 @@ class Fit:
 
 
 class WorkerFit(Fit):
-    """A worker needs no checkpoint and never validates."""
+    """Runs `Trainer.fit()` on a worker, which loads no checkpoint and never validates."""
 
     def run(self, fit: RunFit, _: Any) -> None:
-        """Run `fit()`, which ends the process together with the job."""
+        """Run Lightning's `fit()` without a checkpoint. It never returns: the process exits with the job."""
         self._trainer.ckpt_path = None
         self._trainer.num_sanity_val_steps = 0
         fit(None)
 
     def on_train_start(self) -> NoReturn:
-        """Leave Lightning's loop."""
+        """Run the worker's own gradient loop in place of Lightning's, until the job ends the process."""
         WorkerLoop(self._lightning, self._trainer, self._model).run(self._training)
 
 
 class ChiefFit(Fit):
-    """The chief resumes from this job's newest checkpoint, and reports its progress to the job."""
+    """Runs `Trainer.fit()` in the chief, the process that steps the optimizer with the workers' gradients.
+
+    It resumes from the job's checkpoints, and reports progress to the aggregator.
+    """
 
     def __init__(self, lightning: ModuleType, trainer: Any) -> None:
         super().__init__(lightning, trainer)
         self.checkpoints = Checkpoints(trainer)
         self.loop: ChiefLoop | None = None
         self._continuing = False
-        """Whether the next batch is the one that a suspension has interrupted."""
+        """Whether `fit()` has just resumed from the checkpoint of a suspension, so that its next batch is the
+        interrupted one, whose `on_train_batch_start` has already run."""
         self._repeated_hooks = ExitStack()
 
     def run(self, fit: RunFit, ckpt_path: Any) -> None:
-        """Run `fit()`. Raises ProgramError if a restarted chief would start over."""
+        """Run Lightning's `fit()`, from this job's newest checkpoint if there is one, or else `ckpt_path`.
+
+        This process is the chief, which runs the optimizer and saves the checkpoints. Raises ProgramError if
+        it was restarted and has no checkpoint of this job, so that training would start over.
+        """
         self.checkpoints.load_newest()
         if self.checkpoints.resumed_path is not None:
             self._trainer.ckpt_path = None
@@ -129,7 +151,7 @@ class ChiefFit(Fit):
         self.checkpoints.remove_outdated()
 
     def on_train_start(self) -> None:
-        """Join the job."""
+        """Join the job as the process that runs the optimizer, and report the total steps for its status."""
         trainer = self._trainer
         self.loop = ChiefLoop(self._lightning, trainer, self._model)
         steps = trainer.estimated_stepping_batches
@@ -139,7 +161,7 @@ class ChiefFit(Fit):
         )
 
     def _start_batches(self, start: Callable[[Any], None], fetcher: Any) -> None:
-        """Begin the batches of an epoch.
+        """Wrap the `on_run_start` of Lightning's epoch loop, and tell the job that an epoch begins.
 
         After a suspension, Lightning must not count as restarting: it would then repeat or skip a validation
         and a step of the schedulers.
@@ -154,7 +176,11 @@ class ChiefFit(Fit):
             self._trainer.fit_loop._restarting = False
 
     def before_batch_hooks(self) -> None:
-        """Prepare for `on_train_batch_start`. If it ran before a suspension, its writes have been saved."""
+        """Record the Trainer's counters and other state for the workers, just before `on_train_batch_start`.
+
+        When a suspended job resumes, that hook is repeated for the interrupted batch. Its writes to the model
+        are then ignored, because the checkpoint already has them.
+        """
         assert self.loop is not None
         self.loop.before_batch()
         if self._continuing:
@@ -162,11 +188,19 @@ class ChiefFit(Fit):
             self._repeated_hooks.enter_context(ignoring_writes(self._trainer.lightning_module))
 
     def after_batch_hooks(self) -> None:
-        """Allow writes to the model again."""
+        """After `on_train_batch_start`, stop ignoring writes to the model.
+
+        Writes are ignored only when a suspended job resumes, while that hook is repeated for the interrupted
+        batch.
+        """
         self._repeated_hooks.close()
 
     def training_step(self) -> dict[str, Any] | None:
-        """Return the workers' results for this batch. On suspension, save and raise SaveAndExit."""
+        """Stand in for `training_step` in the chief, the process that only runs the optimizer.
+
+        Returns the loss and the outputs that the workers have computed for this batch; None if they skipped
+        the step. If the job is being suspended or stopped, this saves a checkpoint and raises SaveAndExit.
+        """
         assert self.loop is not None
         try:
             return self.loop.training_step(self._training)
@@ -175,7 +209,7 @@ class ChiefFit(Fit):
             raise
 
     def on_validation_end(self) -> None:
-        """Show the validation's metrics in the job's status."""
+        """Send the metrics of Lightning's validation run to the aggregator, for the job's status."""
         if self.loop is None:
             return
         metrics = self._trainer._results.metrics(on_step=False)["callback"]
@@ -183,7 +217,7 @@ class ChiefFit(Fit):
             self._training.report(evaluation=scalars(metrics.items()))
 
     def save_checkpoint(self, checkpoint: dict[str, Any], path: str, storage_options: Any) -> None:
-        """Write a checkpoint, and show its step in the job's status."""
+        """Write a Lightning checkpoint and, if the job can resume from it, show its step in the status."""
         if self.checkpoints.save(checkpoint, path, storage_options) and self.loop is not None:
             self._training.report(checkpoint=self._trainer.global_step)
 
@@ -193,7 +227,11 @@ class ChiefFit(Fit):
 
     @cached_property
     def _example(self) -> tuple[Any, bool]:
-        """The example batch, and whether hooks transfer it, which may change it in place."""
+        """A placeholder batch for Lightning's loop, and whether the user overrides a batch transfer hook.
+
+        This process only runs the optimizer, and the workers load the real batches. Such a hook may change
+        the placeholder in place, so it must then be copied for each use.
+        """
         trainer = self._trainer
         example = self._training.example_batch()
         if any(overridden([trainer.lightning_module, trainer.datamodule], name) for name in _TRANSFER_HOOKS):
@@ -203,7 +241,10 @@ class ChiefFit(Fit):
 
 
 def _without_negative_total(trainer: Any) -> ExitStack:
-    """Keep RichProgressBar from showing `Epoch 0/-2` when the number of epochs has no limit."""
+    """Keep RichProgressBar from showing `Epoch 0/-2` when the number of epochs has no limit.
+
+    Returns a context manager that undoes this patch on exit.
+    """
     bar = trainer.progress_bar_callback
     name = "_get_train_description"
     if (describe := getattr(bar, name, None)) is None:

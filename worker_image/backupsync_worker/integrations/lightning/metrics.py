@@ -22,18 +22,25 @@ Call = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class MetricUpdate(msgspec.Struct, array_like=True):
-    """What one batch has added to a metric."""
+    """What one batch on a worker has added to a torchmetrics object.
+
+    The chief, the copy of the script that runs the optimizer and the loggers, adds it to its own object.
+    """
 
     count: int
     value: Any
-    """The metric of this batch alone, if `training_step` has computed it."""
+    """The metric's value for this batch alone, if `training_step` has computed it; else None."""
     states: dict[str, Any]
     calls: list[Call]
-    """The arguments of `update()`, for a metric whose states cannot be added up."""
+    """The arguments of a worker's `update()` calls on a torchmetrics object whose states cannot be added up.
+    The process that runs the optimizer and the loggers repeats the calls. Empty for other metrics."""
 
 
 class MetricRecorder:
-    """Takes each batch's updates out of a worker's metrics."""
+    """Collects what each batch adds to a worker's torchmetrics objects.
+
+    That is sent to the chief, the copy of the script that runs the optimizer and logs the metrics.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self.metrics: dict[str, Metric] = {
@@ -52,7 +59,10 @@ class MetricRecorder:
                 Patch.LIGHTNING.replace(metric, "update", wraps(metric.update)(update))
 
     def take(self) -> dict[str, MetricUpdate]:
-        """Return the updates since the last call, and reset the metrics."""
+        """Return what was added to each torchmetrics object since the last call, and reset the objects.
+
+        The keys are their names in the model's `named_modules()`. Unchanged objects are left out.
+        """
         updates = {}
         for path, metric in self.metrics.items():
             if metric._update_count or metric._forward_cache is not None:
@@ -78,7 +88,10 @@ class MetricRecorder:
 
 
 def apply_updates(metric: Any, updates: list[MetricUpdate]) -> None:
-    """Add the workers' updates for one batch to the chief's metric."""
+    """Add what the workers' `training_step` has added to a torchmetrics object in one batch to `metric`.
+
+    `metric` is its counterpart in the chief, which runs the optimizer but computes no batches.
+    """
     for update in updates:
         for args, kwargs in update.calls:
             metric.update(*args, **kwargs)

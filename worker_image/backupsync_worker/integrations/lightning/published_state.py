@@ -16,7 +16,10 @@ _CAPACITY_BYTES: Final = 16 * 1024
 
 
 class PublishedState(msgspec.Struct, array_like=True):
-    """The chief's state before the first batch of a step."""
+    """The Lightning Trainer's counters, learning rates and metrics at the start of a step.
+
+    The chief, the copy of the script that runs the optimizer, sends them for the workers' `training_step`.
+    """
 
     global_step: int
     epoch: int
@@ -25,14 +28,20 @@ class PublishedState(msgspec.Struct, array_like=True):
     learning_rates: list[float]
     metrics: dict[str, float]
     attributes: bytes
-    """The message of `ChiefState.publish`. In the buffer, it also passes through an older aggregator."""
+    """The Python attributes that have changed in the process that runs the optimizer, encoded for the workers
+    by `ChiefState.publish`. They travel in a buffer of the model, which an older aggregator passes on too."""
     list_lengths: dict[str, int]
-    """The length of each list of the module, by which workers learn that a hook has cleared it."""
+    """By name, the length of each list attribute of the LightningModule in the process that runs the
+    optimizer. Workers learn from it that a hook has cleared the list there."""
     wants_outputs: bool
 
 
 class ModelWithState(nn.Module):
-    """What the job trains: the LightningModule, and a buffer that holds the published state."""
+    """The module that the job trains: the LightningModule, plus a byte buffer with a `PublishedState`.
+
+    The Trainer's state in the process that runs the optimizer thus reaches the workers together with the
+    parameters.
+    """
 
     state: Tensor
 
@@ -42,7 +51,10 @@ class ModelWithState(nn.Module):
         self.register_buffer("state", torch.zeros(_CAPACITY_BYTES, dtype=torch.uint8, device=device))
 
     def write(self, state: PublishedState) -> None:
-        """Store `state` for the next step. Raises ProgramError if it does not fit."""
+        """Encode the Trainer's `state` into the buffer that the workers get with the next parameters.
+
+        The process that runs the optimizer calls this. Raises ProgramError if the state does not fit.
+        """
         encoded = bytearray(encode(state))
         if len(encoded) > _CAPACITY_BYTES:
             raise ProgramError(
@@ -53,7 +65,7 @@ class ModelWithState(nn.Module):
         self.state[: len(encoded)] = torch.frombuffer(encoded, dtype=torch.uint8)
 
     def read(self) -> PublishedState:
-        """Return the state that came with the current parameters."""
+        """On a worker, return the Trainer's state, such as its step, that came with the parameters."""
         data = self.state.cpu().numpy().tobytes()
         state: PublishedState = decode(data, self.state.device, PublishedState)
         return state

@@ -11,11 +11,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 _PACKAGES: Final = ("lightning", "pytorch_lightning")
 _EXTENSIBLE: Final = ("Callback", "BaseFinetuning", "BackboneFinetuning", "LambdaCallback")
-"""Lightning's callbacks that can affect `training_step`. The others log, save, average weights or stop."""
+"""The Lightning callback classes whose instances can affect `training_step`. Lightning's other callbacks only
+log, save, average weights or stop training."""
 
 
 def is_lightnings(definition: Any) -> bool:
-    """Return whether Lightning defines this class or function."""
+    """Return whether this class or function is Lightning's own, and not the user's."""
     return str(getattr(definition, "__module__", "")).partition(".")[0] in _PACKAGES
 
 
@@ -49,9 +50,10 @@ def reads_argument(hook: Callable[..., Any], name: str) -> bool | None:
 
 @contextmanager
 def ignoring_writes(model: nn.Module) -> Iterator[None]:
-    """Discard every write to the parameters and persistent buffers of `model`.
+    """Within the block, discard every write to the parameters and persistent buffers of `model`.
 
-    The chief has run the same hook before it published them, so a worker would apply the change twice.
+    This is for a Lightning hook that runs a second time, such as on a worker after it has run in the process
+    with the optimizer. The parameters already include its change.
     """
     places: list[tuple[dict[str, Any], str, Tensor, Tensor]] = []
     tensors: dict[str, Any]
@@ -71,7 +73,10 @@ def ignoring_writes(model: nn.Module) -> Iterator[None]:
 
 
 class _SkippedWrites(TorchDispatchMode):
-    """Skips the in-place operations on some storages, which needs no copy of them."""
+    """A dispatch mode that skips in-place operations on the given storages.
+
+    It keeps a model's tensors unchanged without copying and restoring them.
+    """
 
     def __init__(self, storages: set[int]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]

@@ -27,10 +27,11 @@ from backupsync_worker.integrations.lightning.user_hooks import (
 
 
 class WorkerLoop:
-    """Replaces Lightning's loop. Of the hooks, it runs only those that prepare an epoch or a batch.
+    """Replaces Lightning's training loop on a worker, and runs `training_step` at the job's current step.
 
-    The others need results that only the chief has. A worker thus reaches any step without walking through
-    the steps before it.
+    The real loop runs on the chief, the copy of the script that steps the optimizer. A worker runs only the
+    hooks that prepare an epoch or a batch, because the others need results that only the chief has. It thus
+    reaches any step without walking through the steps before it.
     """
 
     def __init__(self, lightning: ModuleType, trainer: Any, model: ModelWithState) -> None:
@@ -44,10 +45,11 @@ class WorkerLoop:
         self._next_epoch = 0
         self._step = -1
         self._batches = 0
-        """How many batches it has begun for that step."""
+        """How many batches this worker has begun in the current optimizer step, to number its accumulated
+        batches."""
 
     def run(self, training: chief.Training) -> NoReturn:
-        """Compute gradients until the job ends, which raises SystemExit."""
+        """Compute gradients with `training.step` until the job ends, which raises SystemExit."""
         first_step = training.chief_step()
         while True:
             training.step(partial(self._forward, training), step=first_step)
@@ -85,7 +87,11 @@ class WorkerLoop:
         return lambda: self._call._call_strategy_hook(self._trainer, "training_step", *arguments)
 
     def _follow(self, state: PublishedState) -> None:
-        """Take over the chief's state, after starting every epoch that this worker has not seen."""
+        """Give this worker's Trainer the job's current step, epoch, metrics and learning rates.
+
+        They come from the chief, whose Trainer runs the optimizer. This also runs `on_train_epoch_start` for
+        every epoch that the worker has not seen yet.
+        """
         trainer = self._trainer
         optimization = trainer.fit_loop.epoch_loop.automatic_optimization
         optimization.optim_progress.optimizer.step.total.completed = self._step
@@ -107,7 +113,11 @@ class WorkerLoop:
         progress.processed = epoch
 
     def _move_to_batch(self, state: PublishedState, index: int) -> int:
-        """Set the Trainer's counters, and return `batch_idx`. An epoch's last step may repeat that."""
+        """Set the Trainer's batch counters for the step's accumulated batch `index`, and return `batch_idx`.
+
+        `state` has the counters at the step's first batch. `batch_idx` is capped at the epoch's last batch,
+        so an epoch's last step may get the same value twice.
+        """
         last = self._trainer.num_training_batches - 1
         batch_idx = int(min(state.batch_idx + index, last))
         progress = self._trainer.fit_loop.epoch_loop.batch_progress

@@ -17,7 +17,8 @@ class TrainerMixin:
     Outside a job it changes nothing. For example, `class SFTTrainer(TrainerMixin, trl.SFTTrainer): pass`.
 
     Raises:
-        ProgramError: In a job without a chief, or if the Trainer's arguments cannot work in a job.
+        ProgramError: In a job without `program.chief` (the copy of the script that runs the optimizer), or if
+            the Trainer's arguments cannot work in a job.
     """
 
     def __new__(cls, *_: Any, **__: Any) -> Self:

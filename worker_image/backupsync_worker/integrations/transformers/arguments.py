@@ -28,14 +28,18 @@ _UNSUPPORTED: Final = {
     "auto_find_batch_size": "all workers must use the same batch size",
     "sync_ref_model": "a late or new worker would have another reference model than the others",
 }
-"""The arguments that must not be set, with the reason. The last one is TRL's."""
+"""The fields of `TrainingArguments` that must not be set in a job, each with the reason for the error
+message. `sync_ref_model` is TRL's."""
 
 _single_process: Final = ContextVar("single_process", default=False)
 
 
 @contextmanager
 def as_single_process() -> Iterator[None]:
-    """Make `world_size` 1, for code that would otherwise scale a loss by it or call a collective."""
+    """Make `TrainingArguments.world_size` 1 within the block.
+
+    This is for code that would otherwise scale a loss by it, or call a collective.
+    """
     token = _single_process.set(True)
     try:
         yield
@@ -45,7 +49,11 @@ def as_single_process() -> Iterator[None]:
 
 @functools.cache
 def patch_training_arguments() -> None:
-    """Make the chief process 0 of N, and limit every process to one GPU."""
+    """Patch `TrainingArguments` to show the job's world size and which process logs and saves.
+
+    That is the chief, the copy of the script that runs the optimizer, which becomes process 0. This also
+    limits every process to one GPU.
+    """
     is_chief = property(lambda _: chief.is_chief())
     patches = {
         "world_size": property(lambda _: 1 if _single_process.get() else chief.world_size()),
@@ -62,7 +70,10 @@ def patch_training_arguments() -> None:
 
 
 def _on_one_gpu(setup_devices: Any) -> Any:
-    """Keep this process on its GPU. Transformers would select GPU 0 and use DataParallel on all of them."""
+    """Return a replacement for `TrainingArguments._setup_devices` that keeps this process on its own GPU.
+
+    Transformers would select GPU 0, and use DataParallel on all GPUs.
+    """
     if torch.cuda.device_count() < 2:
         return setup_devices
     own = torch.device("cuda", torch.cuda.current_device())
@@ -78,7 +89,7 @@ def _on_one_gpu(setup_devices: Any) -> Any:
 
 
 def _check_first(post_init: Function, args: TrainingArguments) -> None:
-    """Check the arguments before Transformers starts DeepSpeed for them."""
+    """Wrap `TrainingArguments.__post_init__`, to refuse unsupported arguments before it starts DeepSpeed."""
     _refuse_unsupported(args)
     post_init(args)
 
@@ -111,7 +122,7 @@ def check_arguments(args: TrainingArguments) -> None:
 
 
 def check_accelerator(accelerator: Any) -> None:
-    """Raise ProgramError if the environment has turned on DeepSpeed, FSDP or another process group."""
+    """Raise ProgramError if Accelerate is set to any distributed mode, such as DDP, DeepSpeed or FSDP."""
     if (kind := accelerator.distributed_type.value) != "NO":
         raise ProgramError(
             f"Accelerate's distributed_type is {kind}, but the job averages the gradients itself: remove the "

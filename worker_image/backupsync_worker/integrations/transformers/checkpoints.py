@@ -22,7 +22,7 @@ MARKER: Final = "backupsync.json"
 
 
 class _Marker(msgspec.Struct):
-    """The content of the marker file."""
+    """The content of `backupsync.json`, which marks a checkpoint directory as complete and as this job's."""
 
     job: str
     step: int
@@ -30,16 +30,16 @@ class _Marker(msgspec.Struct):
 
 
 class Checkpoint(NamedTuple):
-    """A complete checkpoint of this job."""
+    """A complete checkpoint that this job's Hugging Face Trainer has saved: its step and directory."""
 
     step: int
     path: Path
     finished: bool
-    """Whether the Trainer had already decided to stop training."""
+    """Whether the Trainer had already decided to stop training when it saved this checkpoint."""
 
 
 class Checkpoints:
-    """The checkpoints that the chief's Trainer writes."""
+    """Marks a Hugging Face Trainer's checkpoints as complete, and finds this job's newest to resume from."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -48,7 +48,7 @@ class Checkpoints:
         self._rotations: list[Callable[[], None]] = []
 
     def newest(self) -> Checkpoint | None:
-        """Return this job's newest complete checkpoint, which may be in an earlier `output_dir`."""
+        """Return this job's newest complete checkpoint, even from an earlier `output_dir`; else None."""
         checkpoints = []
         listed = filter(Path.exists, (Path(directory, MARKER) for directory in self._list.paths))
         for path in (*Path(self._trainer.args.output_dir).glob(f"checkpoint-*/{MARKER}"), *listed):
@@ -62,7 +62,10 @@ class Checkpoints:
 
     @contextmanager
     def saving(self) -> Iterator[None]:
-        """Surround the Trainer's saving. The old checkpoints stay until `commit` has marked the new one."""
+        """Wrap the Trainer's saving of a checkpoint, and postpone its deletion of old ones.
+
+        Those stay until `commit` has marked the new one as complete.
+        """
         trainer = self._trainer
         step = trainer.state.global_step
         path = Path(trainer.args.output_dir) / f"checkpoint-{step}"
@@ -85,7 +88,11 @@ class Checkpoints:
             self._unmarked = Checkpoint(step, path, trainer.control.should_training_stop)
 
     def commit(self) -> Checkpoint | None:
-        """Mark and return the checkpoint that was just saved, if any. Call it after `on_save`."""
+        """Mark the checkpoint that was just saved as complete, delete old ones, and return the new one.
+
+        Returns None if no checkpoint that can be resumed from has been saved since the last call. Call this
+        after the callbacks' `on_save`.
+        """
         saved = self._unmarked
         self._unmarked = None
         if saved is not None and saved.path.is_dir():
@@ -107,9 +114,10 @@ def _sync(path: Path) -> None:
 
 
 def restore_callbacks(trainer: Any) -> None:
-    """Restore the attributes that callbacks have exported, such as the counter of early stopping.
+    """Restore the state of a Hugging Face Trainer's callbacks, such as the counter of early stopping.
 
-    `restore_callback_states_from_checkpoint` would replace the callbacks, to which the script may refer.
+    This sets the checkpoint's attributes on the existing callbacks. The Trainer's own option
+    `restore_callback_states_from_checkpoint` would replace those objects, to which the script may refer.
     """
     for name, saved in trainer.state.stateful_callbacks.items():
         callbacks = [

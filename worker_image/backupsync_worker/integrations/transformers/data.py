@@ -13,7 +13,11 @@ from backupsync_worker import chief
 
 
 def share_of_process_zero(loader: Any, device: torch.device) -> Any:
-    """Return the loader that process 0 has under torchrun. Scripts compute schedules from its length."""
+    """Return a loader with only the batches of `loader` that process 0 would get under torchrun.
+
+    It puts them on `device`. Scripts compute their schedules from its length. Anything but a DataLoader is
+    returned unchanged.
+    """
     if not isinstance(loader, DataLoader):
         return loader
     even = loader.batch_sampler is None or getattr(loader.batch_sampler, "batch_size", None) is not None
@@ -23,17 +27,26 @@ def share_of_process_zero(loader: Any, device: torch.device) -> Any:
 
 
 class Placeholder(dict[str, torch.Tensor]):
-    """A batch without tokens, which only advances the Trainer's loop."""
+    """An empty dummy batch, which only advances the Trainer's loop.
+
+    Workers read their real batches separately.
+    """
 
 
 class PlaceholderLoader(DataLoader[int]):
-    """Yields a placeholder for each batch of the real loader, without reading any data."""
+    """Stands in for a Trainer's training DataLoader, and yields a dummy for each of its batches.
+
+    It reads no data, because the aggregator chooses the real batches.
+    """
 
     real_loader: Any
 
     @classmethod
     def like(cls, real_loader: Any, input_name: str) -> "PlaceholderLoader":
-        """Return placeholders whose only key is `input_name`. They never end if the loader has no length."""
+        """Return a loader of dummy batches, as long as `real_loader`, whose only key is `input_name`.
+
+        It never ends if `real_loader` has no length.
+        """
         positions: Any = range(len(real_loader)) if has_length(real_loader) else _Endless()
         loader = cls(positions, collate_fn=lambda _: Placeholder({input_name: torch.empty(0)}))
         loader.real_loader = real_loader

@@ -38,10 +38,17 @@ _NO_RESULTS: Final = ("_runtime", "_per_second", "_preparation_time", "epoch", "
 
 
 class TrainingLoop(ABC):
-    """What the chief and the workers have in common."""
+    """The base class for running one Hugging Face `Trainer.train()` call in one of a job's processes.
+
+    Workers compute the gradients, and one more copy of the script, the chief, runs the optimizer. In both,
+    the Trainer's own loop runs on dummy batches, and its `training_step` takes the job's step.
+    """
 
     def __init__(self, trainer: Any, original: Any) -> None:
-        """`original` has the methods of the user's class, without the job's overrides."""
+        """Set up the job's handling of one `trainer.train()` call.
+
+        `original` has the methods of the user's Trainer class, without the job's overrides.
+        """
         self._trainer = trainer
         self._original = original
         self._loader: Any = None
@@ -51,11 +58,11 @@ class TrainingLoop(ABC):
 
     @abstractmethod
     def checkpoint(self, requested: Any) -> Any:
-        """Return what to resume from, given the script's `resume_from_checkpoint`."""
+        """Return what the Trainer should resume from, given the script's `resume_from_checkpoint`."""
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Surround the Trainer's loop."""
+        """Wrap `Trainer.train()`, and intercept its callback events to join the job and follow epochs."""
         handler = self._trainer.callback_handler
         self._trainer.args.ignore_data_skip = False  # it costs nothing, and keeps all epochs aligned
         with Patch.TRAINER.replace(handler, "call_event", partial(self._on_event, handler.call_event)):
@@ -63,22 +70,31 @@ class TrainingLoop(ABC):
 
     @property
     def needs_loader(self) -> bool:
-        """Whether the Trainer's loop has yet to ask for its loader."""
+        """Whether the current `Trainer.train()` call has yet to ask for its training DataLoader."""
         return self._loader is None
 
     def take_loader(self, loader: Any) -> PlaceholderLoader:
-        """Keep the script's loader for the job, and return the one for the Trainer's loop."""
+        """Keep the script's DataLoader for the job, and return a loader of dummy batches for the Trainer."""
         share = share_of_process_zero(loader, self._trainer.args.device)
         self._loader = loader
         self._loader_share = share
         return PlaceholderLoader.like(self._loader_share, statistics.main_input_name(self._trainer))
 
     def stop_if_finished(self) -> bool:
-        """Stop the Trainer if the checkpoint was its last, and return whether it was."""
+        """Stop the Trainer if it has resumed from its final checkpoint, and return whether it has.
+
+        This default returns False, because workers load no checkpoints. Only the chief, which runs the
+        optimizer, does.
+        """
         return False
 
     def step(self, model: Any) -> torch.Tensor:
-        """Stand in for `training_step`, and return what it adds to the logged loss."""
+        """Stand in for the Trainer's `training_step`, and return a loss for its log.
+
+        At the last accumulated batch, workers compute the whole step, and the process that runs the optimizer
+        (the chief) receives the mean gradient. The other batches do nothing and return 0, since the Trainer
+        adds up the results.
+        """
         trainer = self._trainer
         loss = self._take_step(model).loss if trainer.accelerator.sync_gradients else 0.0
         return torch.tensor(loss, device=trainer.args.device)
@@ -135,16 +151,24 @@ class TrainingLoop(ABC):
 
 
 class ChiefLoop(TrainingLoop):
-    """The chief's loop, which steps the optimizer, evaluates, logs and saves."""
+    """Runs `Trainer.train()` in the chief, the copy of the script that computes no gradients.
+
+    It steps the optimizer with the workers' mean gradient, and evaluates, logs and saves.
+    """
 
     def __init__(self, trainer: Any, original: Any) -> None:
         super().__init__(trainer, original)
         self.checkpoints = Checkpoints(trainer)
         self.resumed: Checkpoint | None = self.checkpoints.newest()
-        """This job's checkpoint from which the chief resumes."""
+        """This job's newest complete checkpoint, from which the Trainer resumes; None if the job has none
+        yet."""
 
     def checkpoint(self, requested: Any) -> Any:
-        """Prefer the job's own checkpoint. Raises ProgramError if a restarted chief has none."""
+        """Return the checkpoint to resume from: this job's newest, or else the one the script `requested`.
+
+        Raises ProgramError if this process, which runs the optimizer, was restarted and finds no checkpoint
+        of this job, so that training would start over.
+        """
         if self.resumed is not None:
             return str(self.resumed.path)
         if chief.must_resume():
@@ -155,14 +179,17 @@ class ChiefLoop(TrainingLoop):
         return requested
 
     def stop_if_finished(self) -> bool:
-        """Stop the Trainer if the checkpoint was its last. It would take at least one more step."""
+        """Stop the Trainer if it has resumed from its final checkpoint, and return whether it has.
+
+        It would otherwise take at least one more step.
+        """
         if self.resumed is None or not self.resumed.finished:
             return False
         self._trainer.control.should_training_stop = True
         return True
 
     def commit_checkpoint(self) -> None:
-        """Mark the checkpoint that the Trainer has just saved, if any, and report it."""
+        """If the Trainer has just saved a checkpoint, mark it as complete, and report it to the job."""
         if (saved := self.checkpoints.commit()) is not None:
             self._training.report(checkpoint=saved.step)
 
@@ -190,7 +217,10 @@ class ChiefLoop(TrainingLoop):
         return result
 
     def _save(self, model: Any) -> None:
-        """Save a complete checkpoint of the current step, whatever the script's `save_strategy` is."""
+        """Save a complete checkpoint of the current step, whatever the script's `save_strategy` is.
+
+        This does nothing at step 0, or if the step already has one.
+        """
         trainer = self._trainer
         newest = self.checkpoints.newest()
         if trainer.state.global_step == (newest.step if newest else 0):
@@ -202,7 +232,7 @@ class ChiefLoop(TrainingLoop):
 
 
 class _ReportEvaluations(TrainerCallback):  # type: ignore[misc]
-    """Shows the chief's evaluations in the job's status, also those after `train()`."""
+    """Shows the results of the Trainer's evaluations in the job's status, also those after `train()`."""
 
     def __init__(self, training: chief.Training) -> None:
         self._training = training
@@ -213,16 +243,16 @@ class _ReportEvaluations(TrainerCallback):  # type: ignore[misc]
 
 
 class WorkerLoop(TrainingLoop):
-    """A worker's loop, which computes gradients until the job ends the process."""
+    """A worker's side of `Trainer.train()`, which computes gradients until the job ends the process."""
 
     _skipped = False
 
     def checkpoint(self, requested: Any) -> None:
-        """Resume from nothing: the parameters and the step come from the job."""
+        """Return None, so that a worker loads no checkpoint: its parameters and step come from the job."""
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Surround the Trainer's loop, which a worker never leaves."""
+        """Wrap `Trainer.train()` on a worker, which does not evaluate and is not the main process."""
         self._trainer.args.eval_on_start = False
         # Only now: before training, TRL lets the main process prepare files that all others read.
         for name in ("is_main_process", "is_local_main_process"):
@@ -250,7 +280,10 @@ class WorkerLoop(TrainingLoop):
         return control
 
     def _start(self) -> None:
-        """Skip ahead to the chief's step, unless a callback of the script must see every step."""
+        """Join the job, and advance this Trainer's `global_step` to one before the job's current step.
+
+        Its step counter is left alone if one of the script's callbacks must see every step.
+        """
         super()._start()
         trainer = self._trainer
         if any(map(_watches_loop, trainer.callback_handler.callbacks)):
@@ -264,7 +297,10 @@ class WorkerLoop(TrainingLoop):
                 trainer.lr_scheduler.last_epoch = step
 
     def _epoch(self) -> float:
-        """Return the epoch of the current step. The loop's own count lacks the skipped steps."""
+        """Compute the fractional epoch from `global_step`.
+
+        The Trainer's own count is too low on a worker that has jumped ahead to the job's current step.
+        """
         state = self._trainer.state
         accumulate = self._trainer.args.gradient_accumulation_steps
         batches = len(self._loader_share) if has_length(self._loader_share) else state.max_steps * accumulate
@@ -273,7 +309,10 @@ class WorkerLoop(TrainingLoop):
 
 
 def _watches_loop(callback: Any) -> bool:
-    """Return whether a callback may change a worker's computation at some step, such as by unfreezing."""
+    """Whether a Trainer callback is the user's own and handles events of the training loop.
+
+    Such a callback may change a worker's computation at some step, such as by unfreezing parameters.
+    """
     if type(callback).__module__.startswith("transformers."):
         return False
     return any(

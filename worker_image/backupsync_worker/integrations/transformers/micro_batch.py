@@ -20,17 +20,23 @@ from backupsync_worker.tensors.loss_scaling import backward_scaled
 
 @dataclass
 class _CountUse:
-    """Whether the loss of the current micro-batch has used its `num_items_in_batch`."""
+    """Records whether the loss of the current micro-batch has used the Trainer's `num_items_in_batch`."""
 
     is_used: bool = False
 
 
 _COUNT: Final = _CountUse()
-"""Compiled code repeats an assignment to this object in every call, but not one to a tensor class."""
+"""Records whether the current micro-batch's loss has used the Trainer's `num_items_in_batch`. The flag is on
+an object of its own, because code from torch.compile repeats an assignment to such an object in every call,
+but not one to an attribute of a tensor class."""
 
 
 def weighted_loss(trainer: Any, original: Any, model: Any, batch: Any) -> tuple[Tensor, float]:
-    """Return a micro-batch's mean loss and its weight. `original` has the methods of the user's class."""
+    """Run the Trainer's `training_step` on a micro-batch, and return its mean loss and that loss's weight.
+
+    The weight is the number of labelled tokens if the loss is averaged over those, and else 1. `original` has
+    the methods of the user's Trainer class, without the job's overrides.
+    """
     accumulate = trainer.args.gradient_accumulation_steps
     (inputs,), items = original.get_batch_samples(iter([batch]), 1, trainer.args.device)
     count = None if items is None else torch.as_tensor(items * accumulate).as_subclass(_WatchedCount)
@@ -43,19 +49,21 @@ def weighted_loss(trainer: Any, original: Any, model: Any, batch: Any) -> tuple[
 
 
 def factor_under_torchrun(trainer: Any, count: Any) -> int:
-    """Return the factor that the original `compute_loss` has just left out, because it ran as one process.
+    """Return the factor by which the Trainer's `compute_loss` would differ under torchrun; usually 1.
 
-    It multiplies the loss by the number of processes, to undo the division by the tokens of all of them. It
-    does that even for a model that ignores their `count`, such as T5.
+    Under torchrun, the Trainer multiplies the loss by the number of processes, to undo the division by the
+    tokens of all of them (`count`). It does that even for a model that ignores `count`, such as T5. In a job
+    it runs as one process and leaves that factor out, so the caller must apply it.
     """
     ignored = isinstance(count, _WatchedCount) and not _COUNT.is_used
     return chief.world_size() if ignored and trainer.args.average_tokens_across_devices else 1
 
 
 class _WatchedCount(Tensor):
-    """A `num_items_in_batch` that records whether the loss uses it.
+    """A tensor to pass as `num_items_in_batch`, which records whether the loss uses it.
 
-    Many models and overrides of `compute_loss` accept it and ignore it. Their micro-batches count equally.
+    Many models and overrides of `compute_loss` accept it and ignore it. Their micro-batches are then weighted
+    equally, and not by tokens.
     """
 
     @classmethod
@@ -76,14 +84,21 @@ def _compiler_inspects_inputs() -> bool:
 
 
 def _ends_with_backward(trainer: Any) -> bool:
-    """Return whether `training_step` is known to do nothing with the gradients after its one backward."""
+    """Return whether the Trainer's `training_step` is known to end with its only backward pass.
+
+    That holds for the implementations in Transformers and TRL, unless they offload activations. The worker
+    can then leave that backward pass out, and run it itself.
+    """
     owners = [kind for kind in type(trainer).__mro__[2:] if "training_step" in vars(kind)]
     are_libraries = all(kind.__module__.startswith(("transformers.", "trl.trainer.")) for kind in owners)
     return are_libraries and not getattr(trainer.args, "activation_offloading", False)
 
 
 def _without_backward(trainer: Any, training_step: Callable[[], Tensor]) -> Tensor:
-    """Leave backward to the job, which sends the gradient while backward is still running."""
+    """Run `training_step` with its backward pass left out, and return the loss that it would have used.
+
+    The job runs backward itself, so that it can send the gradient while backward is still running.
+    """
     losses: list[Tensor] = []
     with Patch.TRAINER.replace(trainer.accelerator, "backward", lambda loss, **_: losses.append(loss)):
         training_step()
@@ -92,7 +107,10 @@ def _without_backward(trainer: Any, training_step: Callable[[], Tensor]) -> Tens
 
 
 def _with_backward(trainer: Any, training_step: Callable[[], Tensor]) -> Tensor:
-    """Let an override run backward and change the gradients; return a loss that has exactly those."""
+    """Run a custom `training_step` including its backward pass, since it may change the gradients.
+
+    Returns a stand-in loss whose own backward pass gives exactly those gradients.
+    """
     parameters = list(trainer.model.parameters())
     accumulated = [parameter.grad for parameter in parameters]
 
@@ -117,7 +135,7 @@ def _with_backward(trainer: Any, training_step: Callable[[], Tensor]) -> Tensor:
 
 
 class _KnownGradients(torch.autograd.Function):
-    """A loss whose value and gradients have already been computed."""
+    """An autograd function for a loss that was already computed: its backward returns given gradients."""
 
     @staticmethod
     def forward(ctx: Any, value: Tensor, gradients: list[Tensor | None], *_: Tensor) -> Tensor:

@@ -15,20 +15,28 @@ _LIBRARIES: Final = ("transformers.", "backupsync_worker.")
 
 
 class Statistics(msgspec.Struct, omit_defaults=True):
-    """The statistics of one micro-batch."""
+    """What a worker's Trainer has counted and logged for one micro-batch.
+
+    It is sent to the chief, the copy of the script whose Trainer runs the optimizer and writes the logs.
+    """
 
     flos: float = 0.0
     input_tokens: int = 0
     logs: dict[str, float] = {}
-    """What `compute_loss` or `training_step` passed to `Trainer.log`."""
+    """The numbers that `compute_loss` or `training_step` passed to `Trainer.log` for this micro-batch, by
+    name."""
     trl_metrics: dict[str, list[float]] = {}
     trl_tokens: int = 0
     sums: bytes | None = None
-    """What it has added to attributes of the model or the Trainer."""
+    """What the micro-batch has added to attributes of the model or the Trainer, as in `self.correct += n`,
+    encoded by `encode_sums`; None if there is nothing to send."""
 
 
 class FlosCounter:
-    """Calls `floating_point_ops`. The Trainer's own counts all parameters each time, so it is cached."""
+    """Counts the floating-point operations of each micro-batch, with the Trainer's `floating_point_ops`.
+
+    The default method counts all parameters on every call, so its result is cached by input size.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -50,7 +58,11 @@ class FlosCounter:
 
 @contextmanager
 def collect(trainer: Any, batch: Any, flos: FlosCounter) -> Iterator[Statistics]:
-    """Collect the statistics of the micro-batch that is computed inside the block."""
+    """Yield a `Statistics` that gathers a worker's FLOPs, tokens and logs for one micro-batch.
+
+    The `with` block computes that micro-batch, `batch`, and the result is complete once it ends. `flos`
+    counts the FLOPs.
+    """
     collected = Statistics(flos.count(batch), _input_tokens(trainer, batch))
     tokens_before = getattr(trainer, "_total_train_tokens", 0)
 
@@ -68,7 +80,10 @@ def collect(trainer: Any, batch: Any, flos: FlosCounter) -> Iterator[Statistics]
 
 
 def record(trainer: Any, accepted: Sequence[Statistics]) -> None:
-    """Update the chief's Trainer as if it had computed the accepted micro-batches of a step."""
+    """Add the FLOPs, tokens and logs of the workers' micro-batches to the Trainer that runs the optimizer.
+
+    `accepted` has those of the micro-batches whose gradients are in this step's update.
+    """
     logs = defaultdict(list)
     metrics = _trl_metrics(trainer)
     for batch in accepted:
@@ -86,7 +101,7 @@ def record(trainer: Any, accepted: Sequence[Statistics]) -> None:
 
 
 def _trl_metrics(trainer: Any) -> dict[str, list[Any]]:
-    """Return the values that a Trainer of TRL has gathered for its next log; else an empty dictionary."""
+    """Return the training metrics that a TRL Trainer has gathered for its next log; `{}` for others."""
     for name in ("_metrics", "_stored_metrics"):
         with suppress(AttributeError, KeyError, TypeError):
             metrics = getattr(trainer, name)["train"]
@@ -96,7 +111,7 @@ def _trl_metrics(trainer: Any) -> dict[str, list[Any]]:
 
 
 def _input_tokens(trainer: Any, batch: Any) -> int:
-    """Count the tokens that `include_num_input_tokens_seen` asks for."""
+    """Count a batch's input tokens as `include_num_input_tokens_seen` says; 0 if that is turned off."""
     mode = trainer.args.include_num_input_tokens_seen
     name = main_input_name(trainer)
     if mode in ("no", False) or name not in batch:
@@ -110,5 +125,5 @@ def _input_tokens(trainer: Any, batch: Any) -> int:
 
 
 def main_input_name(trainer: Any) -> str:
-    """Return the key of a batch under which the Trainer counts tokens."""
+    """Return the key of the model's main input in a batch, such as `input_ids`, for counting tokens."""
     return str(getattr(trainer.model, "main_input_name", "input_ids"))

@@ -29,7 +29,7 @@ else:
 
 @functools.cache
 def class_in_job(kind: type) -> type:
-    """Return the subclass of the user's Trainer class that trains in a job."""
+    """Return a subclass of the user's Trainer class `kind`, with the overrides that a job needs."""
     if issubclass(kind, _Overrides):
         return kind
     if not issubclass(kind, transformers.Trainer):
@@ -39,7 +39,10 @@ def class_in_job(kind: type) -> type:
 
 
 class _JobTrainer(transformers.Trainer):  # type: ignore[misc]
-    """Comes after the user's classes, so that it sees the arguments that their `train` passes on."""
+    """The job's overrides of Trainer methods that come after the user's classes in the MRO.
+
+    They therefore see the arguments that the user's own `train` passes on to `super()`.
+    """
 
     _job_loop: TrainingLoop | None = None
 
@@ -81,7 +84,7 @@ class _JobTrainer(transformers.Trainer):  # type: ignore[misc]
         return chief.is_chief()
 
     def _save_scaler(self, output_dir: str) -> None:
-        """Save nothing: the scaler is disabled, and its empty state could not be loaded outside a job."""
+        """Save no GradScaler state: a job disables it, and its empty state could not be loaded elsewhere."""
 
     def _load_callback_state(self) -> None:
         super()._load_callback_state()
@@ -95,7 +98,11 @@ class _JobTrainer(transformers.Trainer):  # type: ignore[misc]
 
 
 class _Overrides(_Base):  # type: ignore[misc]
-    """Comes before the user's classes, so that their overrides see only real batches."""
+    """The job's overrides of Trainer methods that come before the user's classes in the MRO.
+
+    In a job, the Trainer's loop iterates over empty dummy batches, and workers read the real ones separately.
+    These methods intercept the dummies, so that the user's overrides see only real batches.
+    """
 
     _job_loop: TrainingLoop | None
 
