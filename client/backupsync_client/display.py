@@ -13,7 +13,8 @@ from rich.text import Text
 
 EVERY_SECONDS: Final = 2.0
 _INTERVAL_DIVISOR: Final = 10
-"""The interval between lines grows to the time so far divided by this, so that a long run has a short log."""
+"""Outside a terminal, the time between progress lines grows to the elapsed time divided by this, so that a
+long run has a short log."""
 _RECENT_EVENTS: Final = 3
 
 
@@ -21,13 +22,16 @@ class Display(Protocol):
     """Shows a job's status and events on stderr."""
 
     def update(self, phase: str, line: str, render: Callable[[int], RenderableType]) -> None:
-        """Show the status, either as `line` or as what `render` returns for the terminal's height."""
+        """Show the job's status, either as `line` or as what `render` returns for the terminal's height.
+
+        `phase` is the job's phase. When it changes, a new `line` is printed however recent the last one is.
+        """
 
     def add_event(self, line: str, *, warning: bool) -> None:
-        """Show an event."""
+        """Show one of the job's events to the user; `warning` says whether it is a warning."""
 
     def close(self) -> None:
-        """Release the terminal."""
+        """Stop showing the job's status, so that other output can follow."""
 
 
 class PlainDisplay(Display):
@@ -43,7 +47,10 @@ class PlainDisplay(Display):
         self._printed_at = 0.0
 
     def update(self, phase: str, line: str, render: Callable[[int], RenderableType]) -> None:  # noqa: ARG002
-        """Print the line on each phase change, and every two seconds, slowing to `max_interval`."""
+        """Print the status `line`, unless it is unchanged, or comes too soon and `phase` is unchanged.
+
+        The time between lines starts at two seconds, and grows to `max_interval` as the run goes on.
+        """
         elapsed_seconds = self._printed_at - self._began
         pause = min(self._max_interval, max(self._min_interval, elapsed_seconds / _INTERVAL_DIVISOR))
         recent = time.monotonic() - self._printed_at < pause
@@ -55,11 +62,11 @@ class PlainDisplay(Display):
         self._print(line)
 
     def add_event(self, line: str, *, warning: bool) -> None:  # noqa: ARG002
-        """Print the event."""
+        """Print one of the job's events as a line."""
         self._print(line)
 
     def close(self) -> None:
-        """Flush the stream."""
+        """Flush the stream to which the job's status lines are printed."""
         self._stream.flush()
 
     def _print(self, line: str) -> None:
@@ -67,7 +74,7 @@ class PlainDisplay(Display):
 
 
 class LiveDisplay(Display):
-    """Redraws the status in place."""
+    """Shows a job's status and recent events on a terminal, and redraws them in place."""
 
     def __init__(self, console: Console | None = None) -> None:
         self._console = console or Console(stderr=True, highlight=False)
@@ -82,7 +89,7 @@ class LiveDisplay(Display):
         self._live.start(refresh=True)
 
     def update(self, phase: str, line: str, render: Callable[[int], RenderableType]) -> None:  # noqa: ARG002
-        """Redraw the status and the recent events."""
+        """Redraw the job's status and its recent events on the terminal."""
         gap = [Text()] if self._events else []
         self._status = Group(render(self._console.height), *gap, *self._events)
         self._live.update(self._status)
@@ -95,5 +102,5 @@ class LiveDisplay(Display):
             self._events.append(Text(line, style="dim", overflow="ellipsis", no_wrap=True))
 
     def close(self) -> None:
-        """Erase the status."""
+        """Stop redrawing the job's status, and erase it from the terminal."""
         self._live.stop()

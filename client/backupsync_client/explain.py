@@ -22,25 +22,31 @@ from backupsync_client.overview import Answer, answer_for, overview
 from backupsync_client.relevance import SLOW_VERDICTS, is_normal
 
 _WARNINGS: Final = 8
-"""How many of the latest warning events are shown."""
+"""How many of a job's latest distinct warning events `backupsync explain` shows."""
 _DECISIONS: Final = 8
-"""How many of the operator's latest decisions are shown."""
+"""How many of the operator's latest decisions about a job `backupsync explain --all` shows."""
 _START_PROBLEMS: Final = frozenset(entry.reason for entry in groups.PODS.entries)
 _RECENT: Final = timedelta(minutes=10)
-"""An event from before the last change of Ready is shown only for this long. `--all` shows the rest."""
+"""The age at which `explain` hides an event that precedes the last change of the job's Ready condition.
+Events of pods and problems with their start are hidden as soon as it changes. `--all` still shows them."""
 _READY_REASONS: Final = {"FailedScheduling": reasons.UNSCHEDULABLE}
-"""For an event of Kubernetes, the reason with which Ready gives the same message."""
+"""Maps the reason of a Kubernetes event to the reason of the job's Ready condition that reports the same
+problem, so that `explain` shows it only once."""
 _BACK_OFF: Final = "Back-off pulling image"
 
 
 def explain(details: JobDetails, *, everything: bool) -> list[str]:
-    """Return the overview and then the details. `everything` adds what is normal or past."""
+    """Return the lines of `backupsync explain`: a short overview of the job, and then details.
+
+    By default, the details cover only what is unusual now. `everything` adds normal conditions and past
+    decisions.
+    """
     lines = detail_lines(details) if everything else _lines_beyond(answer_for(details), details)
     return [*overview(details), "", *lines] if lines else overview(details)
 
 
 def detail_lines(details: JobDetails) -> list[str]:
-    """Return all details, the most informative first."""
+    """Return every detail that `backupsync explain` has about a job, as lines, the most informative first."""
     job = details.job
     lines = [*explain_status(details), *(f"{remark.reason}: {remark.message}" for remark in job.remarks)]
     if details.metrics is not None and details.metrics.virtual is not None:
@@ -56,7 +62,10 @@ def detail_lines(details: JobDetails) -> list[str]:
 
 
 def _lines_beyond(answer: Answer, details: JobDetails) -> list[str]:
-    """Return what is unusual now, without what the answer has said."""
+    """Return the lines that `explain` prints below its overview: current problems that `answer` omits.
+
+    `answer` is the overview's content: how the job is doing, why, and what comes next.
+    """
     job = details.job
     breakdown = details.breakdown
     findings = breakdown.findings if breakdown is not None else ()
@@ -83,7 +92,7 @@ def _lines_beyond(answer: Answer, details: JobDetails) -> list[str]:
 
 
 def explain_status(details: JobDetails) -> Iterator[str]:
-    """Yield all lines that are derived from the job's status."""
+    """Yield the lines of `explain --all` that come from a job's status, such as its state and conditions."""
     job = details.job
     yield f"the job's {_qualifier(details)}state is {job.state}"
     if details.unattended is not None:
@@ -135,7 +144,10 @@ def _dated(at: datetime | None) -> str:
 
 
 def explain_stragglers(job: Job) -> Iterator[str]:
-    """Yield the straggler detection rule of an unfinished job, and its findings."""
+    """Yield the lines of `explain --all` on how slow workers are detected, and on each worker's health.
+
+    A finished job has none.
+    """
     assessed = [member for member in job.ranks if member.verdict]
     applied = job.straggler_rule
     if applied is not None and applied.name != StragglerRule.BREAK_EVEN and not job.finished:
@@ -168,7 +180,11 @@ def explain_stragglers(job: Job) -> Iterator[str]:
 
 
 def _with_window_in_use(rule: StragglerSpec, progress: Progress | None) -> tuple[StragglerSpec, list[str]]:
-    """Return the rule with the aggregator's window, and a line if that may not be the spec's."""
+    """Return the straggler settings with the measurement window that the aggregator really uses, and notes.
+
+    The window is the period over which step times are compared. A note says if an edit of `stragglers.window`
+    may not have taken effect yet.
+    """
     if progress is None:
         return rule, []
     if progress.window_seconds is None:
@@ -184,7 +200,10 @@ def _with_window_in_use(rule: StragglerSpec, progress: Progress | None) -> tuple
 
 
 def _current_events(details: JobDetails) -> Iterator[Event]:
-    """Yield the recent events that no condition or later state has overtaken, each in one line."""
+    """Yield the events that `explain` shows by default, each with its message shortened to one line.
+
+    Left out are events that are old or resolved, and those that a condition or a warning already reports.
+    """
     ready = details.job.condition("Ready")
     changed_at = None if ready is None else ready.last_transition_time
     stated = {remark.reason for remark in details.job.remarks}
@@ -200,7 +219,11 @@ def _current_events(details: JobDetails) -> Iterator[Event]:
 
 
 def _decisions(job: Job, lines: Sequence[str], events: Sequence[Event]) -> list[Decision]:
-    """Return the latest decisions that `lines` do not already give."""
+    """Return the operator's latest decisions about a job, except those that `explain` already shows.
+
+    `lines` is its output so far. A decision also counts as shown if it ends with the message of one of the
+    job's `events` that is in `lines`.
+    """
     shown = "\n".join(lines)
     messages = tuple(event.message for event in events if event.message and event.message in shown)
     decisions = [
@@ -212,7 +235,10 @@ def _decisions(job: Job, lines: Sequence[str], events: Sequence[Event]) -> list[
 
 
 def _is_duplicate(event: Event, lines: Sequence[str]) -> bool:
-    """Whether an event repeats a line. The kubelet reports a missing image in four different events."""
+    """Whether the output `lines` already say what an event says.
+
+    The kubelet's four different events about a missing image count as the same.
+    """
     if any(event.message in line for line in lines):
         return True
     if event.message.startswith("Failed to pull image"):  # on old kubelets only this one has the cause
@@ -222,7 +248,10 @@ def _is_duplicate(event: Event, lines: Sequence[str]) -> bool:
 
 
 def explain_events(events: Sequence[Event]) -> Iterator[str]:
-    """Yield the straggler events, then the latest warnings, grouping identical ones."""
+    """Yield lines for `explain` on a job's latest events: those about stragglers, then other warnings.
+
+    Identical warnings share a line.
+    """
     about_stragglers = [e for e in events if e.reason in straggler_text.STRAGGLER_EVENTS]
     for event in about_stragglers[-straggler_text.EVENTS_SHOWN :]:
         yield f"{_dated(event.time)}{event.reason}: {event.message}"
@@ -240,7 +269,7 @@ def explain_events(events: Sequence[Event]) -> Iterator[str]:
 
 
 def first_and_count(objects: Sequence[str]) -> str:
-    """Name the first object, and count the others."""
+    """Shorten a list of names to a phrase such as "pod-a and 3 more". The list must not be empty."""
     first, *others = objects
     return f"{first} and {len(others)} more" if others else first
 
@@ -262,7 +291,11 @@ def _histories(job: Job) -> Iterator[str]:
 
 
 def _history(who: str, replica: Member | Shard | Chief, counted: int = 0) -> Iterator[str]:
-    """Yield the failures of a worker, shard or chief, if any; `counted` crashes count toward the limit."""
+    """Yield a line that counts the crashes, disruptions and evictions of a worker or other replica, if any.
+
+    A disruption is, for example, a deleted pod or a lost node. `who` names the replica in the line, and
+    `counted` is the number of its crashes that count toward `backoffLimit`.
+    """
     counts = {
         format_count(replica.crashes_total, "crash"): replica.crashes_total,
         f"{counted} counted toward backoffLimit": counted,

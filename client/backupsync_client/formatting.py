@@ -13,25 +13,29 @@ from backupsync.waiting.time_shares import describe_shares
 from backupsync.waiting.totals import Finding, TimeBreakdown
 
 _MAX_EXACT = 1e12
-"""Integers below this are shown with all digits."""
+"""The limit below which a whole-numbered metric is shown with all its digits, rather than with four."""
 _MIN_WAIT_SECONDS = 2.0
 _LONG_WAIT_STEPS = 2
-"""A wait for the chief is shown once it exceeds both `_MIN_WAIT_SECONDS` and this many of its usual steps."""
+"""The progress display reports that workers are waiting for the chief (the process that runs the script's
+optimizer) once the wait exceeds both `_MIN_WAIT_SECONDS` and this many of its usual step times."""
 AGGREGATOR_SILENT_TEXT: Final = "the aggregator is not responding"
-"""Stands in a line of progress in place of the rate and the live workers, which are out of date."""
+"""What a progress line shows while the aggregator does not respond. It replaces the iteration rate and the
+number of live workers, which are then out of date."""
 _MIN_SHOWN_SECONDS = 1.0
-"""`clock` would show a shorter time as 0:00."""
+"""The least lost or saved time that a job's summary mentions. Anything shorter would be printed as 0:00."""
 _MAX_METRICS = 8
-"""Maximum number of metrics in a line."""
+"""The most training or evaluation metrics that are printed in one line; the rest become "and 3 more"."""
 _MIN_REPEATED_LENGTH = 60
-"""A shorter ending of a message is quicker to read again than to look up."""
+"""How many characters the common ending of two messages must have for the second to say "as above" instead. A
+shorter ending is quicker to read again than to look up."""
 _WORD = re.compile(r" *(?:`[^`]*`|[^ ])+")
-"""A word with the spaces before it. A command in backticks is one word, so that it can be copied."""
+"""Matches a word and the spaces before it, for wrapping lines. A command in backticks counts as one word, so
+that it stays on one line and can be copied."""
 _CONTINUATION = " " * len("next: ")
 
 
 def seconds(value: float | None) -> str:
-    """Format a short duration: 840 µs, 82 ms, 1.24 s, 3:07."""
+    """Format a duration in seconds as 840 µs, 82 ms, 1.24 s or 3:07, and None as a dash."""
     if value is None:
         return "–"
     if value < 0.001:
@@ -42,32 +46,36 @@ def seconds(value: float | None) -> str:
 
 
 def clock(value: float) -> str:
-    """Format a long duration: 0:07, 3:07, 1:02:03."""
+    """Format a duration in seconds as 0:07, 3:07 or 1:02:03."""
     minutes, rest = divmod(int(value), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
 
 
 def live_workers_text(live: int, total: int, mini_batches: int = 0) -> str:
-    """Format the number of live workers, and their load if they share more `mini_batches` per update."""
+    """Format the number of live workers, as in "3 of 4 workers live".
+
+    If the live workers also compute the batches of missing ones, pass the `mini_batches` per update. The text
+    then adds their load, as in "doing 1.33× the usual work".
+    """
     text = f"{live} of {total} workers live"
     return f"{text}, doing {mini_batches / live:.3g}× the usual work" if 0 < live < mini_batches else text
 
 
 def format_metric(value: float, iteration: int | None) -> str:
-    """Format a metric, with its `iteration` if it is older than the last update."""
+    """Format a metric's value, followed by the `iteration` at which it was measured unless that is None."""
     return number(value) + ("" if iteration is None else f" (iteration {count(iteration)})")
 
 
 def number(value: float | None) -> str:
-    """Format a number with four significant digits, or an integer in full."""
+    """Format a number with four significant digits, a whole number in full, and None as a dash."""
     if value is None:
         return "–"
     return f"{value:,.0f}" if float(value).is_integer() and abs(value) < _MAX_EXACT else f"{value:.4g}"
 
 
 def count(value: int | None) -> str:
-    """Format a count with thousands separators."""
+    """Format a count with thousands separators, and None as a dash."""
     return "–" if value is None else f"{value:,}"
 
 
@@ -89,13 +97,19 @@ def metrics_text(values: Mapping[str, float]) -> str:
 
 
 def evaluation_text(metrics: Mapping[str, float], evaluated: int | None, iteration: int) -> str:
-    """Format evaluation metrics, with the `evaluated` iteration if it is not the current one."""
+    """Format evaluation metrics as one line.
+
+    The iteration at which they were `evaluated` is added if it is known and is not the current `iteration`.
+    """
     is_older = metrics and evaluated not in (None, iteration)
     return metrics_text(metrics) + (f" (iteration {count(evaluated)})" if is_older else "")
 
 
 def chief_wait(chief: ChiefStatus | None) -> str:
-    """Describe an unusually long wait for a live chief, such as an evaluation; empty if there is none."""
+    """Say how long workers have waited for the chief, the process that runs the script's optimizer.
+
+    Returns "" unless the chief is live and the wait is unusually long, as during an evaluation.
+    """
     if chief is None or chief.state != "Live":
         return ""
     is_long = chief.busy_seconds > max(_MIN_WAIT_SECONDS, _LONG_WAIT_STEPS * (chief.step_seconds or 0.0))
@@ -104,14 +118,17 @@ def chief_wait(chief: ChiefStatus | None) -> str:
 
 
 def hang_text(progress: TrainingMetrics) -> str:
-    """Describe a hang, ranks that do not move or workers that catch up, in one line; empty if none."""
+    """Return one line on why training is not advancing, such as a hang or workers that catch up; or ""."""
     if progress.hang:
         return f"training stands still: {printable(progress.hang.message)}"
     return printable(progress.standstill_note or progress.catching_up or "")
 
 
 def explain_hang(progress: TrainingMetrics | None, *, active: bool) -> Iterator[str]:
-    """Yield the lines of `explain` about a current hang."""
+    """Yield the lines of `backupsync explain` on why a job is not advancing, such as a hang and its remedy.
+
+    Yields nothing unless `active` says that the job is running.
+    """
     if progress and active and (text := hang_text(progress)):
         yield text
         if progress.hang and progress.hang.remedy:
@@ -119,12 +136,15 @@ def explain_hang(progress: TrainingMetrics | None, *, active: bool) -> Iterator[
 
 
 def rule_text(rule: AppliedRule) -> str:
-    """Say which rule for slow workers applies, and why."""
+    """Return the line of `explain` that says which rule decides when a slow worker is replaced, and why."""
     return f"stragglers: the rule {rule.name} applies, because {rule.reason}"
 
 
 def lost_ratios(time: JobTime | None) -> tuple[float, float]:
-    """Return the fractions of a job's time that restarts and repeated iterations have taken."""
+    """Return the fractions of a job's time spent on restarts, and on iterations repeated after a rollback.
+
+    Both are 0 if `time` is None.
+    """
     return (0.0, 0.0) if time is None else (time.restart_ratio, time.repeated_ratio)
 
 
@@ -134,7 +154,11 @@ def job_time_lines(
     rule: AppliedRule | None,
     omit: Collection[Finding] = (),
 ) -> Iterator[str]:
-    """Yield the account of time, its findings other than `omit`, and what Enforce would have saved."""
+    """Yield lines on where a job's time went, what slowed it, and what replacing slow workers would save.
+
+    `breakdown` is the detailed analysis, whose findings in `omit` are left out; without it, only the totals
+    in `time` are used. `rule`, the job's rule for replacing slow workers, supplies the saving.
+    """
     if breakdown is not None:
         yield from map(printable, breakdown.lines(*lost_ratios(time), omit=omit))
     elif (
@@ -146,14 +170,21 @@ def job_time_lines(
 
 
 def missed_saving_lines(rule: AppliedRule | None) -> Iterator[str]:
-    """Yield what Enforce would have saved, if anything."""
+    """Yield a line on the time that replacing slow workers (`stragglers.mode: Enforce`) would have saved.
+
+    Yields nothing if that is unknown or under a second.
+    """
     saving = rule.missed_saving_seconds if rule is not None else None
     if saving is not None and saving >= _MIN_SHOWN_SECONDS:
         yield f"stragglers.mode Enforce would have saved about {clock(round(saving))}"
 
 
 def skipping_fields(progress: TrainingMetrics, backups: int) -> dict[str, str]:
-    """Return what a DDP job has skipped and saved so far, by label; nothing for other jobs."""
+    """Return the fraction of backward passes that a DDP job's slow workers skipped, and the time saved.
+
+    The result maps labels to formatted values. If the job has no `backups`, it has only the time that one
+    backup worker would have saved, if any. It is empty for other kinds of job.
+    """
     if progress.skipped_ratio is None or progress.saved_seconds is None:
         return {}
     saved = f"about {clock(progress.saved_seconds)}" if progress.saved_seconds >= 1 else "under 1 s"
@@ -163,7 +194,11 @@ def skipping_fields(progress: TrainingMetrics, backups: int) -> dict[str, str]:
 
 
 def skipping_text(progress: TrainingMetrics, backups: int) -> str:
-    """Format `skipping_fields` as part of a line."""
+    """Format a DDP job's skipped backward passes and the time that they saved, for a progress line.
+
+    If `backups`, the number of backup workers, is 0, the text has only the time that one would have saved.
+    Returns "" if there is nothing to show.
+    """
     return "  ".join(f"{label} {text}" for label, text in skipping_fields(progress, backups).items())
 
 
@@ -183,7 +218,7 @@ def with_option(arguments: str, option: str) -> str:
 
 
 def wrap_lines(text: str, width: int) -> Iterator[str]:
-    """Break long lines between words, and indent their continuations."""
+    """Break lines longer than `width` characters between words, and indent their continuations."""
     for line in text.splitlines():
         row = ""
         for word in _WORD.findall(line):
@@ -196,7 +231,7 @@ def wrap_lines(text: str, width: int) -> Iterator[str]:
 
 
 def age(since: datetime | None, now: datetime) -> str:
-    """Format an age like kubectl: 12s, 5m, 3h, 4d."""
+    """Format the time from `since` to `now` like kubectl (12s, 5m, 3h, 4d); a dash if `since` is None."""
     if since is None:
         return "–"
     seconds = max(0, int((now - since).total_seconds()))

@@ -14,53 +14,61 @@ from backupsync_client.relevance import current_breakdown
 
 
 class Unattended(NamedTuple):
-    """Why no backend keeps a job's status up to date."""
+    """Why a job's status is no longer updated, such as a stopped operator or a killed `run`, and the fix."""
 
     cause: str
     remedy: str
 
 
 class LocalRun(Struct, frozen=True, kw_only=True):
-    """What is known only about a job on this machine."""
+    """The extra status of a job that runs on this machine, which is not available for a job on a cluster."""
 
     phase: str
-    """More precise than the job's state, such as Evaluating or Finishing."""
+    """The local job's phase, such as Evaluating or Finishing, which is more precise than `Job.state`."""
     aggregator: AggregatorStatus | None
-    """Its whole status, which has each worker's activity and gradients."""
+    """The aggregator's whole status, which has each worker's activity and gradients. None until it has
+    reported one."""
     waiting_for: str = ""
-    """What the job waits for before its first iteration."""
+    """A text on what the job waits for before it can train, such as workers that are loading; else empty."""
 
 
 class JobDetails(Struct, frozen=True, kw_only=True):
-    """A job, with what its backend knows beyond its status."""
+    """Everything that `status` and `explain` show: a job, its events, and notes on its pods or processes."""
 
     job: Job
     now: datetime
     flags: str = ""
-    """The options with which other commands find the job."""
+    """The options, such as `--cluster`, that the commands suggested to the user need to find the job."""
     events: Sequence[Event] = ()
     unattended: Unattended | None = None
     age_warning: str = ""
-    """Says how old the status is, if its operator may have stopped."""
+    """A warning that the job's status is old, so that its operator may have stopped. Empty if there is no
+    such sign."""
     notes: Sequence[str] = ()
-    """Lines about the job's pods or processes, which only its backend can see."""
+    """Extra lines for the status view about the job's pods or, in a local job, its processes."""
     local: LocalRun | None = None
 
     @property
     def is_active(self) -> bool:
-        """Whether the job should be training, and a backend looks after it."""
+        """Whether the job is Pending or Running, unless it is a local job whose `run` process was killed."""
         is_killed = self.local is not None and self.unattended is not None
         return self.job.state in ("Pending", "Running") and not is_killed
 
     @property
     def breakdown(self) -> TimeBreakdown | None:
-        """Where the time has gone, without the remedies that come too late or would gain too little."""
+        """The analysis of where the job's time has gone, or None if there is none yet.
+
+        Suggested fixes that come too late or would gain too little are removed.
+        """
         measured = self.job.progress.time_breakdown if self.job.progress else None
         return current_breakdown(measured, self.job.ranks, self.job.job_time, has_ended=self.job.finished)
 
     @property
     def metrics(self) -> AggregatorStatus | None:
-        """The job's progress. A job on a cluster has only the part of it that its status stores."""
+        """The job's training progress in the form of the aggregator's status, or None if it has none.
+
+        For a job on a cluster, only the fields that the custom resource's status stores are filled in.
+        """
         if self.local is not None:
             return self.local.aggregator
         job = self.job

@@ -23,10 +23,10 @@ class Condition(CamelCase, frozen=True, kw_only=True):
     """A status condition, following the Kubernetes API conventions."""
 
     type: str
-    """Accepted, Ready, Suspended, Succeeded or Failed."""
+    """The condition's type, such as Accepted, Ready, Suspended, Succeeded or Failed."""
     status: Literal["True", "False", "Unknown"]
     reason: str = ""
-    """Machine-readable reason in CamelCase. The reference of reasons explains each one."""
+    """Machine-readable reason in CamelCase. The reference documentation explains each one."""
     message: str = ""
     last_transition_time: datetime | None = None
 
@@ -35,21 +35,22 @@ class Aggregation(CamelCase, frozen=True, kw_only=True):
     """The requested aggregation settings (`spec.aggregation`)."""
 
     mode: str = "BackupSync"
-    """BackupSync, Sync or Async."""
+    """BackupSync averages each iteration's first `workers` gradients, Sync waits for all, and Async applies
+    them as they arrive."""
     workers: int = 0
     """N, the number of gradients averaged in each iteration."""
     backup_workers: int = 0
-    """b, the number of workers in addition to N."""
+    """b, the number of backup workers: those beyond the N whose gradients an update needs."""
     local_steps: int | None = None
-    """H, the number of local steps between two exchanges. None means 1."""
+    """H, the number of optimizer steps that a worker takes between two synchronizations. None means 1."""
     shards: int | Literal["Auto"] | None = None
     """S, the number of parameter server shards. None means 1. With Auto, `Job.shards` lists them."""
     below_quorum: dict[str, Any] = field(default_factory=dict)
-    """What the job does with fewer than N workers (`belowQuorum`)."""
+    """What the job does with fewer workers than an update needs (`belowQuorum`)."""
 
 
 class Remark(CamelCase, frozen=True, kw_only=True):
-    """A warning about a job that does not stop its training."""
+    """A warning that a job reports while its training continues."""
 
     reason: str = ""
     message: str = ""
@@ -81,7 +82,7 @@ class Job(CamelCase, frozen=True, kw_only=True):
     stragglers: dict[str, Any]
     """The straggler detection settings (`spec.stragglers`)."""
     stragglers_paused: bool
-    """Whether straggler remediation is paused by an annotation."""
+    """Whether an annotation on the job has paused the restarts and replacements of slow workers."""
     conditions: tuple[Condition, ...] = ()
     workers: Workers = Workers()
     aggregator: Aggregator = Aggregator()
@@ -90,7 +91,7 @@ class Job(CamelCase, frozen=True, kw_only=True):
     start_time: datetime | None = None
     completion_time: datetime | None = None
     images: dict[str, str] = field(default_factory=dict)
-    """The images that the job runs, pinned when it was accepted."""
+    """The container images that the job runs, by role, pinned when it was accepted."""
     operator_version: str = ""
     decisions: tuple[Decision, ...] = ()
     """The operator's most recent decisions, oldest first."""
@@ -99,15 +100,17 @@ class Job(CamelCase, frozen=True, kw_only=True):
     shards: tuple[Shard, ...] = ()
     """The parameter server shards. Empty unless `aggregation.shards` is Auto or above 1."""
     chief: Chief | None = None
-    """The chief. None unless `program.chief` is true and the job has started."""
+    """The copy of the script that runs its optimizer. None unless `program.chief` is true and the job has
+    started."""
     ddp: bool = False
-    """Whether it is a DDP job (`program.ddp`)."""
+    """Whether this is a DDP job (`program.ddp`)."""
     checkpoint_path: str = ""
     """The directory or URL of the checkpoints, if the manifest names one (`checkpoint.path`)."""
     job_time: JobTime | None = None
     """The time spent training, waiting for slow workers and in restarts. None before the job has trained."""
     straggler_rule: AppliedRule | None = None
-    """The rule for slow workers, with its reason and the replacement cost. None from an older operator."""
+    """The rule that decides when a slow worker is replaced, why it applies, and what a replacement costs.
+    None from an older operator."""
 
     @property
     def finished(self) -> bool:
@@ -116,7 +119,7 @@ class Job(CamelCase, frozen=True, kw_only=True):
 
     @property
     def has_chief(self) -> bool:
-        """Whether the job has started a chief."""
+        """Whether the job has started a chief, the copy of its script that runs the optimizer."""
         return self.chief is not None
 
     def condition(self, kind: str) -> Condition | None:

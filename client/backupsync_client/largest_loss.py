@@ -15,17 +15,21 @@ from backupsync_client.job_types import Job
 
 
 class Loss(NamedTuple):
-    """A large part of a job's time in which it does not compute anything that it keeps."""
+    """A large cause of lost time in a job, such as waiting, restarts or repeated iterations."""
 
     description: str
     remedy: str = ""
-    """Empty if no setting lowers it, or if particular workers cause it."""
+    """How to reduce this lost time; empty if no setting helps, or if particular workers cause it."""
     findings: tuple[Finding, ...] = ()
-    """The finding about this part, if there is one. It has no remedy if the loss has ended with a resume."""
+    """The entry of the job's time analysis that explains this lost time, if there is one. The entry has no
+    remedy if the problem ended when the job was resumed."""
 
 
 def largest_loss(details: JobDetails) -> Loss | None:
-    """Return the largest part other than computing, if it is over a fifth of the job's time."""
+    """Return what a job has spent the most time on besides computing, such as restarts or communication.
+
+    Returns None if that has taken at most a fifth of the job's time.
+    """
     breakdown = details.breakdown
     shares = (details.job.job_time or JobTime()).shares(breakdown)
     del shares["computing"]
@@ -44,13 +48,21 @@ def largest_loss(details: JobDetails) -> Loss | None:
 
 
 def recovery_remedy(details: JobDetails) -> str:
-    """Return what would help if restarts or repeated work lose the most. Other remedies are in findings."""
+    """Return a suggested fix if the job's largest cause of lost time is restarts or repeated iterations.
+
+    Returns "" if that cause has taken at most a fifth of the job's time, or is another one. The fixes for
+    other causes are in the findings of the job's time analysis.
+    """
     loss = largest_loss(details)
     return "" if loss is None or loss.findings else loss.remedy.replace(" NAME`", "`")
 
 
 def redistribution_advice(job: Job) -> Changes:
-    """Return the settings with which a job would train on without its missing workers, if it allows them."""
+    """Return the manifest changes that let a job's remaining workers compute the batches of missing ones.
+
+    They set `belowQuorum.policy: Redistribute`. The result is empty if the job cannot use that policy, or has
+    another one than the default, Wait.
+    """
     program = {"ddp": job.ddp, "chief": job.has_chief}
     return suggestions.redistribution({"program": program, "aggregation": to_builtins(job.aggregation)})
 

@@ -24,15 +24,19 @@ from backupsync_client.largest_loss import Loss, largest_loss, redistribution_ad
 from backupsync_client.relevance import is_about_a_machine
 
 _LONGEST_CAUSE: Final = 234
-"""With its label, a cause fills at most three rows of 80 columns. `--all` has the whole message."""
+"""The default limit on the characters in the "why" line of `explain`. With its label, the line then fills at
+most three rows of 80 columns. `--all` has the whole message."""
 _LONGEST_WHY: Final = 2 * _LONGEST_CAUSE + 80
-"""For a warning with its remedy, and for a waiting job: what it lacks, its backoff and its last failure."""
+"""A higher limit on the characters in the "why" line of `explain`. It is enough for a warning with its
+remedy, or for what a waiting job lacks together with its backoff and its last failure."""
 _SLOWER: Final = "is training more slowly than it could"
 _NOTABLE_SHARE: Final = 0.1
-"""A cause that has cost a finished job less of its time is only listed, as runs vary by about that much."""
+"""The fraction of a finished job's time that a slowdown must have cost for `explain` to lead with it. A
+smaller one is only listed, because runs vary by about that much."""
 _LINK: Final = re.compile(r"\[([^]]+)\]\([^)]+\)")
 _JOB_NAME: Final = re.compile(r"(backupsync [a-z-]+ )?\bNAME\b")
-"""The placeholder in a remedy. In one of our commands, the job's flags follow it."""
+"""Matches the placeholder NAME in a suggested fix, which is replaced by the job's name. Group 1 matches a
+preceding `backupsync` command, which also needs options such as `--cluster`."""
 _DIFFERENT_REMEDIES: Final[Mapping[str, str]] = {
     reasons.QUEUED: "wait; the job starts when its queue admits it",
     reasons.UNSCHEDULABLE: "it starts once its pods fit; add or free nodes, or correct its requests, "
@@ -55,7 +59,8 @@ _DIFFERENT_REMEDIES: Final[Mapping[str, str]] = {
     reasons.SHRUNK: "the missing workers are replaced; if they stay away, read `backupsync events NAME`",
     reasons.STOPPED: "repeat `backupsync run` with the same arguments to continue",
 }
-"""For the reasons whose remedy in the reference is too long here, or assumes a cluster."""
+"""The fixes that `explain` suggests for some condition reasons, in place of those in the reference
+documentation, which are too long or assume a cluster."""
 _REMEDIES: Final[Mapping[str, str]] = {
     **{entry.reason: entry.remedy for group in groups.ALL for entry in group.entries},
     **_DIFFERENT_REMEDIES,
@@ -63,10 +68,10 @@ _REMEDIES: Final[Mapping[str, str]] = {
 
 
 class Answer(NamedTuple):
-    """The three lines, before they are formatted."""
+    """The three opening lines of `backupsync explain`: how a job is doing, why, and what comes next."""
 
     how: str
-    """Continues a sentence that begins with the job's name."""
+    """How the job is doing, as a phrase that follows its name, such as "is training normally"."""
     why: str
     next_step: str
     covers: tuple[Condition | Finding | Member | Remark, ...] = ()
@@ -80,7 +85,11 @@ class Answer(NamedTuple):
 
 
 def answer_for(details: JobDetails) -> Answer:
-    """Return what to say about the job's most urgent matter."""
+    """Choose the opening lines of `explain` for a job: how it is doing, why, and what comes next.
+
+    They describe whatever is most urgent, from a job that has ended or is blocked down to one that trains
+    normally.
+    """
     return (
         _ended(details)
         or _inactive(details)
@@ -92,7 +101,7 @@ def answer_for(details: JobDetails) -> Answer:
 
 
 def overview(details: JobDetails) -> list[str]:
-    """Return the three lines."""
+    """Return the three opening lines of `backupsync explain`: the job's state, "why:" and "next:"."""
     job = details.job
     answer = answer_for(details)
     next_step = _JOB_NAME.sub(
@@ -133,7 +142,11 @@ def _from_condition(how: str, condition: Condition) -> Answer:
 
 
 def _from_warnings(how: str, job: Job) -> Answer:
-    """Describe the first warning. Its message gives the fact and then the remedy, which a long one loses."""
+    """Build the opening lines of `explain` from a job's first warning. `how` describes the job's state.
+
+    A warning's message ends with its remedy. If it has to be cut, the general remedy for its reason is given
+    instead.
+    """
     how = f"{how}, with {format_count(len(job.remarks), 'warning')}"
     warning = job.remarks[0]
     message = " ".join(warning.message.split())
@@ -157,7 +170,10 @@ def _ended(details: JobDetails) -> Answer | None:
 
 
 def _with_quorum_advice(answer: Answer, job: Job, condition: Condition) -> Answer:
-    """Recommend the policy Redistribute if missing workers have interrupted the training."""
+    """Add the advice to set `belowQuorum.policy: Redistribute`, if missing workers have stopped training.
+
+    With that policy, the remaining workers compute the batches of the missing ones.
+    """
     has_trained = job.progress is not None and job.progress.iteration > 0
     lacks_pods = any(worker.phase != "Running" for worker in job.ranks)
     lacks_room = condition.reason in (reasons.UNSCHEDULABLE, reasons.PENDING_DEADLINE_EXCEEDED)
@@ -252,7 +268,10 @@ def _blocked(details: JobDetails) -> Answer | None:
 
 
 def _check_aggregator_pod(job: Job) -> str:
-    """Do not point to the log, which cannot be read if the pod has not started or its node is down."""
+    """Return the advice for a job whose aggregator pod is not ready: read the events, and check the pod.
+
+    It does not suggest the pod's log, which cannot be read if the pod has not started or its node is down.
+    """
     pod = f"the aggregator's pod{on_node(job.aggregator.node)}"
     return f"wait; if this lasts, read `backupsync events NAME`, and check {pod}"
 
@@ -269,7 +288,11 @@ def _waiting_for_room(job: Job, ready: Condition) -> Answer:
 
 
 def _has_lost_pod_to_crash(job: Job) -> bool:
-    """Whether a missing worker has crashed recently, or at any time if the job has had no disruption."""
+    """Whether a crash is the likely reason why one of the job's workers has no running pod.
+
+    If any worker has had a disruption (such as a lost node) or an eviction, the missing worker must have
+    crashed recently. Otherwise any earlier crash of it counts.
+    """
     missing = [worker for worker in job.ranks if worker.phase != "Running"]
     if any(worker.losses or worker.evictions for worker in job.ranks):
         return any(worker.crashes for worker in missing)
@@ -356,7 +379,10 @@ def _slow(details: JobDetails) -> Answer | None:
 
 
 def _from_loss(loss: Loss, job: Job) -> Answer:
-    """Give one remedy for a loss, even if a warning is about it too."""
+    """Build the opening lines of `explain` for a job's largest cause of lost time.
+
+    If one of the job's warnings is about the same cause, only one of the two remedies is shown.
+    """
     causes = {finding.cause for finding in loss.findings}
     answer = Answer(_SLOWER, loss.description, loss.remedy, loss.findings)
     for warning in job.remarks:
@@ -403,7 +429,11 @@ def _describe_slow(slow: Sequence[SlowWorker], node: str) -> str:
 
 
 def _replacement(job: Job, member: Member, slow: SlowWorker | None, remedy: str) -> str:
-    """Say when a slow worker is replaced, or why it is not, and what else helps."""
+    """Return the advice of `explain` on a slow worker: when it will be replaced, or why it will not be.
+
+    `slow` says how long the worker has been slow and how much time it has cost, if that was measured. The
+    text ends with `remedy`, the fix for the cause of its slowness.
+    """
     if job.stragglers.get("mode") != StragglerMode.ENFORCE:
         return f"set stragglers.mode to Enforce to have it replaced, or {remedy}"
     if member.decision:

@@ -14,9 +14,11 @@ from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client.job_types import Condition
 
 SLOW_VERDICTS: Final = ("Slow", "Straggler", "Recovering")
-"""The rule for stragglers matters only while a worker has one of these."""
+"""The health states in which a worker counts as slow, so that `explain` reports it by default."""
 _MIN_REMEDY_SHARE: Final = 0.05
-"""Healthy workers on a busy machine wait for each other this much, and no setting would help them."""
+"""The fraction of a job's time below which a slowdown is too minor for a suggested fix, as in the summary of
+an ended job. Healthy workers on a busy machine wait for each other this much, and no setting would help
+them."""
 _NORMAL_STATUS: Final = {
     "Suspended": "False",
     "Succeeded": "False",
@@ -40,7 +42,11 @@ _NORMAL_REASONS: Final = (
 
 
 def is_normal(condition: Condition, *, is_local: bool = False) -> bool:
-    """Whether a condition has nothing to report. One that this version does not know is shown."""
+    """Whether a job's condition is as expected, so that `status` and `explain` hide it by default.
+
+    A condition that this version does not know counts as abnormal. For a job that runs on this machine
+    (`is_local`), it is normal that a parameter shard and its standby copy share a node.
+    """
     if condition.type == STALLED:  # it repeats Failed or Accepted, for tools such as Flux
         return True
     if condition.reason in (reasons.SUSPENDING, reasons.SUSPEND_REFUSED):
@@ -53,12 +59,18 @@ def is_normal(condition: Condition, *, is_local: bool = False) -> bool:
 
 
 def is_about_a_machine(finding: Finding) -> bool:
-    """Whether a finding blames a machine or its link. Only `slow_workers` says whether that still holds."""
+    """Whether a diagnosed slowdown is blamed on a worker's machine or its network link.
+
+    It may be over by now. Only the time breakdown's `slow_workers` lists the workers that are still slow.
+    """
     return finding.cause in SLOW_MACHINE or finding.cause == "push"
 
 
 def without_minor_remedies(breakdown: TimeBreakdown) -> TimeBreakdown:
-    """Return the breakdown of an ended job, without the remedies that would gain its next run too little."""
+    """Return an ended job's time analysis, without the suggested fixes that would gain too little.
+
+    The fix for a slow machine is always kept.
+    """
     findings = (
         finding
         if is_about_a_machine(finding) or finding.ratio + finding.hidden_ratio >= _MIN_REMEDY_SHARE
@@ -69,7 +81,12 @@ def without_minor_remedies(breakdown: TimeBreakdown) -> TimeBreakdown:
 
 
 def _without_dwarfed_remedies(breakdown: TimeBreakdown, time: JobTime) -> TimeBreakdown:
-    """Drop the remedy for a delay of all workers that is minor beside the restarts and lost iterations."""
+    """Return a job's time analysis, without the suggested fixes for delays that its restarts make minor.
+
+    This concerns the delays that affect all workers. One loses its fix if it takes at least
+    `_MIN_REMEDY_SHARE` of the training time, but less of the total time, which includes restarts and repeated
+    iterations.
+    """
     findings = []
     shown_findings = breakdown.scaled_findings(time.restart_ratio, time.repeated_ratio)
     for finding, shown in zip(breakdown.findings, shown_findings, strict=True):
@@ -86,9 +103,11 @@ def current_breakdown(
     *,
     has_ended: bool = False,
 ) -> TimeBreakdown | None:
-    """Return a breakdown for display, without the remedies that come too late or would gain too little.
+    """Return the analysis of where a job's time went, as it should be shown to the user.
 
-    Waiting that has neither a rank nor a cause is left out too, because every job has some.
+    Suggested fixes are removed if they would gain too little, or come too late, as for a worker that has been
+    replaced. More of them are removed once the job `has_ended`. Waiting that is attributed to neither a
+    worker nor a cause is left out, because every job has some.
     """
     if breakdown is None:
         return None

@@ -33,14 +33,18 @@ from backupsync_client.status_view import (
 )
 
 MAX_ROWS: Final = 40
-"""The lines for workers and shards, unless the height of the terminal limits them."""
+"""The default limit on the lines that a job's status uses for its tables of workers and shards. A live view
+uses the terminal's height instead."""
 _SHARD_TABLE_LINES: Final = 2
-"""The heading of the shards, and the gap above it."""
+"""The lines that the status's table of shards needs besides its rows: its heading and a blank line."""
 _COUNTERS: Final = ("crashes_total", "losses", "evictions", "restarts")
 
 
 def render_status(details: JobDetails, rows: int = MAX_ROWS) -> RenderableType:
-    """Render a job's progress, where its time has gone, and whatever needs attention."""
+    """Render a job's progress, where its time has gone, and whatever needs attention.
+
+    The tables of workers and shards take about `rows` lines at most.
+    """
     job = details.job
     local = details.local
     workers = local.aggregator.members if local is not None and local.aggregator else job.ranks
@@ -59,7 +63,10 @@ def render_status(details: JobDetails, rows: int = MAX_ROWS) -> RenderableType:
 
 
 def render_progress(details: JobDetails, rows: int = MAX_ROWS, width: int | None = None) -> RenderableType:
-    """Render the title, the metrics, and `rows` lines of workers and shards, in `width` or the terminal's."""
+    """Render a job's title, progress bar and metrics, and its tables of workers and shards.
+
+    The tables take about `rows` lines at most. `width` defaults to the terminal's.
+    """
     parts: list[RenderableType] = [_title(details)]
     local = details.local
     status = details.metrics
@@ -118,7 +125,10 @@ def _local_title(title: Title, details: JobDetails) -> Text:
 
 
 def _worker_rows(details: JobDetails, rows: int) -> list[WorkerRow]:
-    """Return the workers. If not all pods fit, those that are not running come first."""
+    """Return a row for each worker, for the table in a job's status.
+
+    If a cluster job has more workers than the `rows` that fit, those whose pods are not running come first.
+    """
     workers = list(details.job.ranks)
     if details.local is not None and details.local.aggregator is not None:
         return _process_rows(details.local.aggregator, {worker.rank for worker in workers if worker.slow})
@@ -130,7 +140,11 @@ def _worker_rows(details: JobDetails, rows: int) -> list[WorkerRow]:
 
 
 def _process_rows(status: AggregatorStatus, stragglers: set[int]) -> list[WorkerRow]:
-    """Return the workers by rank. A replaced worker is shown only if it has no successor yet."""
+    """Return the rows of a local job's worker table, from the aggregator's status, ordered by rank.
+
+    Except in a DDP job, a replaced worker has a row only until it has a successor. The ranks in `stragglers`
+    are marked as slow, and so are the workers that the aggregator finds slow.
+    """
     slow_workers = status.time_breakdown.slow_workers if status.time_breakdown else ()
     slow_by_attempt = {(worker.rank, worker.attempt): worker for worker in slow_workers}
     rows = []
@@ -145,7 +159,11 @@ def _process_rows(status: AggregatorStatus, stragglers: set[int]) -> list[Worker
 
 
 def _with_replaced_workers_merged(rows: list[WorkerRow]) -> list[WorkerRow]:
-    """Add the gradients of a replaced worker to the row of its successor, which follows it in `rows`."""
+    """Return the worker table's rows, with each replaced worker merged into its successor's row.
+
+    Their gradient counts are added up. `rows` must be sorted by rank, and within a rank from the oldest
+    worker to the newest.
+    """
     merged: list[WorkerRow] = []
     for row in rows:
         if not (merged and merged[-1].rank == row.rank and merged[-1].state == "Fenced"):

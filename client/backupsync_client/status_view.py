@@ -55,21 +55,26 @@ PHASE_STYLES: Final = {
 _FLOW_GAP: Final = 3
 _BAD: Final = (("Failed", "True"), ("Accepted", "False"))
 _LASTING_REASONS: Final = (reasons.COPIES_ON_ONE_NODE, reasons.NOT_CONFIGURED)
-"""On a small cluster or without Prometheus, even a healthy job has these, so each gets only one line."""
+"""Condition reasons that even a healthy job keeps, on a small cluster or without Prometheus. The status
+shortens their messages to one line."""
 _LASTING_MESSAGE_LENGTH: Final = 40
-"""So much of their messages fits beside the condition in 80 columns."""
+"""The characters to which the status shortens the message of a harmless, permanent condition, so that it fits
+beside the condition in 80 columns."""
 _NARROW: Final = 80
-"""Below this width, each message is printed under its condition."""
+"""In a terminal with fewer columns than this, the status prints each condition's message below it instead of
+beside it, and omits the workers' "time lost" column."""
 _WIDE: Final = 110
-"""From this width on, the time that a local worker has lost fits beside its other columns."""
+"""The terminal width from which a local job's worker table has room for the column "time lost"."""
 
 
 class _ReplicaRow(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int
     state: str | None = None
-    """As the aggregator reports it; None or empty if it does not, as for a worker's pod."""
+    """The worker's or shard's state as the aggregator reports it, such as Live or Lost. None or empty if the
+    row has no such report, as when it describes a worker's pod."""
     phase: str = ""
-    """The phase of its pod, or the activity of a worker process."""
+    """The phase of the worker's or shard's pod, such as Running. For a worker's process, it is what that
+    process is doing at the moment."""
     node: str = ""
     slow: bool = False
     crashes_total: int = 0
@@ -78,7 +83,7 @@ class _ReplicaRow(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, replica: object) -> Self:
-        """Copy the fields that `replica` has."""
+        """Build a table row from a worker's or shard's status, by copying the matching attributes."""
         return msgspec.convert(replica, cls, from_attributes=True)
 
 
@@ -90,7 +95,7 @@ class WorkerRow(_ReplicaRow, frozen=True, kw_only=True):
     dropped: int = 0
     refused: int = 0
     skipped_ratio: float | None = None
-    """None unless it is a DDP job."""
+    """The fraction of backward passes that the worker has skipped; None unless it is a DDP job."""
     batch_size: int | None = None
     busy_p50_seconds: float | None = None
     restarts: int = 0
@@ -116,14 +121,15 @@ class _Column(NamedTuple, Generic[_Row]):
     heading: str
     cell: Callable[[_Row], RenderableType]
     shown_if: Callable[[_Row], object] = lambda _: True
-    """The column is shown if this holds for any row."""
+    """A predicate on a row. The table shows this column only if it is true for at least one row."""
     justify: Literal["left", "right"] = "right"
     min_width: int = 0
     """The column is hidden in a terminal narrower than this."""
     rare: bool = False
-    """Only some jobs show the column, so its width is subtracted before `min_width` is compared."""
+    """Whether the column appears only for some jobs. If it is shown, its width is subtracted from the
+    terminal's before the other columns' `min_width` is checked."""
     shrinks: bool = False
-    """The column is truncated before any other."""
+    """Whether this column is truncated first if the table is too wide."""
 
 
 def _columns(width: int, *, active: bool) -> tuple[_Column[WorkerRow], ...]:
@@ -191,12 +197,12 @@ def _failure_columns() -> tuple[_Column[Any], ...]:
 
 @dataclass(frozen=True)
 class WorkerTable:
-    """The first `rows` workers, in the columns that are informative and fit into `width`."""
+    """The status's table of workers, with at most `rows` rows and only the useful columns that fit."""
 
     workers: Sequence[WorkerRow]
     rows: int
     width: int | None = None
-    """None means the terminal's width."""
+    """The width of the table; None for the terminal's."""
     active: bool = True
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
@@ -207,7 +213,7 @@ class WorkerTable:
 
 @dataclass(frozen=True)
 class ShardTable:
-    """Like `WorkerTable`, for shards. If not all fit, slow and lost ones come first."""
+    """The table of a job's shards. If not all fit, slow and lost ones come first."""
 
     shards: Sequence[ShardRow]
     rows: int
@@ -262,7 +268,7 @@ def _parameters(row: ShardRow) -> str:
 
 
 def _is_process(row: WorkerRow) -> bool:
-    """Whether the row comes from the aggregator's status rather than the operator's."""
+    """Whether a worker's row describes a local process, as the aggregator sees it, rather than a pod."""
     return row.state is not None
 
 
@@ -314,7 +320,7 @@ def _share(row: WorkerRow, length: int) -> Text:
 
 
 def device_line(workers: Iterable[MemberStatus | Member]) -> list[Text]:
-    """Render the device of each rank's latest worker in one line, or in none if no device is known."""
+    """Return a list with one line that says which device, such as a GPU, each worker uses; [] if unknown."""
     latest = {w.rank: w.device for w in sorted(workers, key=lambda w: w.attempt) if w.device}
     ranks: dict[str, list[int]] = {}
     for rank, device in sorted(latest.items()):
@@ -345,7 +351,10 @@ class Title(NamedTuple):
     shards: int | None
 
     def render(self, live: int | None, desired: int) -> Text:
-        """Render the line, with the number of live workers unless that is None."""
+        """Render the first line of a job's status. It says that `live` of `desired` workers are live.
+
+        That part is left out if `live` is None.
+        """
         sizes = f"{self.workers} workers" if self.mode == "Async" else f"N={self.workers} b={self.backups}"
         if self.local_steps > 1:
             sizes += f" localSteps={self.local_steps}"
@@ -358,7 +367,10 @@ class Title(NamedTuple):
 
 
 def progress_bar(status: AggregatorStatus, *, is_rate_known: bool) -> RenderableType:
-    """Render the progress bar with the iteration and, if they are known, the rate and remaining time."""
+    """Render the progress bar with the iteration and, if they are known, the rate and remaining time.
+
+    `is_rate_known` is False while the aggregator does not answer, since the rate in `status` is then stale.
+    """
     share = fraction_done(status)
     bar = Table.grid(padding=(0, 1), expand=True)
     bar.add_column(ratio=1)
@@ -377,7 +389,11 @@ def progress_bar(status: AggregatorStatus, *, is_rate_known: bool) -> Renderable
 
 
 def chief_line(chief: ChiefStatus | None, *, active: bool) -> Text:
-    """Render the chief's state and times; `chief` is None until it has connected."""
+    """Render the status line of the chief, the process that runs the script's optimizer.
+
+    It has the chief's step time and, if the job still runs (`active`), its state. `chief` is None until it
+    has connected. The text is empty if there is nothing to show.
+    """
     line = Text("chief", style="dim")
     if chief is None:
         return Text.assemble(line, ("  has not begun to train", "yellow")) if active else Text()
@@ -418,7 +434,10 @@ def metrics_line(status: AggregatorStatus) -> RenderableType:
 
 
 def hang_lines(status: AggregatorStatus, *, active: bool) -> list[Text]:
-    """Render a hang and its remedy, or the note on ranks that do not move, while that lasts."""
+    """Render why a job is not advancing, such as a hang and its suggested fix.
+
+    Returns [] if the job is advancing, or if it no longer runs (`active` is False).
+    """
     text = hang_text(status) if active else ""
     if not text:
         return []
@@ -430,7 +449,12 @@ def hang_lines(status: AggregatorStatus, *, active: bool) -> list[Text]:
 def render_job_time(
     time: JobTime | None, breakdown: TimeBreakdown | None, rule: AppliedRule | None, remedy: str = ""
 ) -> list[RenderableType]:
-    """Render where the time has gone. `remedy` is for the largest loss, if no finding is about that."""
+    """Render where a job's time has gone, followed by the diagnosed slowdowns and their fixes.
+
+    `time` has the totals, and `breakdown` the diagnosis. `rule`, the job's rule for replacing slow workers,
+    supplies the time that replacing them would have saved. `remedy` is an extra fix to show, for a large
+    cause of lost time that the diagnosis does not cover, such as restarts.
+    """
     if breakdown is None or not breakdown.findings:
         lines = [Text(line) for line in job_time_lines(time, breakdown, rule)]
         return [lines[0], *_remedy_line(remedy), *lines[1:]] if lines else []
@@ -456,17 +480,17 @@ def _remedy_line(remedy: str) -> list[Text]:
 
 
 class WrappedFields:
-    """Labelled values side by side, wrapped only between values."""
+    """A Rich renderable that lays out labelled values side by side, and wraps only between them."""
 
     def __init__(self) -> None:
         self._parts: list[Text] = []
 
     def add(self, name: str, value: str, style: str = "") -> None:
-        """Append a value."""
+        """Append a value, labelled with `name`, to those that are shown side by side."""
         self._parts.append(Text.assemble((f"{name} ", "dim"), (value, style)))
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[Text]:
-        """Yield the lines."""
+        """Yield the labelled values as lines that fit the console's width."""
         line = Text(overflow="fold")
         free = 0
         for part in self._parts:
@@ -485,14 +509,19 @@ class WrappedFields:
 
 @dataclass(frozen=True)
 class ConditionLines:
-    """The conditions that are not normal, and Ready, whose message names any pod that is missing."""
+    """Renders a job's abnormal conditions for its status.
+
+    The Ready condition of a training job is shown too, unless all of its workers are live and training.
+    """
 
     conditions: Sequence[Condition]
     suspending: bool = False
-    """Whether to show Suspended=False, because suspension was requested."""
+    """Whether the job's suspension has been requested. The status then shows the condition Suspended even
+    while it is False."""
     is_local: bool = False
     all_train: bool = False
-    """Whether every worker trains, so that Ready would only repeat the title."""
+    """Whether all workers are live and training. The Ready condition is then hidden, because the status's
+    first line says the same."""
 
     def _is_shown(self, condition: Condition) -> bool:
         if condition.reason == reasons.TRAINING:

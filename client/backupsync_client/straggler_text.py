@@ -13,7 +13,9 @@ from backupsync.stragglers.detection import detection_latency, window_length, wi
 from backupsync.waiting.slow_workers import LASTING_SECONDS
 
 _SAMPLES_MARGIN: Final = 2
-"""A window should hold this many times `window.samples` on average, so that few windows fall short of it."""
+"""`explain` warns if a worker's expected mini-batches per measurement window of straggler detection are fewer
+than this many times the required `stragglers.window.samples`. Many windows then have too few, and are
+ignored."""
 STRAGGLER_EVENTS: Final = (
     reasons.SPLIT_CHANGED,
     reasons.STRAGGLER_DETECTED,
@@ -36,11 +38,11 @@ STRAGGLER_EVENTS: Final = (
 )
 """Reasons of the events that concern stragglers."""
 EVENTS_SHOWN: Final = 12
-"""Number of those events that `explain` shows."""
+"""The maximum number of events about stragglers that `backupsync explain` shows."""
 
 
 class RankHealth(NamedTuple):
-    """The health of one rank."""
+    """What straggler detection concludes about one worker, such as Healthy or Slow, and why."""
 
     rank: int
     attempt: int
@@ -49,7 +51,11 @@ class RankHealth(NamedTuple):
 
 
 def describe_break_even(settings: StragglerSpec, total: int, price: float, *, paused: bool) -> Iterator[str]:
-    """Describe the remediation mode, and when a replacement pays. A price of 0 means that it is unknown."""
+    """Yield a line for `backupsync explain` on `stragglers.mode`, and when replacing a slow worker pays.
+
+    `total` is the number of workers, and `price` the seconds of training that a replacement costs, or 0 if
+    unknown. `paused` means that an annotation on the job has paused the handling of stragglers.
+    """
     mode = _describe_mode(settings, paused=paused)
     if not can_detect(settings, total, StragglerRule.BREAK_EVEN):
         yield f"stragglers: {mode}; detection is off, because the job has only one worker"
@@ -70,7 +76,11 @@ def _describe_mode(settings: StragglerSpec, *, paused: bool) -> str:
 def describe_detection(
     settings: StragglerSpec, workers: int, backups: int, iterations_per_second: float, *, paused: bool
 ) -> Iterator[str]:
-    """Describe the mode and the detection time of the rule Threshold. A rate of 0 means unknown."""
+    """Yield lines for `backupsync explain` on how, and how fast, the rule Threshold detects slow workers.
+
+    `iterations_per_second` is 0 if it is unknown. `paused` means that an annotation on the job has paused the
+    handling of stragglers.
+    """
     limits = _describe_limits(settings, backups, iterations_per_second, paused=paused)
     yield next(limits)  # the mode and the windows, which are shown even if detection is off
     if not can_detect(settings, workers + backups):
@@ -113,7 +123,7 @@ def _describe_limits(
 
 
 def _describe_peers(settings: StragglerSpec, total: int) -> Iterator[str]:
-    """Warn if the job has exactly as many workers as detection needs."""
+    """Yield a warning if `total` workers, including backups, are only just enough to detect stragglers."""
     if total == settings.minimum_peers + 1:
         yield (
             f"stragglers: with only {total} workers and minimumPeers {settings.minimum_peers}, detection "
@@ -123,7 +133,10 @@ def _describe_peers(settings: StragglerSpec, total: int) -> Iterator[str]:
 
 
 def _describe_samples(settings: StragglerSpec, iterations_per_second: float) -> Iterator[str]:
-    """Warn if a window will often contain fewer completed mini-batches per worker than required."""
+    """Yield a warning if workers complete too few mini-batches for straggler detection to compare them.
+
+    Step times are compared over periods (`stragglers.window`), and one with too few mini-batches is ignored.
+    """
     iterations = float(settings.window.iterations)
     if math.isfinite(iterations_per_second) and iterations_per_second > 0:
         iterations = max(iterations, settings.window.seconds * iterations_per_second)

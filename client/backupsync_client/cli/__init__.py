@@ -52,7 +52,10 @@ def _run_command() -> None:
 
 
 def _begin_to_import_torch() -> None:
-    """Import torch in the background while this process reads the manifest."""
+    """Start the fork server, the process from which a local job's processes are forked.
+
+    It imports torch in the background while this process reads the manifest.
+    """
     from backupsync_client.local.forkserver import start_forkserver  # noqa: PLC0415 -- late
 
     start_forkserver()

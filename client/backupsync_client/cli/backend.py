@@ -20,9 +20,9 @@ class CommandResult(Struct, frozen=True, kw_only=True):
     text: list[str] | RenderableType
     """Lines to print verbatim, or a renderable that adapts to the terminal."""
     data: Any
-    """For `-o json`."""
+    """What `-o json` prints."""
     note: str = ""
-    """Printed to stderr along with `text`."""
+    """A message that is printed to stderr along with the text output, such as "no jobs". Empty for none."""
     code: int = 0
     """The exit code."""
 
@@ -51,7 +51,7 @@ class LogOptions(Struct, frozen=True):
 
     @property
     def role(self) -> Role | None:
-        """The selected role, or None for all."""
+        """The kind of process whose log is wanted, such as "worker", or None for all processes (`--all`)."""
         if self.shard is not None:
             return "shard"
         if self.chief:
@@ -62,12 +62,15 @@ class LogOptions(Struct, frozen=True):
 
     @property
     def index(self) -> int | None:
-        """The selected worker's rank or shard's index, if there is one."""
+        """The rank given with `--rank`, or the index given with `--shard`; None if neither was given."""
         return self.rank if self.shard is None else self.shard
 
 
 class Backend(Protocol):
-    """The operations of a backend. On failure, each raises BackupSyncError with a remedy."""
+    """What the commands can do with jobs, either on this machine or on a Kubernetes cluster.
+
+    On failure, each method raises BackupSyncError with a suggested fix.
+    """
 
     def list(self, *, all_namespaces: bool) -> CommandResult:
         """List the jobs."""
@@ -79,10 +82,13 @@ class Backend(Protocol):
         """List a job's events in order."""
 
     def explain(self, job: str) -> CommandResult:
-        """Explain a job's state."""
+        """Return all details of a job's state, as the result of `backupsync explain -o json`."""
 
     def describe(self, job: str, *, everything: bool) -> Sequence[str]:
-        """Return the text of `explain`. `everything` adds what is normal or past."""
+        """Return the lines that `backupsync explain` prints about a job.
+
+        With `everything` (`--all`), they include normal conditions and earlier decisions.
+        """
 
     def print_logs(self, job: str, choice: LogOptions, output: Output) -> None:
         """Print or stream a job's logs."""
@@ -91,10 +97,13 @@ class Backend(Protocol):
         """List a job's /metrics endpoints."""
 
     def trace_stats(self, job: str) -> TraceStats:
-        """Measure step times and gradient noise from the trace so far."""
+        """Measure step times and gradient noise from the job's trace (its log of gradients and updates)."""
 
     def trace(self, job: str) -> AbstractContextManager[tuple[Path, bool]]:
-        """Provide the trace so far as a local file, and whether it is still growing."""
+        """Provide the job's trace (its log of gradients and updates) as a local file.
+
+        The context manager yields the file's path, and whether the job is still running.
+        """
 
     def is_starting(self, job: str) -> bool:
         """Whether the job is still waiting to start training."""
@@ -102,20 +111,29 @@ class Backend(Protocol):
     def get_model(
         self, job: str, out: Path, *, averaged: bool, best: bool, image: str | None
     ) -> Sequence[Path]:
-        """Write the model to a directory, and return the files."""
+        """Write a job's model to the directory `out`, and return the files.
+
+        `averaged` adds the moving average of the weights, and `best` selects the model with the best
+        evaluation. `image` overrides the image of the pod that reads the checkpoint volume (cluster only).
+        Warns if the model is untrained or outdated.
+        """
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
-        """Change N, b or both."""
+        """Change a job's number of workers, of backup workers, or both. None leaves a number as it is."""
 
     def suspend(self, job: str, *, wanted: bool) -> CommandResult:
-        """Suspend or resume a job."""
+        """Suspend a job if `wanted` is true, or resume it if it is false."""
 
     def delete(self, job: str, *, checkpoints: bool, wait: bool, timeout: float | None) -> CommandResult:
-        """Delete a job, and optionally its checkpoints."""
+        """Delete a job, and with `checkpoints` also its checkpoints and models.
+
+        On a cluster, files in an object store are always kept, and `wait` blocks until the job and its pods
+        are gone, for at most `timeout` seconds (None for no limit).
+        """
 
 
 def explain_result(job: str, lines: list[str]) -> CommandResult:
-    """Build the result of `explain`."""
+    """Wrap the lines that explain a job's state as the text and JSON result of `backupsync explain`."""
     return CommandResult(text=lines, data={"job": job, "reasons": lines})
 
 
@@ -130,7 +148,10 @@ def metrics_result(targets: list[dict[str, Any]]) -> CommandResult:
 
 
 def describe_suspension(job: str, flags: str, *, before: bool, wanted: bool) -> str:
-    """Describe a change of `spec.runPolicy.suspend` from `before` to `wanted`."""
+    """Return the message for a change of `spec.runPolicy.suspend` from `before` to `wanted`.
+
+    `flags` are the options with which the suggested `backupsync resume` command finds the job.
+    """
     if wanted:
         return f"is being suspended; resume it with `backupsync resume {job} {flags}`"
     return "resuming" if before else "is not suspended, so there is nothing to resume"

@@ -85,17 +85,30 @@ AsUidOption = Annotated[
 
 
 def with_backend(command: Callable[Concatenate[Backend, P], None]) -> Callable[..., None]:
-    """Add the backend options to a command, and require that a backend is selected."""
+    """Decorate a command with options such as `--local` and `--context`, which say where its jobs run.
+
+    The command's first argument is then a `Backend`, its access to local jobs or to a cluster. The user must
+    choose, with an option or with $BACKUPSYNC_TARGET.
+    """
     return _with_options(command, select_backend)
 
 
 def with_local_default(command: Callable[Concatenate[Backend, P], None]) -> Callable[..., None]:
-    """Like `with_backend`, but default to local jobs. For read-only commands."""
+    """Decorate a read-only command with the options that choose between local jobs and a cluster.
+
+    The command's first argument is then a `Backend`, its access to those jobs. Unless the user chooses, they
+    are the local ones.
+    """
     return _with_options(command, partial(select_backend, fallback="local"))
 
 
 def with_cluster_default(command: Callable[Concatenate[Backend, P], None]) -> Callable[..., None]:
-    """Like `with_backend`, but default to the cluster. An error mentions a local job with the same name."""
+    """Decorate a command with the options that choose between local jobs and a cluster.
+
+    The command's first argument is then a `Backend`, its access to those jobs. They are the cluster's unless
+    an option says otherwise, whatever $BACKUPSYNC_TARGET is. If the command fails and no such option was
+    given, the error mentions any local job with the same name.
+    """
     call = _with_options(command, partial(select_backend, fallback="cluster", environment={}))
 
     @wraps(call)
@@ -116,7 +129,10 @@ def with_cluster_default(command: Callable[Concatenate[Backend, P], None]) -> Ca
 
 
 def with_cluster(command: Callable[Concatenate[ClusterBackend, P], None]) -> Callable[..., None]:
-    """Add the cluster options to a command that works only on a cluster."""
+    """Decorate a command that works only on a cluster with options such as `--context` and `--namespace`.
+
+    The command's first argument is then a `ClusterBackend`, its access to that cluster's jobs.
+    """
     return _with_options(command, _cluster)
 
 
@@ -134,7 +150,11 @@ def select_backend(
     fallback: str = "",
     environment: Mapping[str, str] = os.environ,
 ) -> Backend:
-    """Select by the options, then $BACKUPSYNC_TARGET, then `fallback`. Raises BackupSyncError."""
+    """Return the object through which a command reaches local jobs or a cluster, as its options choose.
+
+    Without such options, $BACKUPSYNC_TARGET decides, and then `fallback` ("local" or "cluster"). Raises
+    BackupSyncError if the options conflict, or if nothing chooses.
+    """
     remote = _cluster(cluster, context, kubeconfig, namespace, as_user, as_group, as_uid)
     cluster_flags = ["--cluster"] if cluster else remote.arguments
     if cluster_flags and (local or state_dir is not None):

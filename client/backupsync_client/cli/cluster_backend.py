@@ -38,7 +38,7 @@ _COLOURS: Final = ("cyan", "magenta", "blue", "yellow", "green", "red")
 
 
 class ClusterBackend(Struct, frozen=True):
-    """Runs commands against the cluster that the kubeconfig options select."""
+    """Runs the CLI's commands on the Kubernetes cluster that the kubeconfig options select."""
 
     context: str | None = None
     kubeconfig: str | None = None
@@ -61,7 +61,7 @@ class ClusterBackend(Struct, frozen=True):
 
     @property
     def arguments(self) -> Sequence[str]:
-        """The cluster options that were given, each followed by its value."""
+        """The user's options that select the cluster, such as `--context`, each followed by its value."""
         pairs = [("--context", self.context), ("--kubeconfig", self.kubeconfig), ("-n", self.namespace)]
         pairs += [("--as", self.as_user), ("--as-uid", self.as_uid)]
         pairs += [("--as-group", group) for group in self.as_groups]
@@ -69,7 +69,7 @@ class ClusterBackend(Struct, frozen=True):
 
     @property
     def flags(self) -> str:
-        """The options that select this backend, for use in hints."""
+        """The command-line options that select this cluster, for the commands that messages suggest."""
         join = subprocess.list2cmdline if sys.platform == "win32" else shlex.join
         return join(self.arguments) or "--cluster"
 
@@ -94,23 +94,26 @@ class ClusterBackend(Struct, frozen=True):
         return CommandResult(text=Group(*parts), data=current, code=ENDED if failed else 0)
 
     def events(self, job: str) -> CommandResult:
-        """List the events of a job, its pods and its claim."""
+        """List the Kubernetes events of a job, its pods and its PersistentVolumeClaim."""
         with self.client() as client:
             events = client.events(job)
         return CommandResult(text=[event_line(event) for event in events], data=events)
 
     def explain(self, job: str) -> CommandResult:
-        """Explain a job's state."""
+        """Return lines that explain a job's state, from its conditions, pods, events and the operator."""
         with self.client() as client:
             return explain_result(job, [*client.explain(job)])
 
     def describe(self, job: str, *, everything: bool) -> Sequence[str]:
-        """Return the text of `explain`. `everything` adds what is normal or past."""
+        """Return the lines that `backupsync explain` prints about a job.
+
+        With `everything` (`--all`), they include normal conditions and earlier decisions.
+        """
         with self.client() as client:
             return client.describe(job, everything=everything, flags=self.flags)
 
     def print_logs(self, job: str, choice: LogOptions, output: Output) -> None:
-        """Print pod logs."""
+        """Print the logs of the job's pods that `choice` selects, as text or JSON according to `output`."""
         with self.client() as client:
             _print_logs(client, job, choice, output)
 
@@ -120,13 +123,16 @@ class ClusterBackend(Struct, frozen=True):
             return metrics_result(metrics_targets(client, job))
 
     def trace_stats(self, job: str) -> TraceStats:
-        """Measure step times and gradient noise from the job's trace."""
+        """Measure step times and the gradient noise scale from the job's trace, to advise on its size."""
         with self.trace(job) as (path, _):
             return read_trace_stats(read_trace(path), job)
 
     @contextmanager
     def trace(self, job: str) -> Iterator[tuple[Path, bool]]:
-        """Download the trace to a temporary file."""
+        """Download the job's trace to a temporary file.
+
+        Yields its path, and whether the job is unfinished.
+        """
         with self.client() as client, tempfile.TemporaryDirectory(prefix="backupsync-") as folder:
             is_running = not client.get(job).finished
             file = Path(folder, "trace")
@@ -153,14 +159,19 @@ class ClusterBackend(Struct, frozen=True):
         return _changed(changed, f"N = {size.workers}, b = {size.backup_workers}")
 
     def suspend(self, job: str, *, wanted: bool) -> CommandResult:
-        """Patch `spec.runPolicy.suspend`."""
+        """Suspend a job, or resume it if `wanted` is false, by patching `spec.runPolicy.suspend`."""
         with self.client(announce=True) as client:
             before = client.get(job).suspend
             changed = client.suspend(job) if wanted else client.resume(job)
         return _changed(changed, describe_suspension(job, self.flags, before=before, wanted=wanted))
 
     def delete(self, job: str, *, checkpoints: bool, wait: bool, timeout: float | None) -> CommandResult:
-        """Delete the job. Kubernetes garbage-collects its pods."""
+        """Delete the job, and return a result that says where any checkpoints remain.
+
+        Kubernetes garbage-collects its pods. `checkpoints` also deletes the checkpoint volume, but nothing in
+        an object store. `wait` waits until the job and its pods are gone, for at most `timeout` seconds
+        unless that is None.
+        """
         with self.client(announce=True) as client:
             path = client.get(job).checkpoint_path
             claim = client.delete(job, checkpoints=checkpoints, wait=wait, timeout=timeout)

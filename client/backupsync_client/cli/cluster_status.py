@@ -35,13 +35,14 @@ from backupsync_client.status_view import (
 )
 
 ENDED: Final = 1
-"""Exit code for a job that failed or can no longer reach the awaited state."""
+"""The command's exit code if a job has failed, or can no longer reach the state that the command waits
+for."""
 _POLL_SECONDS: Final = 1.0
 _MAX_LINE_INTERVAL_SECONDS: Final = 2.0
 _FORBIDDEN_SECONDS: Final = 30.0
-"""How long to wait before listing events again after a Forbidden error."""
+"""Seconds to wait before listing a job's events again, after the API server has answered 403 Forbidden."""
 _OTHER_LINES: Final = 20
-"""Lines of the view other than worker rows."""
+"""Terminal lines that the live status of a job reserves for everything but its table of workers."""
 
 
 def render_job(job: Job, rows: int = MAX_ROWS, now: datetime | None = None) -> RenderableType:
@@ -50,7 +51,7 @@ def render_job(job: Job, rows: int = MAX_ROWS, now: datetime | None = None) -> R
 
 
 def render_jobs(jobs: list[Job], *, namespaces: bool, now: datetime | None = None) -> RenderableType:
-    """Render jobs as a table, like `kubectl get`."""
+    """Render jobs as a table, like `kubectl get`. With `namespaces`, it has a NAMESPACE column."""
     now = now or datetime.now(UTC)
     headings = ("JOB", "STATE", "WORKERS", "ITERATION", "RATE", "AGE")
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
@@ -140,7 +141,10 @@ def _show(job: Job, display: Display) -> None:
 
 
 class _EventFeed:
-    """Shows each relevant event once. A user who may not list events sees none."""
+    """Shows a followed job's events and its pods' warnings, each only once.
+
+    A user who may not list events sees none.
+    """
 
     def __init__(self) -> None:
         self._shown: set[tuple[str, str, str]] = set()
@@ -162,9 +166,10 @@ class _EventFeed:
 
 
 def _is_relevant(event: Event) -> bool:
-    """Whether an event is about the job or warns about a pod.
+    """Whether to show an event while following a job: it is about the job itself, or is a warning.
 
-    Probes normally fail while a pod starts, and once while it exits.
+    Failed startup probes are not shown, nor is another probe that has failed only once. Probes normally fail
+    while a pod starts, and once while it exits.
     """
     if event.reason == "Unhealthy" and (event.message.startswith("Startup probe") or event.count < 2):
         return False

@@ -64,12 +64,12 @@ def print_help(command: Any, ctx: Any) -> None:
 
 
 def spelling(parameter: Any) -> str:
-    """Return a parameter as it is typed, such as `-n, --namespace NAMESPACE`."""
+    """Return a command's option or argument as the help shows it, such as `-n, --namespace NAMESPACE`."""
     names = sorted(parameter.opts, key=len) if parameter.param_type_name == "option" else []
     return f"{', '.join(names)} {parameter.metavar or ''}".strip()
 
 
 def default_of(parameter: Any) -> str:
-    """Return a parameter's default value, or an empty string for a flag or no default."""
+    """Return the default of a command's option or argument as text; empty for a flag or if it has none."""
     value = parameter.default
     return str(value) if isinstance(value, str | int | float | Path) and not isinstance(value, bool) else ""

@@ -23,7 +23,7 @@ DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Print the job's m
 
 
 def is_script(file: Path | str) -> bool:
-    """Whether the command line names a script instead of a manifest."""
+    """Whether a file given to `run` or `submit` is a script (it ends in .py), rather than a manifest."""
     return str(file).endswith(".py")
 
 
@@ -55,9 +55,9 @@ class JobSource(NamedTuple):
     argv: list[str]
     changes: Overrides
     is_module: bool = False
-    """Whether `file` is the name of a module."""
+    """Whether `file` holds the name of a Python module to run (`-m`), rather than a path."""
     env: Sequence[str] = ()
-    """The values of `--env`."""
+    """The environment variables given with `--env`, each as NAME=VALUE or as NAME alone."""
 
     @property
     def is_script(self) -> bool:
@@ -71,12 +71,15 @@ class JobSource(NamedTuple):
 
     @property
     def manifest(self) -> Path:
-        """The manifest's path. The manifest of a script counts as a file in the working directory."""
+        """The manifest's path. A script has no manifest file, so its file name is used, without a directory.
+
+        Paths in a script's job are therefore relative to the working directory.
+        """
         return Path(self.file.name) if self.is_script else self.file
 
     @property
     def command_line(self) -> str:
-        """The arguments that select the same job again."""
+        """The arguments of `backupsync run` or `submit` that describe this job, for suggested commands."""
         options = self.changes.as_options + "".join(
             f" --env {shlex.quote(variable)}" for variable in self.env
         )
@@ -87,7 +90,10 @@ class JobSource(NamedTuple):
         return f"{options} {shlex.join(words)}".lstrip()
 
     def text(self, **sections: Any) -> str:
-        """Return the manifest without the changes; a script's gets these sections of `spec` too."""
+        """Return the job's manifest as YAML, before `--set` and the other overrides are applied.
+
+        For a script, a manifest is generated, and `sections` are added to its `spec`.
+        """
         if not self.is_script:
             return read_text(self.file, ManifestError)
         kind = "module" if self.is_module else "script"
@@ -201,7 +207,11 @@ class JobOptions(NamedTuple):
     ] = None
 
     def source(self, processes: int | None = None) -> JobSource:
-        """Combine the options and the number of processes per worker. Raises BackupSyncError."""
+        """Combine these options into a JobSource: the manifest or script, with the overrides of its fields.
+
+        `processes` is the number of processes per worker, if given. Raises BackupSyncError if options
+        conflict.
+        """
         file = self.file
         source = JobSource(file, self.arguments or [], self._changes(processes), self.module, self.env or ())
         if source.argv and not source.is_script:

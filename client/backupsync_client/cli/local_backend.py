@@ -67,7 +67,12 @@ def print_local_logs(directory: JobDirectory, choice: LogOptions, output: Output
 def _log_file(
     directory: JobDirectory, role: Role, index: int | None, attempt: int | None = None, previous: bool = False
 ) -> Path:
-    """Return the log file of a replica, by default for the latest attempt."""
+    """Return the log file of one process of a local job. Raises BackupSyncError if there is none.
+
+    `index` is a worker's rank or a shard's index, and None for other roles. The default is the latest log,
+    and `previous` selects the one before it. `attempt` selects a generation of the process, which counts its
+    replacements from 1.
+    """
     stem = f"{role}-" if index is None else f"{role}-{index}-"
     pattern = f"{stem}*.log" if attempt is None else f"{stem}{attempt}[-.]*"
     logs = sorted(directory.logs.glob(pattern), key=lambda path: path.stat().st_mtime_ns)
@@ -95,7 +100,11 @@ def _log_file(
 
 
 def _without_replacements(directory: JobDirectory, rank: int, logs: list[Path]) -> list[Path]:
-    """Drop the logs of DDP workers that are waiting to take over, or were withdrawn before they did."""
+    """Remove from a DDP worker's `logs` those of replacements that have not taken over from it.
+
+    Such a replacement is still waiting, or was cancelled. The logs of other kinds of job are returned
+    unchanged.
+    """
     current = [member.attempt for member in directory.read_status().members if member.rank == rank]
     if not current or not directory.read_job().spec.is_ddp:
         return logs
@@ -113,7 +122,7 @@ def _indexes_with_logs(directory: JobDirectory, role: Role) -> list[int]:
 
 
 def _latest_logs(directory: JobDirectory) -> list[Path]:
-    """Return the latest log file of the aggregator, the chief, every shard and every worker."""
+    """Return the latest log file of each of a local job's processes, such as the aggregator and workers."""
     single_roles: tuple[Role, ...] = ("aggregator", "chief")
     indexed_roles: tuple[Role, ...] = ("shard", "worker")
     logs = [
@@ -164,7 +173,7 @@ class LocalBackend(Struct, frozen=True):
 
     @property
     def flags(self) -> str:
-        """The options that select this backend, for use in hints."""
+        """The command-line options that select this state directory, for commands that messages suggest."""
         return local_options(self.root)
 
     def job(self, name: str) -> JobDirectory:
@@ -174,7 +183,10 @@ class LocalBackend(Struct, frozen=True):
         return directory
 
     def list(self, *, all_namespaces: bool) -> CommandResult:
-        """List the jobs in the state directory."""
+        """List the jobs in the local state directory.
+
+        Raises BackupSyncError for `all_namespaces`, because local jobs have no namespace.
+        """
         if all_namespaces:
             raise BackupSyncError(
                 "--all-namespaces and --local are mutually exclusive: local jobs have no namespace"
@@ -191,7 +203,7 @@ class LocalBackend(Struct, frozen=True):
         return CommandResult(text=table, data=rows)
 
     def status(self, job: str, *, follow: bool) -> CommandResult:
-        """Show the status that was last written."""
+        """Show the status that `backupsync run` last saved for a job. Raises BackupSyncError for `follow`."""
         if follow:
             raise BackupSyncError(
                 "status: --follow works only on a cluster; `backupsync run` already shows a local job's "
@@ -222,7 +234,10 @@ class LocalBackend(Struct, frozen=True):
         return explain_result(job, detail_lines(self._details(job)))
 
     def describe(self, job: str, *, everything: bool) -> Sequence[str]:
-        """Return the text of `explain`. `everything` adds what is normal or past."""
+        """Return the lines that `backupsync explain` prints about a job.
+
+        With `everything` (`--all`), they include normal conditions and earlier decisions.
+        """
         return explain(self._details(job), everything=everything)
 
     def _details(self, job: str) -> JobDetails:
@@ -230,11 +245,11 @@ class LocalBackend(Struct, frozen=True):
         return read_details(directory, read_events(directory.events_file), self.flags)
 
     def print_logs(self, job: str, choice: LogOptions, output: Output) -> None:
-        """Print the log files."""
+        """Print the log files of a local job's processes that `choice` selects."""
         print_local_logs(self.job(job), choice, output)
 
     def metrics(self, job: str) -> CommandResult:
-        """List the /metrics endpoints of the running processes."""
+        """List the Prometheus /metrics endpoints of a running job's aggregator and workers."""
         return metrics_result(metrics_targets(self.job(job)))
 
     def trace_stats(self, job: str) -> TraceStats:
@@ -244,7 +259,10 @@ class LocalBackend(Struct, frozen=True):
 
     @contextmanager
     def trace(self, job: str) -> Iterator[tuple[Path, bool]]:
-        """Yield the trace file in the job's directory."""
+        """Provide, as a context manager, the path of the job's trace file and whether the job is running.
+
+        Raises BackupSyncError if the job has no trace.
+        """
         directory = self.job(job)
         is_running = directory.lock.holder() is not None
         if not directory.trace_file.exists():
@@ -255,14 +273,20 @@ class LocalBackend(Struct, frozen=True):
         yield directory.trace_file, is_running
 
     def is_starting(self, job: str) -> bool:
-        """Whether the job's process is running but training has not started."""
+        """Whether `backupsync run` is running the job, but training has not started."""
         directory = self.job(job)
         return directory.lock.holder() is not None and not directory.read_status().begun
 
     def get_model(
         self, job: str, out: Path, *, averaged: bool, best: bool, image: str | None
     ) -> Sequence[Path]:
-        """Copy the model from the checkpoint directory or object store."""
+        """Copy the job's model from its checkpoint directory or object store to `out`; return the files.
+
+        It is the final model, or the latest checkpoint's until training has finished. `best` selects the one
+        with the best evaluation instead, and `averaged` also copies the moving average (EMA), if there is
+        one. Raises BackupSyncError if `image` is given, which applies only to a cluster, or if the script
+        saves its own model.
+        """
         if image is not None:
             raise BackupSyncError(f"--image {image}: applies only to a cluster; omit it with --local")
         directory = self.job(job)
@@ -293,14 +317,18 @@ class LocalBackend(Struct, frozen=True):
         return _changed(changed, f"N = {size.workers}, b = {size.backup_workers}")
 
     def suspend(self, job: str, *, wanted: bool) -> CommandResult:
-        """Edit `spec.runPolicy.suspend` of the running job."""
+        """Suspend a running job, or resume it if `wanted` is false, by editing its stored manifest."""
         directory = self.job(job)
         before = directory.read_job().spec.run_policy.suspend
         changed = edit_spec(directory, "runPolicy", {"suspend": wanted})
         return _changed(changed, describe_suspension(job, self.flags, before=before, wanted=wanted))
 
     def delete(self, job: str, *, checkpoints: bool, wait: bool, timeout: float | None) -> CommandResult:  # noqa: ARG002
-        """Delete a stopped job. This is immediate, so `wait` and `timeout` are ignored."""
+        """Delete a stopped job's state and, with `checkpoints`, its checkpoints.
+
+        `checkpoint.retention: Delete` deletes them too. Deletion is immediate, so `wait` and `timeout` are
+        ignored.
+        """
         path = delete(self.job(job), checkpoints)
         return delete_result(job, str(path or ""))
 
@@ -340,7 +368,12 @@ def edit_spec(directory: JobDirectory, section: str, values: dict[str, Any]) -> 
 
 
 def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
-    """Delete a stopped job's state. Returns the location of its checkpoints if they are kept."""
+    """Delete a stopped local job's state and, with `checkpoints`, its checkpoints.
+
+    `checkpoint.retention: Delete` deletes them too. Returns their location if they are kept, or else None.
+    Raises BackupSyncError if the job is running, or if files that must be kept are inside its state
+    directory.
+    """
     name = directory.name
     pid = directory.lock.holder()
     if pid is not None:
@@ -372,7 +405,10 @@ def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
 
 
 def metrics_targets(directory: JobDirectory) -> list[dict[str, Any]]:
-    """Return the /metrics endpoints of a running job as Prometheus file_sd targets."""
+    """Return the /metrics endpoints of a job's aggregator and workers as Prometheus file_sd targets.
+
+    Raises BackupSyncError if the job is not running.
+    """
     if directory.lock.holder() is None:
         raise BackupSyncError(f"job {directory.name}: is not running, so no metrics are served")
     current = directory.read_status()

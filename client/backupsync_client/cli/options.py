@@ -16,7 +16,7 @@ PANEL: Final = "Backend options"
 
 
 class Output(StrEnum):
-    """Output format."""
+    """The format in which a command prints its result, chosen with `--output`."""
 
     TEXT = "text"
     JSON = "json"
@@ -71,7 +71,10 @@ StateDir = Annotated[
 def parse_overrides(
     settings: list[str] | None, name: str | None, implied: Sequence[Override] = ()
 ) -> Overrides:
-    """Parse `--set` and `--name`, and warn of values that they replace. Other options give `implied`."""
+    """Parse `--set` and `--name` into overrides of a manifest, and warn if one replaces an earlier value.
+
+    `implied` has the overrides from other options, such as `--workers`. They are applied first.
+    """
     overrides = (*implied, *Overrides.parse(settings, name).settings)
     for earlier, later in combinations(overrides, 2):
         if earlier.path[: len(later.path)] == later.path and earlier.value not in (None, later.value):
@@ -93,7 +96,11 @@ def options_of(build: Callable[..., object]) -> dict[str, inspect.Parameter]:
 def option_group(
     name: str, build: Callable[..., object]
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Replace a command's parameter `name` with the options of `build`, and pass it what `build` returns."""
+    """Return a decorator that adds a reusable group of options to a Typer command.
+
+    The options are the annotated parameters of `build`. They replace the command's parameter `name`, which
+    receives what `build` returns for their values.
+    """
     options = options_of(build)
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:

@@ -60,7 +60,10 @@ def exit_with_error(error: BackupSyncError) -> NoReturn:
 
 
 def show_problems(console: Console, error: DocumentError) -> None:
-    """Print a document's first problems: as a table on a terminal if there are several, or one per line."""
+    """Print the first validation problems of a document, such as a manifest.
+
+    Several problems on a terminal are shown as a table. Otherwise each gets one line.
+    """
     count = len(error.problems)
     listed = error.problems[:LISTED_PROBLEMS]
     summary = f"{count:,} problem{'s' * (count > 1)}"
@@ -90,7 +93,7 @@ def print_json_line(value: Any) -> None:
 
 
 def print_result(result: CommandResult, output: Output) -> None:
-    """Print a command's result, and exit with its code."""
+    """Print a command's result as text or JSON, and exit if its exit code is not 0."""
     if output is Output.JSON:
         print_json(result.data)
     elif isinstance(result.text, list):
@@ -105,7 +108,7 @@ def print_result(result: CommandResult, output: Output) -> None:
 
 
 def event_to_json(event: Event) -> dict[str, Any]:
-    """Convert a local event to the JSON keys of a cluster event."""
+    """Convert a local job's event to a dict for `-o json`, with keys like those of a cluster event."""
     timestamp = datetime.fromtimestamp(event.at, UTC).isoformat().replace("+00:00", "Z")
     return {
         "time": timestamp,
@@ -118,7 +121,10 @@ def event_to_json(event: Event) -> dict[str, Any]:
 
 @contextmanager
 def show_progress(what: str) -> Iterator[Callable[[float], None]]:
-    """Yield a callback that shows the completed fraction: in place on a terminal, otherwise as lines."""
+    """Yield a callback that takes the completed fraction of the task named `what`, and shows it on stderr.
+
+    A terminal's line is updated in place. Otherwise a line is printed every few seconds.
+    """
     console = Console(stderr=True, highlight=False)
     if console.is_terminal:
         with console.status(f"{what} …") as status:

@@ -8,7 +8,11 @@ from backupsync.runtime.patches import Patch
 
 
 class ProgramRaised(Exception):  # noqa: N818 -- what happened
-    """Carries the exception past the command line's handlers, which would take an EOFError for their own."""
+    """Wraps an exception that the user's program raised under `backupsync run --debug`.
+
+    The wrapper gets it past Typer's exception handlers, which would take an EOFError for the end of the
+    user's input. The command's entry point then raises the original again.
+    """
 
     def __init__(self, error: Exception) -> None:
         super().__init__(error)

@@ -179,7 +179,10 @@ def _section(title: str, body: str) -> str:
 
 
 def method_sections(source: str, kind: str, names: Collection[str] | None = None) -> Iterator[str]:
-    """Yield a section for every public method and property of class `kind`, or for those in `names`."""
+    """Yield a Markdown section for each public method and property of the class named `kind`.
+
+    `source` is the code of its module. If `names` is given, exactly those methods are documented instead.
+    """
     for method in _class(source, kind).body:
         if not isinstance(method, ast.FunctionDef):
             continue
@@ -193,7 +196,7 @@ def method_sections(source: str, kind: str, names: Collection[str] | None = None
 
 
 def function_section(source: str, name: str) -> str:
-    """Return the section of a function of the module."""
+    """Return the Markdown section, with signature and docstring, of the function `name` in `source`."""
     *_overloads, node = [
         n for n in ast.parse(source).body if isinstance(n, ast.FunctionDef) and n.name == name
     ]
@@ -201,7 +204,7 @@ def function_section(source: str, name: str) -> str:
 
 
 def field_table(source: str, kind: str) -> Iterator[str]:
-    """Yield a table of the fields of class `kind`, each with its docstring."""
+    """Yield a Markdown table of the documented fields of class `kind`, in the module with code `source`."""
     rows = (
         (f"`{ast.unparse(field.target)}`", ast.unparse(field.annotation), ast.literal_eval(doc.value))
         for field, doc in pairwise(_class(source, kind).body)
@@ -211,7 +214,7 @@ def field_table(source: str, kind: str) -> Iterator[str]:
 
 
 def class_docstring(source: str, kind: str) -> str:
-    """Return the docstring of class `kind`."""
+    """Return, as Markdown, the docstring of class `kind` in the module with code `source`."""
     return _docstring(_class(source, kind))
 
 
@@ -229,7 +232,10 @@ def _class_section(source: str, kind: str) -> str:
 
 
 def _signature(function: ast.FunctionDef, kind: str) -> str:
-    """Return the signature, with one parameter per line if it is long."""
+    """Return a function's signature for a reference page, with one parameter per line if it is long.
+
+    `__init__` is shown under the name of its class, `kind`.
+    """
     result = ast.unparse(function.returns).strip("'") if function.returns else "None"
     if "property" in map(ast.unparse, function.decorator_list):
         return f"{function.name}: {result}"
@@ -257,7 +263,7 @@ def _parameters(arguments: ast.arguments) -> Iterator[str]:
 
 
 def pages() -> dict[str, str]:
-    """Return the text of every page by its file name in docs/reference."""
+    """Return the generated reference pages of the CLI and the Python APIs, by file name in docs/reference."""
     source = inspect.getsource(client)
     methods = method_sections(source, "Client")
     python = "\n".join(
@@ -313,7 +319,10 @@ def _flags_as_code(text: str) -> str:
 
 
 def _program() -> Iterator[str]:
-    """Yield the program API's sections. The source is parsed, because importing it needs torch."""
+    """Yield the Markdown sections of the reference page for the API that training code uses.
+
+    The modules are parsed rather than imported, because importing them needs torch.
+    """
     yield "## DDP scripts\n\nImport these functions from `backupsync.ddp`.\n"
     yield from (function_section(_source("backupsync.ddp"), name) for name in ("enable", "balance"))
     yield "## Scripts with their own optimizer\n"
@@ -362,7 +371,7 @@ def _errors() -> Iterator[str]:
 
 
 def main(directory: Path, write: Callable[[str], object] = sys.stdout.write) -> None:
-    """Write every page into `directory`."""
+    """Generate the reference pages of the CLI and the Python APIs into `directory`, and print their paths."""
     for name, text in pages().items():
         (directory / name).write_text(text, encoding="utf-8")
         write(f"{directory / name}\n")

@@ -28,16 +28,17 @@ _SEPARATORS: Final = {
     "no-binary": ",",
     "only-binary": ",",
 }
-"""The options that can be repeated, with what separates their values in a variable."""
+"""pip's repeatable options, each with the character that separates its values in the equivalent PIP_*
+environment variable."""
 _OPTION: Final = re.compile(r"(?:--([\w-]+)=?|-(\w))\s*(.*)")
 _HASH: Final = re.compile(r"\s+--hash[= ]\S+|^--require-hashes$")
 
 
 class Requirements:
-    """What the files of `--requirements` ask for."""
+    """The packages, pip settings and local files that the files given to `--requirements` ask for."""
 
     def __init__(self, files: Sequence[Path]) -> None:
-        """Read the files, and those that they refer to. Raises BackupSyncError."""
+        """Read pip requirements files, and the files that they include. Raises BackupSyncError."""
         self.packages: list[str] = []
         self.variables: dict[str, str] = {}
         self.uploads: list[Path] = []
@@ -53,13 +54,19 @@ class Requirements:
         self.packages += [line for line in self._constraints if _package_name(line) in listed]
 
     def with_upload(self, package: str) -> str:
-        """Return a requirement for the pod. If it is a local wheel or archive, that is uploaded."""
+        """Return a pip requirement, with the path of a local wheel or archive rewritten for the pod.
+
+        Such a file is added to `uploads` if it is below the current directory. Anything else is unchanged.
+        """
         return (
             self._upload(Path(package), package) if package.endswith((".whl", ".tar.gz", ".zip")) else package
         )
 
     def check_uploaded(self, project: Project) -> None:
-        """Raise BackupSyncError if pip would not find a local package in the pod."""
+        """Raise BackupSyncError if a local package would have no pyproject.toml or setup.py in the pod.
+
+        `project` has the files that are uploaded.
+        """
         uploaded = {file.path for file in project.files}
         for path in self.directories:
             if uploaded.isdisjoint((path / name).as_posix() for name in ("pyproject.toml", "setup.py")):
@@ -137,7 +144,11 @@ class Requirements:
         self.packages.append(line)
 
     def _upload(self, path: Path, written: str) -> str:
-        """Return how the pod refers to a path or a URL."""
+        """Add `path` to the files to upload, and return the relative path by which the pod finds it.
+
+        For a URL, or a path that is missing or outside the current directory, nothing is uploaded and
+        `written`, the user's own spelling, is returned.
+        """
         if "://" in written or not is_local(path) or not path.exists():
             return written
         self.uploads.append(path)
@@ -145,7 +156,10 @@ class Requirements:
 
 
 def _lines(file: Path) -> Iterator[str]:
-    """Return the logical lines, without comments. PowerShell writes the output of `pip freeze` as UTF-16."""
+    """Return the lines of a requirements file, with continuations joined and comments removed.
+
+    UTF-16 is accepted too, because PowerShell writes the output of `pip freeze` in it.
+    """
     try:
         data = file.read_bytes()
     except OSError as error:

@@ -9,10 +9,13 @@ from backupsync_client.local.state_directory import JobDirectory
 
 
 def reason_to_replace(job: BackupSyncJob, directory: JobDirectory) -> str:
-    """Return why a new run replaces the earlier one; empty if there is none, or if it must be kept.
+    """Return why `backupsync run SCRIPT.py` starts over instead of resuming the job of the same name.
 
-    Like `torchrun`, the command can be repeated: a script's job keeps only logs and a trace, and the
-    script's files are never deleted. Raises BackupSyncError if the name belongs to another job.
+    The reason is a phrase such as "had other arguments". It is empty if there is no earlier run, or if the
+    earlier run must not be discarded.
+
+    Like `torchrun`, the command can be repeated: a script's job keeps only logs and a trace, and the script's
+    files are never deleted. Raises BackupSyncError if the name belongs to another job.
     """
     if not directory.exists:
         return ""

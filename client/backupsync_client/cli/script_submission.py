@@ -120,7 +120,11 @@ class PodOptions(NamedTuple):
     ] = None
 
     def sections(self, *, shared_volume: bool = False) -> dict[str, Any]:
-        """Return the sections of `spec` that these options stand for. Raises BackupSyncError."""
+        """Return the `worker` and `checkpoint` sections of a script's manifest, built from these options.
+
+        With `shared_volume`, the checkpoint volume is ReadWriteMany. Raises BackupSyncError if `--image` or
+        `--storage` is an empty string.
+        """
         for option, value in (("--image", self.image), ("--storage", self.storage)):
             if value is not None and not value.strip():  # such as an unset shell variable
                 raise BackupSyncError(f"{option} {value!r}: is empty; give a value, or omit the option")
@@ -141,7 +145,11 @@ class PodOptions(NamedTuple):
     def added_to(
         self, template: dict[str, Any] | None, env: Sequence[str], pip: Requirements
     ) -> dict[str, Any] | None:
-        """Return the workers' template with these options, or None if they change nothing."""
+        """Return a copy of the workers' pod template with these options and environment variables added.
+
+        The variables come from `env`, the values of `--env`, and from the options in `pip`'s requirements
+        files, such as `--index-url`. Returns None if the template would not change.
+        """
         worker = WorkerTemplate(template)
         worker.add_variables("--env", parse_variables(env))
         worker.add_variables("--requirements", pip.variables)
@@ -162,11 +170,14 @@ class PodOptions(NamedTuple):
 
     @property
     def references(self) -> list[Reference]:
-        """The Secrets and claims that these options name."""
+        """The Secrets and PersistentVolumeClaims that `--secret` and `--mount` name."""
         return list(references_in(self.added_to(None, (), Requirements(()))))
 
     def read_requirements(self) -> Requirements:
-        """Combine --requirements and --package. Raises BackupSyncError."""
+        """Return the pip requirements that `--requirements` and `--package` ask for.
+
+        Raises BackupSyncError.
+        """
         pip = Requirements(self.requirements or ())
         for package in self.packages or ():
             if re.fullmatch(r"-r.*|[^:]*\.(txt|in|lock|toml)", package):
@@ -176,7 +187,7 @@ class PodOptions(NamedTuple):
         return pip
 
     def reject_script_options(self, manifest: Path) -> None:
-        """Raise BackupSyncError if an option for scripts was given for a manifest."""
+        """Raise BackupSyncError if a manifest is submitted with an option for scripts, such as `--gpus`."""
         fields = {
             "--image": (self.image, "spec.worker.template"),
             "--gpus": (self.gpus, "spec.worker.template"),
@@ -237,7 +248,11 @@ class UploadOptions(NamedTuple):
     ] = False
 
     def selection(self, source: JobSource, *, dry_run: bool) -> Selection | None:
-        """Combine the options; None stands for no upload. Raises BackupSyncError."""
+        """Return which files `submit` should upload, or None for `--no-program`.
+
+        `source` is the submitted script or manifest. With `dry_run`, the upload must be small enough to
+        print. Raises BackupSyncError if the options conflict or are invalid.
+        """
         # The last --program that contains the script is the program, and the others are included.
         programs = sorted(self.programs or (), key=lambda path: _inside(path, source.file) is not None)
         program = programs.pop() if programs and self.project is None else None
@@ -257,7 +272,11 @@ def submission_of(
     namespace: str | None,
     default_namespace: str,
 ) -> Submission:
-    """Validate a job and pack the selected files, if any. Raises BackupSyncError."""
+    """Validate the job that `submit` was given, and pack its code. Raises BackupSyncError.
+
+    `selection` chooses the files to upload, and is None if there are to be none (`--no-program`). The job
+    goes to `namespace`, or else to the manifest's namespace, or else to `default_namespace`.
+    """
     pip = pods.read_requirements()
     if not source.is_script:
         pods.reject_script_options(source.file)
@@ -312,7 +331,11 @@ def _shard_notes(spec: JobSpec) -> list[str]:
 def _with_options(
     source: JobSource, text: str, pods: PodOptions, pip: Requirements, selection: Selection | None
 ) -> Overrides:
-    """Return the source's changes, followed by those of the options that add to any job."""
+    """Return the manifest overrides of `source`, plus those that the options of `submit` imply.
+
+    `text` is the manifest before any override. The added ones set the workers' pod template, the pip
+    requirements, and the script's path within an uploaded project.
+    """
     job = parse_manifest_file(text, str(source.manifest), source.changes).job
     raise_problems(source.manifest, list(template_problems(job)))
     program = job.spec.program
@@ -328,7 +351,12 @@ def _with_options(
 
 
 def _locate_script(source: JobSource, selection: Selection, image: str | None) -> tuple[JobSource, Selection]:
-    """Give a script the path that it has in the job's working directory. Raises BackupSyncError."""
+    """Work out where the script will be in the job's working directory, once it is uploaded.
+
+    Returns `source` with that relative path, and `selection` with the directory that it is relative to, if
+    that had to be found. Raises BackupSyncError if the script is not among the uploaded files and no `image`
+    could contain it.
+    """
     if uploaded := selection.program or selection.project:
         if (script := _inside(uploaded, source.file)) is None:
             raise BackupSyncError(

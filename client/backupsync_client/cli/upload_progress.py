@@ -14,7 +14,7 @@ from backupsync_client.display import LiveDisplay, PlainDisplay
 
 @contextmanager
 def upload_progress(archive: bytes | None) -> Iterator[UploadProgress | None]:
-    """Yield the function that shows the progress, if there is an archive to upload."""
+    """Yield a callback that shows how much of a project's archive is uploaded; None without an archive."""
     if archive is None:
         yield None
         return

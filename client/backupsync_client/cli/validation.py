@@ -26,21 +26,23 @@ from backupsync_client.local.validation import torch_problems
 
 _FIELD: Final = "spec.program.entrypoint"
 _DYNAMIC_BINDERS: Final = {"__getattr__", "exec", "globals", "locals", "setattr", "vars"}
-"""A module that uses one of these can define names dynamically."""
+"""Names such as `exec`, with which a module can define a class that parsing cannot see. If a module uses one,
+a missing entrypoint class is not reported as an error."""
 
 
 class _InvalidError(Exception):
-    """The entrypoint is certainly wrong."""
+    """Raised when `spec.program.entrypoint` is certainly wrong, for example if its class does not exist."""
 
 
 class _UncheckedError(Exception):
-    """The entrypoint cannot be checked on this machine."""
+    """Raised when `spec.program.entrypoint` cannot be checked, as when its module is not on this machine."""
 
 
 def check_entrypoint(entrypoint: str, directory: Path) -> tuple[list[Problem], list[str]]:
-    """Check `module:Class` against the program in `directory`. Returns errors and warnings.
+    """Check that the entrypoint `module:Class` exists in `directory`. Returns (errors, warnings).
 
-    The check is conservative: any bound name counts as a class, and any class as a program.
+    The module is parsed, not imported. To avoid false errors, it is enough that the module defines or imports
+    that name, whatever it stands for.
     """
     module, _, name = entrypoint.partition(":")
     try:
@@ -55,7 +57,11 @@ def check_entrypoint(entrypoint: str, directory: Path) -> tuple[list[Problem], l
 
 
 def _file_of(module: str, name: str, directory: Path) -> Path | None:
-    """Return the file that `import module` would run, or None if it has no source."""
+    """Return the source file in `directory` that `import module` would run; None if it has no source.
+
+    Raises _InvalidError if the module's name is certainly wrong, and _UncheckedError if the module may be
+    installed elsewhere. `name`, the entrypoint's class, is only used in a message.
+    """
     folder = directory
     file = None
     parts = module.split(".")
@@ -101,7 +107,11 @@ def _parsed(file: Path) -> ast.Module:
 
 
 def _bound(tree: ast.Module) -> Iterator[str]:
-    """Yield every name that the module binds, and the builtins it uses that can bind others."""
+    """Yield every name that a parsed module defines, assigns or imports, in any scope.
+
+    Names such as `exec` and `setattr` are yielded if the module uses them, because they can define further
+    names.
+    """
     for node in ast.walk(tree):
         match node:
             case ast.ClassDef(name=name) | ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
@@ -122,9 +132,10 @@ def _suggest(name: str, candidates: Iterable[str], what: str) -> str:
 
 
 def read_job(manifest: Path, changes: Overrides = NO_OVERRIDES, text: str | None = None) -> BackupSyncJob:
-    """Read a manifest, unless its `text` is given, apply `changes` and check that its script exists.
+    """Parse a manifest, apply the command-line overrides `changes`, and check that its script exists.
 
-    Raises ManifestError listing every problem. If a field is invalid, the rest is still checked.
+    `text`, if given, is used in place of the file's contents. Raises ManifestError listing every problem. If
+    a field is invalid, the rest is still checked.
     """
     if text is None and is_script(manifest):
         raise BackupSyncError(
@@ -172,6 +183,6 @@ def _script_problems(manifest: Path, job: BackupSyncJob) -> list[Problem]:
 
 
 def raise_problems(manifest: Path, problems: list[Problem]) -> None:
-    """Raise ManifestError if there are problems."""
+    """Raise a ManifestError that lists the `problems` of a manifest, unless there are none."""
     if problems:
         raise ManifestError(str(manifest), problems)

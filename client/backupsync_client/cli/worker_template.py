@@ -24,7 +24,10 @@ _RESERVED_PATHS: Final = (
 
 
 def parse_variables(arguments: Sequence[str]) -> dict[str, str]:
-    """Parse the values of `--env`. Raises BackupSyncError, which never shows a variable's value."""
+    """Parse `--env` arguments into a dict: NAME=VALUE, or NAME alone to take the value from this shell.
+
+    Raises BackupSyncError, which never shows a variable's value.
+    """
     variables: dict[str, str] = {}
     for argument in arguments:
         name, separator, value = argument.partition("=")
@@ -45,7 +48,10 @@ def _check_not_reserved(option: str, name: str) -> None:
 
 
 class WorkerTemplate:
-    """Edits a copy of a well-formed template. Each method raises BackupSyncError for a bad argument."""
+    """Applies options of `backupsync submit`, such as `--mount`, to a copy of the workers' pod template.
+
+    The template must be well-formed. Each method raises BackupSyncError for a bad argument.
+    """
 
     def __init__(self, template: dict[str, Any] | None) -> None:
         self.template = copy.deepcopy(template or {})
@@ -54,13 +60,19 @@ class WorkerTemplate:
         self._variables: dict[str, dict[str, Any]] = {}
 
     def add_variables(self, option: str, variables: Mapping[str, str]) -> None:
-        """Set variables to exactly these values."""
+        """Set environment variables of the worker container, escaped so that Kubernetes does not expand them.
+
+        `option` is the command-line option that they came from, for error messages.
+        """
         for name, value in variables.items():
             # The kubelet expands $(NAME) and unescapes $$.
             self._set_variable(option, name, {"value": value.replace("$", "$$")})
 
     def add_secret(self, argument: str) -> None:
-        """Apply `--secret NAME` or `--secret VARIABLE=NAME:KEY`."""
+        """Give the worker container a Secret's keys as environment variables, for `--secret`.
+
+        `argument` is NAME for all keys, or [VARIABLE=]NAME:KEY for one.
+        """
         if re.fullmatch(_OBJECT_NAME, argument):
             ensure_field(self.container, "envFrom", []).append({"secretRef": {"name": argument}})
         elif match := _SECRET_KEY.fullmatch(argument):
@@ -77,7 +89,7 @@ class WorkerTemplate:
             )
 
     def add_mount(self, argument: str) -> None:
-        """Apply `--mount CLAIM:/PATH[:ro]`."""
+        """Mount a PersistentVolumeClaim in the worker container, for `--mount CLAIM:/PATH[:ro]`."""
         if not (match := _MOUNT.fullmatch(argument)):
             raise BackupSyncError(
                 f"--mount {argument!r}: must be the name of a PersistentVolumeClaim and an absolute path, "
@@ -97,7 +109,10 @@ class WorkerTemplate:
         mounts.append(mount | {"readOnly": True} if read_only else mount)
 
     def set_cpus(self, count: str) -> None:
-        """Request CPUs. No limit is added, because throttling would slow a worker down."""
+        """Set the worker container's CPU request, and also its CPU limit if it already has one.
+
+        No limit is added, because throttling would slow a worker down.
+        """
         if not is_quantity(count) or parse_quantity(count) <= 0 or not re.fullmatch(r"[\d.]+m?", count):
             raise BackupSyncError(f"--cpus {count!r}: must be a positive number, such as 4, 0.5 or 500m")
         self.resources("requests")["cpu"] = count
@@ -105,14 +120,14 @@ class WorkerTemplate:
             self.resources("limits")["cpu"] = count
 
     def set_memory(self, size: str) -> None:
-        """Request memory, and limit it to the same size."""
+        """Set the worker container's memory request and limit to `size`, such as 16Gi, for `--memory`."""
         if not is_quantity(size) or parse_quantity(size) < 2**20:
             raise BackupSyncError(f"--memory {size!r}: must be a size with a unit, such as 16Gi or 512Mi")
         self.resources("requests")["memory"] = size
         self.resources("limits")["memory"] = size
 
     def resources(self, kind: str) -> Any:
-        """Return the container's `requests` or `limits`, to be changed in place."""
+        """Return the worker container's resource "requests" or "limits" (`kind`), to be changed in place."""
         return ensure_field(ensure_field(self.container, "resources", {}), kind, {})
 
     def _set_variable(self, option: str, name: str, source: dict[str, Any]) -> None:

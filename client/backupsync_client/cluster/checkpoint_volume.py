@@ -27,7 +27,8 @@ from backupsync_client.cluster.types import Run, job_of
 CONTAINER: Final = "reader"
 _OPENSHIFT_UID_RANGE: Final = "openshift.io/sa.scc.uid-range"
 _DEADLINE_SECONDS: Final = 3600
-"""The pod exits after this long, in case the client is killed."""
+"""The lifetime of the temporary pod that reads a checkpoint volume, so that it exits even if the client is
+killed before it can delete the pod."""
 _COPIED_FIELDS: Final = (
     "nodeSelector",
     "tolerations",
@@ -35,7 +36,8 @@ _COPIED_FIELDS: Final = (
     "runtimeClassName",
     "schedulerName",
 )
-"""Fields copied from the pod that writes, because they affect where the volume can be mounted."""
+"""PodSpec fields that the temporary pod for reading checkpoints copies from the pod that writes them, because
+they affect where the volume can be mounted."""
 _READY_SECONDS: Final = 180.0
 EMPTY_DIR_GONE: Final = (
     "its checkpoints were in an emptyDir that was deleted with the aggregator's pod, so the model is gone. "
@@ -49,7 +51,8 @@ _GONE_WITH_SCRIPT: Final = {
     "aggregator": "its aggregator is not running, and the trace was in that pod. This kind of job keeps "
     "its trace only if spec.checkpoint.volumeClaimTemplate has the access mode ReadWriteMany",
 }
-"""The same for a DDP job or one with a chief, by the role whose files are gone."""
+"""Error messages for files that were lost with a pod's emptyDir, by that pod's role. They are used for jobs
+whose script saves its own files, such as DDP jobs."""
 FIND_RUNS: Final = f"""
 import os
 def find_runs(root):
@@ -60,9 +63,11 @@ def find_runs(root):
             folders.clear()
     return runs
 """
-"""The start of a script that needs the directory of each job on a claim, by UID."""
+"""Python source that is put before the scripts that run in a pod. It defines `find_runs(root)`, which maps
+the UID of each job that has used a checkpoint volume to its directory there."""
 ALL: Final = "all"
-"""Stands for every run except the current job's."""
+"""The value of `backupsync checkpoints --remove` that selects the checkpoints of all earlier jobs with the
+same name, but not those of the current job."""
 # Runs in the pod: lists the runs, removes the named ones, and prints JSON. An unknown run or the current
 # job's is rejected before anything is removed.
 RUNS_SCRIPT: Final = (
@@ -120,7 +125,11 @@ def reader_pod(
     writable: bool = False,
     openshift: bool = False,
 ) -> Object:
-    """Build a pod that mounts the checkpoints of the custom resource `job` and sleeps."""
+    """Return the manifest of a pod that mounts the checkpoints of the custom resource `job` and sleeps.
+
+    The pod is called `name`, and its `image` must have python3. The mount is read-only unless `writable`.
+    With `openshift`, no default user and group IDs are set, because the cluster assigns them.
+    """
     meta = job["metadata"]
     template, user = _writer(job, place)
     spec: Object = {key: template[key] for key in _COPIED_FIELDS if key in template}
@@ -180,7 +189,10 @@ def _container(image: str, mount: Object, security: Object) -> Object:
 
 
 def _volume(job: Object, place: CheckpointLocation) -> tuple[Object, Object]:
-    """Return the volume and a mount at the same path as in the pod that writes."""
+    """Return the `volumes` and `volumeMounts` entries with which a temporary pod reads a job's checkpoints.
+
+    The mount path is the same as in the pod that writes them.
+    """
     if place.kind == "Claim":
         claim = {"claimName": names.claim_name(job["metadata"]["name"])}
         volume = {"name": "checkpoint", "persistentVolumeClaim": claim}
@@ -205,7 +217,10 @@ def _contains(mount: Object, directory: str) -> bool:
 
 
 def owned_by(job: Object) -> dict[str, Any]:
-    """Return the metadata that makes `job`, if it still exists, the owner of an object."""
+    """Return the `ownerReferences` metadata that makes the custom resource `job` own a Kubernetes object.
+
+    The result is empty for a deleted job, which has no UID.
+    """
     meta = job["metadata"]
     if not meta.get("uid"):
         return {}
@@ -220,7 +235,10 @@ def owned_by(job: Object) -> dict[str, Any]:
 
 
 def _writer(job: Object, place: CheckpointLocation) -> tuple[Mapping[str, Any], Object]:
-    """Return the PodSpec and the user of the pod that writes; both are unknown for a deleted job."""
+    """Return the PodSpec of the pod that writes a job's checkpoints, and its user and group settings.
+
+    Those are `securityContext` fields such as `runAsUser`. Both are empty dicts for a deleted job.
+    """
     if not job["spec"]:
         return {}, {}
     parsed = parse_job(job)
@@ -230,7 +248,11 @@ def _writer(job: Object, place: CheckpointLocation) -> tuple[Mapping[str, Any], 
 def retained_volume(
     connection: Connection, name: str, image: str | None
 ) -> tuple[Object, CheckpointLocation, str]:
-    """Return a stand-in for a deleted job, its checkpoint location and a reader's image. Raises NotFound."""
+    """Find the checkpoint PersistentVolumeClaim that the deleted job `name` has left behind.
+
+    Returns a minimal object in place of the job, the checkpoints' location, and `image`, which a temporary
+    pod needs to read them. Raises NotFound if there is no such claim, or if `image` is None.
+    """
     namespace = connection.namespace
     claim = claim_name(name)
     path = paths.core(namespace, "persistentvolumeclaims", claim)
@@ -261,7 +283,12 @@ def pod_with_checkpoints(
     *,
     writable: bool = False,
 ) -> Iterator[tuple[str, str]]:
-    """Yield a pod and container that mount the checkpoints: the one that writes, or a temporary one."""
+    """Yield the names of a pod and a container in which the job's checkpoints can be read.
+
+    That is the pod that writes them while it runs, and otherwise a temporary pod, which is deleted
+    afterwards. The temporary pod runs `image`, by default the aggregator's, and mounts the volume read-only
+    unless `writable`. Raises NotFound if no pod can read them.
+    """
     info = job_of(job)
     running = []
     for replica, pod in list_pods(connection, info.namespace, info.name):
@@ -293,7 +320,11 @@ def pod_with_checkpoints(
 def temporary_reader(
     connection: Connection, job: Object, place: CheckpointLocation, image: str, *, writable: bool = False
 ) -> Iterator[tuple[str, str]]:
-    """Start a temporary pod that mounts the volume, and always delete it afterwards."""
+    """Start a pod that mounts a job's checkpoint volume, and yield its name and its container's name.
+
+    Its `image` must have python3, and the mount is read-only unless `writable`. The pod is deleted
+    afterwards, or exits by itself within an hour if the cluster is unreachable.
+    """
     meta = job["metadata"]
     namespace = meta["namespace"]
     name = f"{meta['name']}-get-model-{secrets.token_hex(3)}"
@@ -317,7 +348,11 @@ def temporary_reader(
 
 
 def _is_openshift(connection: Connection, namespace: str) -> bool:
-    """Whether OpenShift assigns the IDs. It admits an administrator's pod even with the wrong ones."""
+    """Whether a namespace's annotations show that OpenShift assigns its pods' user and group IDs.
+
+    Waiting for a rejection would not do, because OpenShift admits an administrator's pod even with the wrong
+    IDs.
+    """
     try:
         document = connection.request("GET", f"/api/v1/namespaces/{namespace}", f"namespace {namespace}")
     except ClusterError:
@@ -370,7 +405,11 @@ def list_runs(connection: Connection, job: Object, remove: Sequence[str], image:
 
 
 def retained_runs(connection: Connection, name: str, remove: Sequence[str], image: str | None) -> list[Run]:
-    """List the runs on the retained claim of a deleted job, and remove some."""
+    """List the checkpoints on the volume that the deleted job `name` has left, as one `Run` per job.
+
+    The runs whose UIDs are in `remove` are deleted from the volume. A temporary pod with `image` reads it.
+    Raises NotFound if there is no such volume, or if `image` is None.
+    """
     deleted_job, place, image = retained_volume(connection, name, image)
     with temporary_reader(connection, deleted_job, place, image, writable=bool(remove)) as (pod, container):
         return _run_script(connection, (connection.namespace, pod, container), "", remove)
@@ -387,5 +426,5 @@ def _run_script(
 
 
 def read_runs(stdout: bytes) -> list[Run]:
-    """Parse the script's output."""
+    """Parse the JSON that `RUNS_SCRIPT` prints in a pod: one `Run` per job on a checkpoint volume."""
     return msgspec.convert(msgspec.json.decode(stdout), list[Run], strict=False)

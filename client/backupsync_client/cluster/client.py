@@ -144,7 +144,11 @@ class Client:
         return self.send(submission)
 
     def send(self, submission: Submission, progress: UploadProgress | None = None) -> Job:
-        """Create a job from the result of `read_submission`. Returns and raises as `submit` does."""
+        """Create a job from the validated manifest and packed code that `read_submission` returns.
+
+        Returns the new job, and raises as `submit` does. `progress` is called during the upload of a large
+        project.
+        """
         return send(self._connection, submission, progress)
 
     def check(self, submission: Submission, required: Sequence[Reference] = ()) -> Sequence[str]:
@@ -155,7 +159,7 @@ class Client:
             required: The Secrets and claims that must exist already.
 
         Returns:
-            Warnings, such as about another missing Secret or claim.
+            Warnings, such as about a missing Secret or claim that is not in `required`.
 
         Raises:
             Invalid: The API server rejected the job.
@@ -172,14 +176,16 @@ class Client:
 
         Args:
             submission: The result of `read_submission`.
-            progress: As for `send`.
+            progress: Called during the upload of a large project.
             resume: Continue the earlier job from its latest checkpoint, also if it has been deleted.
+            on_wait: Called with a message when the wait for a suspension begins.
 
         Returns:
             The new job, and a sentence about the earlier job and its files, which is empty if there was none.
 
         Raises:
             Conflict: The earlier job has not stopped, or its storage does not fit the new job.
+            TimedOut: The earlier job is still being suspended.
             NotFound: With `resume`, there is neither an earlier job nor a checkpoint of one.
             BackupSyncError: With `resume`, the manifest changes a setting that must stay the same.
         """
@@ -265,7 +271,10 @@ class Client:
         previous: bool = False,
         follow: bool = False,
     ) -> Iterator[LogLine]:
-        """Read the logs of a job's pods. By default, reads the latest attempt of every pod.
+        """Read the logs of a job's pods. By default, reads the latest attempt of each worker or other role.
+
+        Attempts count from 1. Each replacement of a pod is a new one, and so is each restart of a DDP job's
+        ranks.
 
         Args:
             name: The job's name.
@@ -321,7 +330,7 @@ class Client:
         Args:
             name: The job's name.
             everything: Whether to add the normal conditions and the earlier decisions.
-            flags: The options that the suggested commands need to find the job.
+            flags: The CLI options, such as `--cluster`, that suggested commands need to find the job.
 
         Returns:
             Three lines with the answer, followed by the details.
@@ -380,7 +389,7 @@ class Client:
         return endpoints_of(list_pods(self._connection, self.namespace, name))
 
     def scale(self, name: str, *, workers: int | None = None, backup_workers: int | None = None) -> Job:
-        """Change N, b or both in one update.
+        """Change a job's number of workers (N), of backup workers (b), or both, in one update.
 
         Args:
             name: The job's name.
@@ -445,6 +454,7 @@ class Client:
             image: Any image with python3, for the temporary pod. Defaults to the aggregator's image. Required
                 if the job was deleted and only its volume remains.
             best: Download `model-best.safetensors` instead.
+            warn: Called with a message if the model is untrained, or older than the job's latest iteration.
 
         Returns:
             The files that were written.
@@ -476,11 +486,16 @@ class Client:
     def get_files(
         self, name: str, out: Path, paths: Sequence[str] = (), *, image: str | None = None
     ) -> Sequence[File]:
-        """Download the files that `files` lists into the directory `out`. Returns and raises as it does."""
+        """Download the files that a job has written, or those that match `paths`, into the directory `out`.
+
+        Returns the downloaded files. The arguments and errors are those of `files`, which only lists them.
+        """
         return read_files(self._connection, name, paths, out, image)
 
     def get_trace(self, name: str, out: Path) -> None:
-        """Download the trace that a job has written so far. It is read in the same way as by `get_model`.
+        """Download the trace (the log of gradients and updates) that a job has written so far.
+
+        Like a model, it is read through a pod or from an object store.
 
         Args:
             name: The job's name.
@@ -491,8 +506,10 @@ class Client:
     def checkpoints(
         self, name: str, *, remove: Sequence[str] = (), image: str | None = None
     ) -> Sequence[Run]:
-        """List the runs on the checkpoint volume that all jobs with this name share, and optionally remove
-        some.
+        """List the checkpoints of a job and of earlier jobs with its name, and optionally remove some.
+
+        These jobs share one volume, on which each has a `Run`. For a job whose checkpoints are in an object
+        store, only its own run is listed.
 
         Args:
             name: The job's name.
@@ -503,7 +520,7 @@ class Client:
             The runs, oldest first. Removed runs are included, with `removed` set.
 
         Raises:
-            Invalid: The job has no PersistentVolumeClaim of its own.
+            Invalid: The job has no PersistentVolumeClaim of its own, or object store to list.
         """
         if (job := find_job(self._connection, name)) is None:
             return retained_runs(self._connection, name, remove, image)

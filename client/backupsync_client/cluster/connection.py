@@ -36,14 +36,16 @@ Query = Sequence[tuple[str, str]]
 JSON: Final = "application/json"
 MERGE_PATCH: Final = "application/merge-patch+json"
 APPLY_PATCH: Final = "application/apply-patch+yaml"
-"""Server-side apply; JSON is YAML."""
+"""The content type of a server-side apply request. The body may be JSON, which is valid YAML."""
 FIELD_MANAGER: Final = "backupsync-cli"
 UNREACHABLE_SECONDS: Final = 120.0
-"""How long to tolerate no response from the API server or its load balancer."""
+"""How long a command that watches a job keeps retrying while the API server or its load balancer does not
+respond."""
 REFUSED_SECONDS: Final = 20.0
-"""How long to tolerate Forbidden or a missing CRD after a success. A starting API server returns both."""
+"""How long to keep retrying when an API server that has answered before returns Forbidden or an unclassified
+error, or says that the CRD is missing. A restarting API server briefly gives such answers."""
 RETRY_SECONDS: Final = 15.0
-"""How long to retry one request of a multi-step operation."""
+"""How long `with_retries` repeats a single request while the API server is unreachable."""
 T = TypeVar("T")
 
 
@@ -67,7 +69,10 @@ class Connection:
         self._clock_offset = timedelta()
 
     def now(self) -> datetime:
-        """Return the API server's time as of its latest response, which may differ from this machine's."""
+        """Return the current time by the API server's clock, which may differ from this machine's.
+
+        The difference is taken from the `Date` header of the latest response to `request`.
+        """
         return datetime.now(UTC) + self._clock_offset
 
     def within(self, namespace: str) -> "Connection":
@@ -111,7 +116,10 @@ class Connection:
     def stream(
         self, path: str, what: str, *, query: Query = (), read_timeout: float | None = None
     ) -> Iterator[Iterator[bytes]]:
-        """Open a streaming response as an iterator of lines. `read_timeout` is in seconds."""
+        """Send a GET request, and provide the response as an iterator of lines while it arrives.
+
+        `what` names the object in a ClusterError. `read_timeout` is in seconds.
+        """
         response = self._send("GET", path, query, None, JSON, read_timeout)
         if not 200 <= response.status <= 299:
             with self._translate_errors():
@@ -123,7 +131,7 @@ class Connection:
             response.close()
 
     def websocket(self, path: str, what: str, *, query: Query = ()) -> Any:
-        """Open a `websocket.WebSocket` for `exec`."""
+        """Open a `websocket.WebSocket` to a pod's `exec` path. `what` names the object in a ClusterError."""
         from websocket import WebSocketBadStatusException  # noqa: PLC0415
 
         while True:
@@ -191,7 +199,10 @@ def _target(path: str, query: Query) -> str:
 
 
 class RetryPolicy:
-    """Decides how long to keep retrying, counting from the first failure since the last success."""
+    """Decides how long to keep retrying failed requests to the API server.
+
+    The time is counted from the first failure since the last success.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -199,7 +210,7 @@ class RetryPolicy:
         self._has_succeeded = False
 
     def record_success(self) -> None:
-        """Record a successful request."""
+        """Record a successful request, so that the time limit for retries starts anew at the next failure."""
         self._since = None
         self._has_succeeded = True
 
@@ -220,7 +231,10 @@ class RetryPolicy:
 
 
 def with_retries(request: Callable[[], T]) -> T:
-    """Call `request`, retrying for a while if the server is unreachable. It must be safe to repeat."""
+    """Call `request`, and retry it for up to `RETRY_SECONDS` while the API server is unreachable.
+
+    The request must be safe to repeat.
+    """
     until = time.monotonic() + RETRY_SECONDS
     while True:
         try:

@@ -15,7 +15,11 @@ from backupsync_client.job_types import Job
 def delete_job(
     connection: Connection, job: Job, *, checkpoints: bool, wait: bool, timeout: float | None
 ) -> str | None:
-    """Delete a job, and return the name of the claim that is kept; see `Client.delete`."""
+    """Delete a job, and with `checkpoints` also the PersistentVolumeClaim of its checkpoints.
+
+    With `wait`, this blocks until the job and its pods are gone, and raises TimedOut after `timeout` seconds
+    (None for no limit). Returns the claim's name if it is kept, or else None. See `Client.delete`.
+    """
     request_deletion(connection, job)
     if wait:
         _wait_until_deleted(connection, job, None if timeout is None else time.monotonic() + timeout)
@@ -23,7 +27,7 @@ def delete_job(
 
 
 def request_deletion(connection: Connection, job: Job) -> None:
-    """Delete this job, but not a later one with its name."""
+    """Ask the API server to delete this job, but not a later one with its name. This does not wait."""
     body = {"propagationPolicy": "Background", "preconditions": {"uid": job.uid}}
     path = paths.jobs(connection.namespace, job.name)
     what = describe_job(connection, job.name)
@@ -58,7 +62,11 @@ def _is_gone(connection: Connection, job: Job) -> bool:
 
 
 def _delete_or_keep_claim(connection: Connection, name: str, uid: str, delete: bool) -> str | None:
-    """Delete the checkpoint claim, or return its name if it is kept."""
+    """Delete a job's checkpoint PersistentVolumeClaim if `delete` is set, and return its name if it stays.
+
+    `name` and `uid` are the job's. Returns None if the claim is deleted, does not exist, or is owned by the
+    job and so will be garbage-collected. A claim that the user may not read is assumed to stay.
+    """
     claim = names.claim_name(name)
     path = paths.core(connection.namespace, "persistentvolumeclaims", claim)
     what = f"claim {claim}"

@@ -119,7 +119,10 @@ for file in files:
 
 
 def unpack(output: CommandOutput, folder: Path) -> None:
-    """Extract the archive into `folder`. Raises ClusterError if the sender failed."""
+    """Extract the tar archive of model or checkpoint files that a command in a pod prints into `folder`.
+
+    Raises ClusterError if the command failed or the archive is truncated.
+    """
     try:
         with tarfile.open(fileobj=output, mode="r|") as archive:
             for member in archive:
@@ -138,7 +141,11 @@ def unpack(output: CommandOutput, folder: Path) -> None:
 
 
 def write_model_files(folder: Path, out: Path, averaged: bool) -> list[Path]:
-    """Verify the received files, convert them to model files, and move those into `out`."""
+    """Turn the model or checkpoint that was downloaded to `folder` into verified model files in `out`.
+
+    Returns their paths. With `averaged`, they include the moving average of the weights, unless the download
+    is the job's best model.
+    """
     if (folder / BEST).exists():
         read_header(folder / BEST)
         return move_into_place({folder / BEST: out / BEST})
@@ -160,7 +167,10 @@ def write_model_files(folder: Path, out: Path, averaged: bool) -> list[Path]:
 
 
 def _whole_checkpoint(folder: Path) -> dict[str, Any]:
-    """Verify a checkpoint, merge the files of its shards into `STATE`, and return its document."""
+    """Verify a downloaded checkpoint's checksums, and return its parsed JSON metadata.
+
+    If several shards wrote the checkpoint, their files are first merged into a single file of tensors.
+    """
     _verify(folder)
     document: dict[str, Any] = json.loads((folder / DOCUMENT).read_bytes())
     if not is_sharded(document):
@@ -190,7 +200,12 @@ def _verify(folder: Path) -> None:
 
 
 def fetch_stored(place: str, out: Path, kind: str, averaged: bool) -> list[Path]:
-    """Download the `finished`, `newest` or `best` model into `out`. Raises CheckpointError."""
+    """Copy a job's model from the object store or local directory `place` to `out`, and return the files.
+
+    `kind` is "finished" for the final model, "newest" for the latest checkpoint's, or "best" for the one with
+    the best evaluation. Except with "best", `averaged` adds the moving average of the weights. Raises
+    CheckpointError.
+    """
     store = ObjectStore(place)
     for _ in range(_ATTEMPTS - 1):
         try:
@@ -220,7 +235,11 @@ def _fetch_from_store(store: ObjectStore, out: Path, kind: str, averaged: bool) 
 
 
 def fetch_stored_traces(address: str, out: Path) -> None:
-    """Concatenate the traces of all exited aggregators into the file `out`. Raises CheckpointError."""
+    """Download a job's trace from the object store at `address` into the file `out`.
+
+    Each of the job's successive aggregators uploads its own trace file when it exits, and these files are
+    concatenated. Raises CheckpointError if there is none.
+    """
     store = ObjectStore(address)
     names = [name for name in store.names() if name.startswith("trace-epoch-")]
     if not names:
@@ -239,7 +258,12 @@ def fetch_stored_traces(address: str, out: Path) -> None:
 def fetch_model(
     connection: Connection, job: Object, out: Path, averaged: bool, image: str | None, best: bool = False
 ) -> list[Path]:
-    """Fetch the model into `out`; see `Client.get_model`."""
+    """Download a cluster job's model into the directory `out`, and return the files.
+
+    It is the final model if the job has succeeded, and else the latest checkpoint's. `averaged` adds the
+    moving average of the weights, while `best` selects only the model with the best evaluation. If a
+    temporary pod must read the volume, it runs `image`, by default the aggregator's. See `Client.get_model`.
+    """
     info = job_of(job)
     place = checkpoint_location(parse_job(job), run_uid(job))
     if place.role != "aggregator":
@@ -275,7 +299,12 @@ def fetch_model(
 def fetch_retained(
     connection: Connection, name: str, out: Path, averaged: bool, image: str | None, best: bool = False
 ) -> list[Path]:
-    """Fetch the latest model from the retained claim of a deleted job."""
+    """Download the latest model from the volume that the deleted job `name` has left; return the files.
+
+    They go into the directory `out`. `averaged` adds the moving average of the weights, while `best` selects
+    only the model with the best evaluation. A temporary pod with `image` reads the volume. Raises NotFound if
+    there is no such volume, or if `image` is None.
+    """
     deleted_job, place, image = retained_volume(connection, name, image)
     command = ["python3", "-c", MODEL_SCRIPT, place.directory, "retained-best" if best else "retained"]
     with temporary_reader(connection, deleted_job, place, image) as (pod, container):
@@ -293,7 +322,7 @@ def _fetch_from_pod(
 
 
 def fetch_trace(connection: Connection, job: Object, out: Path) -> None:
-    """Write the trace into the file `out`; see `Client.get_trace`."""
+    """Download a cluster job's trace (its log of gradients and updates) into the file `out`."""
     info = job_of(job)
     place = aggregator_location(parse_job(job), run_uid(job))
     if place.kind == "Store" and info.state != "Running":

@@ -32,7 +32,7 @@ class Forbidden(ClusterError):  # noqa: N818 -- the Kubernetes name
 
 
 class Unreachable(ClusterError):  # noqa: N818 -- a state, not a fault
-    """The API server cannot be reached or does not respond."""
+    """The API server cannot be reached, does not respond, or answers with status 429 or 5xx."""
 
 
 class TimedOut(ClusterError):  # noqa: N818 -- a state, not a fault
@@ -48,10 +48,10 @@ class ApiStatus(NamedTuple):
 
     status: int
     reason: str
-    """Such as NotFound, AlreadyExists or Invalid."""
+    """The API server's reason, such as NotFound, AlreadyExists or Invalid."""
     message: str
     causes: tuple[tuple[str, str], ...]
-    """(field, message) pairs."""
+    """The individual problems in the response's `details.causes`, as (field, message) pairs."""
 
 
 _ERRORS: dict[int, type[ClusterError]] = {
@@ -115,7 +115,10 @@ def to_error(failure: ApiStatus, what: str) -> ClusterError:
 
 
 def unreachable(where: str, cause: object) -> Unreachable:
-    """Return the error for an API server that does not respond."""
+    """Return the error for an API server that does not respond.
+
+    The message starts with `where`, which names the server, and quotes `cause`, such as a socket error.
+    """
     return Unreachable(
         f"{where}: no response ({cause}); check that the cluster is up and that this is the right context "
         "(`kubectl config current-context`, --context CONTEXT)"

@@ -16,7 +16,7 @@ _TERMINATION_TIME: Final = timedelta(minutes=5)
 
 
 def list_events(connection: Connection, job: Job) -> list[Event]:
-    """Return the Events of the job, its pods and its claim, oldest first."""
+    """Return the Events of the job, its pods and its checkpoint PersistentVolumeClaim, oldest first."""
     path = paths.core(job.namespace, "events")
     documents = connection.request("GET", path, f"events of job {job.name}").get("items") or []
     about_job = [document for document in documents if belongs_to_job(document, job)]
@@ -60,7 +60,11 @@ def _earlier_pods(events: list[dict[str, Any]], created: datetime) -> set[str]:
 
 
 def _first_seen(event: dict[str, Any]) -> tuple[datetime, bool]:
-    """When an event first occurred, by the API server's clock if possible; a pod's end sorts last."""
+    """Return a sort key for an Event: when it first occurred, and whether its reason is `Killing`.
+
+    The time is the Event's `creationTimestamp` if it has one. Within one second, a pod's termination sorts
+    last.
+    """
     timestamp = (event.get("metadata") or {}).get("creationTimestamp") or event.get("firstTimestamp")
     is_end = event.get("reason") == "Killing"
     if timestamp:
@@ -69,7 +73,11 @@ def _first_seen(event: dict[str, Any]) -> tuple[datetime, bool]:
 
 
 def belongs_to_job(event: dict[str, object], job: Job) -> bool:
-    """Whether an Event is about this job, its pods or its claim, and not an older job with the same name."""
+    """Whether an Event is about this job, one of its pods or its checkpoint PersistentVolumeClaim.
+
+    The job is matched by its UID. Pods and the claim are matched only by name, so they may be those of an
+    earlier job with the same name.
+    """
     involved = event.get("involvedObject")
     if not isinstance(involved, dict):
         return False

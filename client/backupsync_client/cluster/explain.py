@@ -26,13 +26,19 @@ from backupsync_client.job_types import Job
 
 LEASE_LABEL: Final = "app.kubernetes.io/name=backupsync"
 _FIRST_RECONCILE_SECONDS: Final = 15.0
-"""How long a new job may wait for its first reconcile."""
+"""How long a new job may wait for its first reconcile before the user is warned that no operator manages
+it."""
 _DEFAULT_LEASE_SECONDS: Final = 15.0
-"""The chart's `operator.leaseSeconds`."""
+"""The duration assumed for an operator's Lease that states none. It is the default of the Helm chart's
+`operator.leaseSeconds`."""
 _OLD_STATUS_SECONDS: Final = 30.0
-"""A status is this old after a Lease's duration and a missed progress update, by the chart's defaults."""
+"""The age above which `explain` warns that a training job's status is old, unless the operators' Leases show
+that they are running. With the Helm chart's defaults, it covers one expiry of a Lease and one missed progress
+update."""
 _STALE_STATUS_SECONDS: Final = 300.0
-"""The operator writes a job's progress every ten seconds, or less often if there are many jobs."""
+"""The age of a training job's status above which its operator is reported as not running, unless an
+operator's Lease is seen to be held. An operator writes a job's progress every ten seconds, or less often if
+there are many jobs."""
 _HINT: Final = f"kubectl get pods -A -l {names.OPERATOR_SELECTOR}"
 
 
@@ -40,11 +46,11 @@ class Lease(NamedTuple):
     """The leader-election Lease of one operator installation."""
 
     name: str
-    """NAMESPACE/NAME."""
+    """The Lease's name, as NAMESPACE/NAME."""
     holder: str
     renewed: datetime | None
     seconds: float = _DEFAULT_LEASE_SECONDS
-    """For how long a renewal is valid."""
+    """The Lease's `leaseDurationSeconds`: how long after its last renewal it expires."""
 
     def active(self, now: datetime) -> bool:
         """Whether the Lease is held and has not expired at `now`, which should be the cluster's time."""
@@ -98,7 +104,10 @@ def _operator_problem(job: Job, leases: Sequence[Lease] | None, now: datetime) -
 
 
 def _was_updated_after(job: Job, lease: Lease) -> bool:
-    """Whether another operator, whose Lease the user cannot see, has updated the job since this expired."""
+    """Whether the job's status was updated after an operator's `lease` expired.
+
+    If so, the job is managed by another operator, whose Lease the user cannot see.
+    """
     updated_at = job.progress.last_update_time if job.progress is not None else None
     if updated_at is None or lease.renewed is None:
         return False
@@ -106,14 +115,21 @@ def _was_updated_after(job: Job, lease: Lease) -> bool:
 
 
 def _last_update_while_training(job: Job) -> datetime | None:
-    """Return when the status was written, if it says that the job trains and so should keep changing."""
+    """Return when the operator last wrote the job's progress, or None unless the job is training.
+
+    Only the status of a training job keeps changing, so only its age says anything about the operator.
+    """
     ready = job.condition("Ready")
     trains = job.state == "Running" and ready is not None and ready.status == "True"
     return job.progress.last_update_time if trains and job.progress is not None else None
 
 
 def _age_warning(job: Job, leases: Sequence[Lease] | None, now: datetime) -> str:
-    """Return the age of an old status, unless the Leases show that every operator is running."""
+    """Return a warning that a training job's status is old, which suggests that its operator is down.
+
+    Returns "" if the job is not training, if its status is recent, or if the Leases show that every operator
+    is running.
+    """
     updated_at = _last_update_while_training(job)
     if updated_at is None or (leases and all(lease.active(now) for lease in leases)):
         return ""
@@ -139,7 +155,11 @@ def _parse_lease(document: dict[str, Any]) -> Lease:
 
 
 def read_details(connection: Connection, job: Job, flags: str = "--cluster") -> JobDetails:
-    """Return a job with its operator's state, and the pods and events that the user may read."""
+    """Collect what `backupsync explain` shows of a job: its status, operator, pod problems and events.
+
+    If the user may not read pods or events, a note says so. `flags` are the CLI options that the commands
+    suggested to the user need to find the job.
+    """
     details = status_details(job, connection.now(), list_leases(connection, job.namespace))
     notes = []
     events = []
@@ -156,7 +176,10 @@ def read_details(connection: Connection, job: Job, flags: str = "--cluster") -> 
 
 
 def status_details(job: Job, now: datetime, leases: Sequence[Lease] | None = None) -> JobDetails:
-    """Return what a job's status and the operators' Leases show."""
+    """Build what `backupsync explain` shows of a job from its status and the operators' Leases alone.
+
+    The result has no pod problems or events, but has a warning if no operator seems to manage the job.
+    """
     details = JobDetails(job=job, now=now, flags="--cluster")
     if problem := _operator_problem(job, leases, now):
         return structs.replace(
@@ -166,7 +189,7 @@ def status_details(job: Job, now: datetime, leases: Sequence[Lease] | None = Non
 
 
 def _without_unscheduled(job: Job, pods: Sequence[tuple[ReplicaId, Pod]]) -> Sequence[tuple[ReplicaId, Pod]]:
-    """Leave out the replicas that wait for a node, if the condition Ready already says why."""
+    """Drop the pods that wait for a node from `pods`, if the job's Ready condition already says why."""
     ready = job.condition("Ready")
     if ready is None or ready.reason != reasons.UNSCHEDULABLE:
         return pods
@@ -189,7 +212,7 @@ def explain_pods(pods: Sequence[tuple[ReplicaId, Pod]]) -> Iterator[str]:
 
 
 def _init_log(connection: Connection, pods: Sequence[tuple[ReplicaId, Pod]]) -> Iterator[str]:
-    """Yield the last log line of one init container that a pod is waiting for."""
+    """Yield the last log line, if any, of the first init container that holds up one of `pods`."""
     for replica, pod in pods:
         state = state_of(replica, pod)
         if f"init container {state.init}:" in state.problem and not state.ended:

@@ -33,7 +33,7 @@ from backupsync_client.cluster.watch import find_job
 
 _CHUNK: Final = 1 << 20
 _INVALID_ON_WINDOWS: Final = re.compile(r'(?i)[\\:*?"<>|]|[. ]$|^(con|prn|aux|nul|com\d|lpt\d)$')
-"""Windows rejects these names, or reads them as another directory, a drive or a device."""
+"""Matches the file names that Windows rejects, or reads as another directory, a drive or a device."""
 # Runs in the pod. For each file it prints a line of JSON and, if asked to send, the content and a line that
 # says whether the file changed meanwhile. Unchanged copies of uploaded files are left out, and so are links
 # that leave the directory, as to the program.
@@ -90,7 +90,11 @@ for name in sorted(name for name in names if any(selects(pattern, name) for patt
 def read_files(
     connection: Connection, name: str, paths: Sequence[str], out: Path | None, image: str | None
 ) -> list[File]:
-    """List the selected files of a job, and download them unless `out` is None; see `Client.get_files`."""
+    """Return the files on the volume of job `name`, and download them into `out` unless it is None.
+
+    `paths` selects files or directories by relative path or glob pattern; if it is empty, all are selected.
+    `image` overrides the image of the temporary pod that mounts the volume, if one is needed.
+    """
     with _volume(connection, name, image) as (pod, container, *run):
         command = ["python3", "-c", FILES_SCRIPT, *run, "list" if out is None else "send", *paths]
         try:
@@ -112,7 +116,12 @@ def _is_running(connection: Connection, job: str, name: str) -> bool:
 
 @contextmanager
 def _volume(connection: Connection, name: str, image: str | None) -> Iterator[tuple[str, str, str, str]]:
-    """Yield a pod and a container that mount the job's files, and the script's first two arguments."""
+    """Yield (pod, container, directory, which) for reading a job's files with `FILES_SCRIPT`.
+
+    `which` is "this" if the files are in `directory` itself. For a deleted job it is "newest", which selects
+    the directory of the latest job below it. `image` overrides the image of the temporary pod that mounts the
+    volume, if one is needed.
+    """
     if (job := find_job(connection, name)) is None:
         deleted_job, place, image = retained_volume(connection, name, image)
         with temporary_reader(connection, deleted_job, place, image) as (pod, container):
@@ -126,7 +135,10 @@ def _volume(connection: Connection, name: str, image: str | None) -> Iterator[tu
 
 
 def receive(stream: IO[bytes], out: Path | None) -> Iterator[File]:
-    """Yield the files in the script's output, after writing each below `out` unless that is None."""
+    """Parse the stream of files that `FILES_SCRIPT` sends from a pod, and yield an entry for each.
+
+    Each file is saved below `out`. If `out` is None, the stream is only a listing, without contents.
+    """
     written: dict[str, list[str]] = defaultdict(list)
     skipped = []
     while line := stream.readline():
@@ -157,7 +169,7 @@ def _is_same_file(path: Path, other: Path) -> bool:
 
 
 def _read_content(stream: IO[bytes], file: File, write: Callable[[bytes], object]) -> bool:
-    """Pass a file's content to `write`, and return whether the file changed meanwhile."""
+    """Pass one downloaded file's bytes to `write`, and return whether it changed while the pod sent it."""
     for start in range(0, file.size, _CHUNK):
         write(stream.read(min(_CHUNK, file.size - start)))
     if (ending := stream.readline()) not in (b"same\n", b"changed\n"):
@@ -166,7 +178,11 @@ def _read_content(stream: IO[bytes], file: File, write: Callable[[bytes], object
 
 
 def _write(stream: IO[bytes], file: File, out: Path) -> File:
-    """Write one file, which replaces an existing one only once it is complete."""
+    """Save one file from a pod's download stream below `out`, and return its entry.
+
+    The entry's `changed` says whether the job wrote to the file meanwhile. An existing file is replaced only
+    once the new one is complete.
+    """
     path = PurePosixPath(file.path)
     if path.is_absolute() or ".." in path.parts or not path.parts:
         raise ClusterError(f"the download failed: the pod sent a path outside its directory, {file.path!r}")

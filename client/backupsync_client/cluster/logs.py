@@ -48,7 +48,11 @@ class Selection(Struct, frozen=True, kw_only=True):
         return self.role in (None, replica.role) and (self.rank is None or self.rank == replica.rank)
 
     def attempts_to_search(self, wanted: int) -> range:
-        """Return the attempts whose log may be meant, latest first. A restart can skip a number."""
+        """Return the attempts (restart generations) to look for in a pod's log, latest first.
+
+        That is only `wanted`, unless this selection asks for the previous log (`--previous`). Then all
+        earlier attempts follow, because a restart can skip a number.
+        """
         earliest = 1 if self.previous else wanted
         return range(wanted, earliest - 1, -1)
 
@@ -60,7 +64,10 @@ class Selection(Struct, frozen=True, kw_only=True):
 
 
 def latest_attempt(job: Job) -> int:
-    """Return the attempt that all workers of a DDP job share; 0 for another job, and before the first."""
+    """Return a DDP job's current attempt: the number of its latest start, which all workers share.
+
+    Returns 0 before the first start, and for a job that is not a DDP job.
+    """
     return max((member.attempt for member in job.ranks), default=0) if job.ddp else 0
 
 
@@ -73,7 +80,10 @@ def _wanted_attempt(job: Job, selection: Selection) -> int:
 def select_pods(
     pods: list[tuple[ReplicaId, Pod]], selection: Selection, job: Job | None = None
 ) -> list[tuple[ReplicaId, Pod]]:
-    """Select one pod per rank from a job's sorted pods."""
+    """Pick the pods whose logs `selection` asks for: at most one per role and rank, by default the latest.
+
+    `pods` must be sorted by role and rank, with each pod before its replacement.
+    """
     ranks: dict[Key, list[tuple[ReplicaId, Pod]]] = {}
     for replica, pod in pods:
         if selection.matches(replica):
@@ -94,7 +104,10 @@ def select_pods(
 def _select_ddp_pod(
     pods: list[tuple[ReplicaId, Pod]], selection: Selection, job: Job
 ) -> list[tuple[ReplicaId, Pod]]:
-    """Return that one of a worker's pods which may have run the selected attempt, if there is one."""
+    """Of one DDP worker's pods, return the one that may have the log of the selected attempt, or [].
+
+    An attempt is one start of the job's ranks. A pod can run several, because ranks can restart inside it.
+    """
     wanted = _wanted_attempt(job, selection)
     if wanted >= latest_attempt(job):
         names = {member.pod for member in job.ranks if member.attempt == wanted}
@@ -110,10 +123,11 @@ def pods_to_follow(
     followed: Mapping[Key, int],
     job: Job | None = None,
 ) -> list[tuple[ReplicaId, Pod]]:
-    """Return the pods to start following. `followed` has the latest attempt already followed for each rank.
+    """Return the pods whose logs `logs --follow` should now start to stream.
 
-    That is the selected attempt of each new rank, and every later attempt of the other ranks. A DDP worker's
-    replacement is followed only once it has taken over, because it may be withdrawn.
+    `followed` has, for each role and rank, the latest attempt (pod generation) that is already streamed. A
+    rank that is not in it gets its selected pod, and the others get any later pods. A DDP worker's
+    replacement is followed only once it has taken over, because it may be cancelled.
     """
     selected = select_pods(pods, selection, job)
     first = [item for item in selected if _key(item[0]) not in followed]
@@ -145,7 +159,11 @@ def read_logs(connection: Connection, job: Job, selection: Selection) -> Iterato
 def _shown_attempt(
     connection: Connection, job: Job, selection: Selection, replica: ReplicaId, pod: Pod
 ) -> int:
-    """Return the attempt whose lines of this pod's log are selected; 0 if the pod has not run that one."""
+    """Return the attempt (restart generation) whose lines to show from a pod's log.
+
+    Returns 0 if the pod did not run the attempt that `selection` asks for. A DDP worker's ranks can restart
+    inside their pod, so its log may hold several attempts, and is read to find out which.
+    """
     wanted = _wanted_attempt(job, selection)
     if replica.role != "worker" or not latest_attempt(job) or replica.attempt == wanted:
         return replica.attempt
@@ -166,13 +184,19 @@ def last_line(connection: Connection, replica: ReplicaId, pod: Pod) -> str:
 
 
 def _container(replica: ReplicaId, pod: Pod) -> str:
-    """The container to read: the role's, or the init container that it waits for; empty if none has a log."""
+    """Return the name of the container whose log to read, or "" if none has started.
+
+    That is the pod's main container, or until that starts, its latest init container.
+    """
     state = state_of(replica, pod)
     return replica.role if state.started else state.init
 
 
 def _merged(connection: Connection, pods: list[tuple[ReplicaId, Pod, int]]) -> Iterator[LogLine]:
-    """Merge the lines that each pod has written in the given attempt."""
+    """Yield the log lines of several pods in the order of their timestamps.
+
+    Each entry of `pods` ends with the attempt (restart generation) whose lines are wanted.
+    """
     with ExitStack() as stack:
         logs = []
         for replica, pod, attempt in pods:
@@ -195,7 +219,7 @@ def follow_logs(connection: Connection, job: Job, selection: Selection) -> Itera
 
 
 class _Follower:
-    """One reader thread per pod, all feeding one queue."""
+    """Streams the logs of a job's pods, including later ones, with one thread per pod and a shared queue."""
 
     def __init__(self, connection: Connection, job: Job, selection: Selection) -> None:
         self._connection = connection
@@ -205,12 +229,16 @@ class _Follower:
         self._readers: list[threading.Thread] = []
         self._followed: dict[Key, int] = {}
         self._latest: dict[str, tuple[ReplicaId, Pod]] = {}
-        """Pods by name, as last listed. Replaced atomically, so readers need no lock."""
+        """The job's pods by name, as last listed. The dict is replaced as a whole, so the threads that read
+        the logs need no lock."""
         self._stopping = threading.Event()
         self._retry = RetryPolicy()
 
     def stop(self) -> None:
-        """Signal the readers to stop. They are daemon threads and exit at their next line."""
+        """Tell the threads that read the pods' logs to stop.
+
+        They are daemons, and exit at their next line.
+        """
         self._stopping.set()
 
     def lines(self) -> Iterator[LogLine]:
@@ -296,19 +324,25 @@ class _Follower:
             self._lines.put(error)
 
     def _first_attempt(self, replica: ReplicaId, pod: Pod) -> int:
-        """Return the first of a pod's attempts whose lines are shown."""
+        """Return the earliest attempt (restart generation) whose lines to show when following a pod's log.
+
+        The log of a DDP worker can span several attempts.
+        """
         if self._selection.attempt is not None:
             return self._selection.attempt
         return _shown_attempt(self._connection, self._job, self._selection, replica, pod) or replica.attempt
 
     def _is_too_late(self, line: LogLine) -> bool:
-        """Whether a line belongs to an attempt after the selected one."""
+        """Whether a log line is from a later restart than the one that the user chose with `--attempt`."""
         return self._selection.attempt is not None and line.attempt > self._selection.attempt
 
     def _read_stream(
         self, replica: ReplicaId, pod: Pod, last_line: LogLine | None, first_attempt: int
     ) -> LogLine | None:
-        """Read what follows `last_line` until the stream ends, and return the new last line."""
+        """Queue a pod's log lines after `last_line` until the connection ends, and return the last one read.
+
+        Lines from attempts (restart generations) before `first_attempt` are skipped.
+        """
         since = "" if last_line is None else last_line.time
         attempt = replica.attempt if last_line is None else last_line.attempt
         follow = state_of(replica, pod).started  # init containers are polled: a native sidecar never ends
@@ -348,7 +382,11 @@ def _log(
 
 
 def _lines(replica: ReplicaId, pod: Pod, stream: Iterator[bytes], attempt: int = 0) -> Iterator[LogLine]:
-    """Parse a pod's log, which begins with lines of `attempt`, or else of the pod's first attempt."""
+    """Parse a pod's timestamped log into LogLines, each labelled with its attempt (restart generation).
+
+    The label starts at `attempt`, or if that is 0 at the attempt for which the pod was created. It rises at
+    each line that marks a restart of a DDP worker inside the pod.
+    """
     init = state_of(replica, pod).init
     attempt = attempt or replica.attempt
     for raw in stream:

@@ -14,7 +14,10 @@ def jobs(namespace: str | None, name: str = "", sub: str = "") -> str:
 
 
 def core(namespace: str | None, plural: str, name: str = "", sub: str = "") -> str:
-    """Path of a core resource, such as pods, events or configmaps."""
+    """Path of the core resources `plural`, such as pods, of the one called `name`, or of its subresource.
+
+    `namespace` is None for all namespaces, or for a cluster-scoped resource.
+    """
     return _path("/api/v1", namespace, plural, name, sub)
 
 
@@ -24,7 +27,10 @@ def leases(namespace: str | None = None, name: str = "") -> str:
 
 
 def of_kind(api_version: str, plural: str, namespace: str | None, name: str) -> str:
-    """Path of an object of any kind, given its plural from API discovery."""
+    """Path of an object of any kind, given its plural from API discovery.
+
+    `namespace` is None for a cluster-scoped object.
+    """
     return _path(discovery(api_version), namespace, plural, name, "")
 
 

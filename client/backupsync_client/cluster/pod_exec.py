@@ -13,7 +13,8 @@ _STDIN: Final = 0
 _STDOUT: Final = 1
 _STDERR: Final = 2
 _ERROR: Final = 3
-"""Channels of the subprotocol v4.channel.k8s.io: the first byte of each frame."""
+"""The channel on which a pod's exec WebSocket reports the command's exit status. In the subprotocol
+v4.channel.k8s.io, the first byte of each frame is its channel."""
 
 
 class CommandOutput(io.RawIOBase):
@@ -56,7 +57,10 @@ class CommandOutput(io.RawIOBase):
         return len(taken)
 
     def send(self, data: bytes) -> None:
-        """Write to the command's stdin, which this subprotocol cannot close. Raises ClusterError."""
+        """Write to the command's stdin. Raises ClusterError.
+
+        The exec protocol cannot close stdin, so the command never sees the end of its input.
+        """
         from websocket import WebSocketException  # noqa: PLC0415
 
         try:

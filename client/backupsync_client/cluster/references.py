@@ -25,7 +25,7 @@ _FIELDS: Final = {
 
 
 class Reference(NamedTuple):
-    """An object without which a pod cannot start."""
+    """A Secret (or one key of it), ConfigMap or PersistentVolumeClaim that a job's pods need to start."""
 
     kind: str
     name: str
@@ -33,7 +33,7 @@ class Reference(NamedTuple):
 
 
 def references_in(template: Any) -> Iterator[Reference]:
-    """Yield the references in a pod template, or in a list of them, except optional ones."""
+    """Yield the Secrets and PersistentVolumeClaims that a pod template, or a list of them, requires."""
     if isinstance(template, list):
         for item in template:
             yield from references_in(item)
@@ -52,9 +52,10 @@ def references_in(template: Any) -> Iterator[Reference]:
 def check_references(
     connection: Connection, job: Object, others: Sequence[Object], required: Sequence[Reference]
 ) -> list[str]:
-    """Return warnings about a job's references. Raises NotFound if any of `required` is missing.
+    """Check that the Secrets, PersistentVolumeClaims and ConfigMap that a job's pods use exist.
 
-    A manifest may refer to an object that is created later, so that is no error.
+    Raises NotFound if one in `required` is missing. Any other missing object only adds to the returned
+    warnings, because it may be created later. `others` are the objects that are created along with the job.
     """
     templates = [
         (job["spec"].get(role) or {}).get("template") for role in ("worker", "chief", "aggregator", "shard")
@@ -94,7 +95,11 @@ def check_references(
 
 
 def claim_warnings(connection: Connection | None, job: Object, others: Sequence[Object]) -> list[str]:
-    """Return warnings about the permissions of a job's claims, which are in `others` or on the cluster."""
+    """Return warnings about file permissions on the PersistentVolumeClaims that a job's pods mount.
+
+    The claims are looked up in `others`, the manifest's other objects, and then on the cluster, if there is a
+    `connection`.
+    """
     parsed = parse_job(job)
     claims = {value_at(other, "metadata", "name"): other for other in others if other["kind"] == _CLAIM}
     for name in claims_at_risk(parsed):
@@ -105,7 +110,7 @@ def claim_warnings(connection: Connection | None, job: Object, others: Sequence[
 
 
 def find_object(connection: Connection, namespace: str, kind: str, name: str) -> Object | None:
-    """Return a Secret, a ConfigMap or a claim, or None if it does not exist."""
+    """Return the named Secret, ConfigMap or PersistentVolumeClaim, or None if it does not exist."""
     path = paths.core(namespace, f"{kind.lower()}s", name)
     with suppress(NotFound):
         return with_retries(partial(connection.request, "GET", path, f"{kind} {name}"))

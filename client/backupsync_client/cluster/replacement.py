@@ -96,7 +96,10 @@ def _require_stopped(job: Job, option: str) -> None:
 
 
 def _require_own_checkpoints(earlier: Object, new: Object) -> None:
-    """Raise Conflict if the new aggregator would fail on the checkpoints of the earlier one."""
+    """Raise Conflict if the `new` job, which starts over, would use the `earlier` job's checkpoint directory.
+
+    Its aggregator would fail on finding another job's checkpoints there.
+    """
     before = checkpoint_location(parse_job(earlier), run_uid(earlier))
     progress = job_of(earlier).progress
     has_checkpoints = before.role == "aggregator" and before.durable and progress and progress.iteration
@@ -108,7 +111,11 @@ def _require_own_checkpoints(earlier: Object, new: Object) -> None:
 
 
 def _earlier_directory(earlier: Object | None, claim: Object) -> str | None:
-    """Return the name of the earlier script's working directory on the claim."""
+    """Return the name of the replaced job's working directory on its checkpoint volume, or None.
+
+    Only a job whose script saves its own files has one. If the job is already deleted, an annotation of
+    `claim` may name it.
+    """
     if earlier is None:
         return (claim["metadata"].get("annotations") or {}).get(_REPLACED_RUN)
     job = parse_job(earlier)
@@ -116,7 +123,11 @@ def _earlier_directory(earlier: Object | None, claim: Object) -> str | None:
 
 
 def _require_usable_claim(connection: Connection, submission: Submission, claim: Object, option: str) -> None:
-    """Raise Conflict if the operator would refuse to start the new job on the existing claim."""
+    """Raise Conflict if the existing checkpoint PersistentVolumeClaim does not suit the new job.
+
+    It may lack an access mode, or be too small and not expandable. The operator would then not start the job.
+    `option` is `--replace` or `--resume`, for the message.
+    """
     job = parse_job(submission.job)
     if checkpoint_location(job, "").kind != "Claim":
         return
@@ -142,7 +153,10 @@ def _require_usable_claim(connection: Connection, submission: Submission, claim:
 
 
 def _in_directory(submission: Submission, run: str) -> Submission:
-    """Let a script on the job's claim work in an earlier job's directory."""
+    """Return the submission with `checkpoint.runDirectory` set to `run`, a replaced job's directory.
+
+    It is unchanged unless the job's script saves its own files on the job's PersistentVolumeClaim.
+    """
     job = parse_job(submission.job)
     if checkpoint_location(job, "").kind != "Claim" or not job.spec.script_owns_state:
         return submission

@@ -19,9 +19,10 @@ from backupsync_client.cluster.types import job_of
 
 
 def resuming(submission: Submission, earlier: Object | None, claim: Object | None) -> Submission:
-    """Return the submission that continues the job of its name. Raises BackupSyncError if it cannot.
+    """Return the submission, changed to resume from the checkpoints of the earlier job with its name.
 
-    `earlier` is that job, unless it was deleted. If it has not trained, the submission stays as it is.
+    `earlier` is that job, or None if it was deleted, and `claim` is its checkpoint PersistentVolumeClaim, if
+    any. If that job has not trained, nothing is changed. Raises BackupSyncError if it cannot be resumed.
     """
     named_uid = parse_job(submission.job).spec.checkpoint.resume_from
     if earlier is not None and named_uid in (None, resume_uid(earlier)):
@@ -34,7 +35,10 @@ def resuming(submission: Submission, earlier: Object | None, claim: Object | Non
 
 
 def with_checkpoint_fields(submission: Submission, fields: dict[str, str | None]) -> Submission:
-    """Add those fields to `spec.checkpoint` that have a value, unless the manifest sets them itself."""
+    """Return the submission with `fields` added to `spec.checkpoint`.
+
+    Empty values are skipped, and so are fields that the manifest already sets.
+    """
     spec = submission.job["spec"]
     checkpoint = dict(spec.get("checkpoint") or {})
     for name, value in fields.items():
@@ -44,7 +48,11 @@ def with_checkpoint_fields(submission: Submission, fields: dict[str, str | None]
 
 
 def _after_existing_job(submission: Submission, earlier: Object) -> Submission:
-    """Refuse what `run --resume` refuses, while the earlier job still exists."""
+    """Return the submission, changed to resume the job `earlier`, which still exists on the cluster.
+
+    Raises BackupSyncError if that job kept no checkpoints, or if the new manifest changes their location or a
+    setting that must stay the same, as a local `run --resume` does.
+    """
     before = parse_job(earlier)
     progress = job_of(earlier).progress
     if not (progress and progress.iteration) and not before.spec.checkpoint.resume_from:
@@ -71,7 +79,11 @@ def _after_existing_job(submission: Submission, earlier: Object) -> Submission:
 
 
 def _with_seed_label(submission: Submission, earlier: Object) -> Submission:
-    """Let the script of a chief start from the same seed as before, whether that was derived or 0."""
+    """Return the submission with the `earlier` job's random seed label, or without one if that had none.
+
+    The label decides whether the default seed of a script with its own optimizer (`program.chief`) is derived
+    from the job's UID or is 0. A resume must not change that.
+    """
     metadata = submission.job["metadata"]
     labels = dict(metadata.get("labels") or {})
     labels.pop(RANDOM_SEED_LABEL, None)
@@ -81,7 +93,11 @@ def _with_seed_label(submission: Submission, earlier: Object) -> Submission:
 
 
 def _fields_of_deleted_job(submission: Submission, claim: Object | None) -> dict[str, str | None]:
-    """Return the fields that continue a deleted job, from what it has left. Raises NotFound."""
+    """Return the `spec.checkpoint` fields, such as `resumeFrom`, with which a deleted job is resumed.
+
+    They are read from its object store, or from the annotations of `claim`, its PersistentVolumeClaim. A DDP
+    job on a volume of its pod template needs none. Raises NotFound if the deleted job's UID cannot be found.
+    """
     job = parse_job(submission.job)
     place = checkpoint_location(job, "")
     missing = f"--resume: job {submission.name} does not exist"
@@ -113,7 +129,10 @@ def _fields_of_deleted_job(submission: Submission, claim: Object | None) -> dict
 
 
 def _uid_in_store(address: str, missing: str) -> str:
-    """Return the UID under which the checkpoints in an object store were written. Raises NotFound."""
+    """Return the UID of the job that wrote the checkpoints in the object store at `address`.
+
+    Raises NotFound, with a message that begins with `missing`, if there are none or they cannot be read.
+    """
     try:
         store = ObjectStore(address)
         epoch = highest_claim(name.rpartition("/")[2] for name in store.names(CLAIMS))

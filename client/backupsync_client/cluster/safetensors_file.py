@@ -18,7 +18,7 @@ from backupsync.errors import CheckpointError
 from backupsync.wire.schema import ITEM_BYTES
 
 _LARGEST_HEADER: Final = 100_000_000
-"""The limit of the safetensors library."""
+"""The largest header of a safetensors file that is accepted, in bytes, as in the safetensors library."""
 _NAMES: Final = {
     "float64": "F64", "float32": "F32", "bfloat16": "BF16", "float16": "F16", "int64": "I64", "int32": "I32",
     "int16": "I16", "int8": "I8", "uint8": "U8", "bool": "BOOL",
@@ -27,12 +27,12 @@ _SIZES: Final = {_NAMES[dtype]: size for dtype, size in ITEM_BYTES.items()}
 
 
 class Tensor(Struct, frozen=True):
-    """A tensor's entry in the header."""
+    """A tensor's entry in the header of a safetensors file: its dtype, shape and byte range."""
 
     dtype: str
     shape: tuple[int, ...]
     begin: int
-    """Offset from the end of the header, in bytes."""
+    """Where the tensor's data starts, in bytes from the end of the file's header."""
     end: int
 
 
@@ -68,7 +68,10 @@ def read_header(path: Path) -> tuple[dict[str, Tensor], int]:
 
 
 def model_iteration(path: Path) -> int | None:
-    """Return the iteration of a verified model file. The final model of an older image does not say it."""
+    """Return the training iteration in the metadata of a valid safetensors model file.
+
+    Returns None if there is none, as in a final model that an older version wrote.
+    """
     with path.open("rb") as file:
         length = int.from_bytes(file.read(8), "little")
         metadata = json.loads(file.read(length)).get("__metadata__") or {}
@@ -127,7 +130,10 @@ def _copy(source: BinaryIO, target: BinaryIO, tensor: Tensor, dtype: str) -> Non
 
 
 def _rounded(data: bytes, given: str, wanted: str) -> bytes:
-    """Round float32 master weights to the model's half precision, as the aggregator does."""
+    """Convert raw float32 weights to the model's float16 or bfloat16, rounding as the aggregator does.
+
+    `given` and `wanted` are safetensors dtypes, such as "F32" and "BF16".
+    """
     try:
         import numpy as np  # noqa: PLC0415
     except ModuleNotFoundError as error:
@@ -147,7 +153,7 @@ def _rounded(data: bytes, given: str, wanted: str) -> bytes:
 
 
 def move_into_place(files: dict[Path, Path]) -> list[Path]:
-    """Move complete files to their destinations, replacing existing ones, and return the destinations."""
+    """Move each key of `files` to its value, replacing an existing file, and return the destinations."""
     for source, place in files.items():
         shutil.move(source, place)
     return list(files.values())

@@ -51,11 +51,12 @@ from backupsync_client.cluster.types import job_of
 from backupsync_client.job_types import Job
 
 _SHOWN = 5
-"""Number of packed files to list by name."""
+"""How many of the uploaded files `submit` names in its message. The rest are only counted."""
 _CREATE: Final = (("fieldManager", FIELD_MANAGER), ("fieldValidation", "Strict"))
 _DRY_RUN: Final = (*_CREATE, ("dryRun", "All"))
 OPTIONAL_UPLOAD_SECONDS: Final = 120.0
-"""How long to wait for the upload pod if the job can also be submitted with fewer files."""
+"""How long `submit` waits for the pod that receives a large project, if it can fall back to uploading only
+the files that fit into a ConfigMap."""
 _NEWER_FIELDS: Final = {
     "spec.program.archive": "this project",
     "spec.checkpoint.runDirectory": "--replace",
@@ -64,22 +65,25 @@ _NEWER_FIELDS: Final = {
 
 
 class Submission(Struct, frozen=True, kw_only=True):
-    """A validated manifest that is ready to be sent."""
+    """A validated job with its packed code, ready to be created on the cluster."""
 
     job: dict[str, Any]
-    """The BackupSyncJob, as the user wrote it, with the program mounted."""
+    """The BackupSyncJob to create: the user's manifest with its overrides and namespace, and a reference to
+    the uploaded code if there is any."""
     program: dict[str, Any] | None
-    """The program's ConfigMap, if one was packed."""
+    """The ConfigMap with the job's code, or None if no code is uploaded in a ConfigMap."""
     others: tuple[dict[str, Any], ...]
-    """Other documents of the manifest, applied before the job."""
+    """The other Kubernetes objects in the manifest file, which are applied before the job."""
     program_source: str
-    """Describes where the program comes from."""
+    """A phrase for the user about where the job's code comes from, such as the uploaded files and their
+    ConfigMap."""
     note: str = ""
     """Warnings, such as a possibly misspelt field or a model that will not outlive its pod."""
     archive: bytes | None = None
-    """The program's archive, if it is too large for a ConfigMap."""
+    """The tar.gz of the job's code, if it is too large for a ConfigMap and must be uploaded to a volume; else
+    None."""
     upload_timeout: float = 600.0
-    """Seconds to wait for the pod that receives the archive."""
+    """Seconds to wait for the pod to which the archive of the job's code is uploaded."""
     remarks: tuple[str, ...] = ()
     """What the user is told before the job is sent, such as the files that are left out."""
 
@@ -104,8 +108,11 @@ def read_submission(
     """Read a manifest, apply `changes` and pack the program. Raises BackupSyncError listing every problem.
 
     `packed` is the file or directory to pack, by default the one that `spec.program` names, and `modules` are
-    further files beside it. `project` replaces both. `text` replaces the content of the manifest file.
-    Without `archives`, only what fits into a ConfigMap uncompressed is packed.
+    further files beside it. `project` replaces both. If `pack` is false, nothing is packed unless `packed` or
+    `project` is given. Without `archives`, only what fits into a ConfigMap uncompressed is packed.
+
+    `text` replaces the content of the manifest file. `namespace` must not contradict the manifest's, and
+    `default_namespace` applies if neither is set.
     """
     text = read_text(manifest, ManifestError) if text is None else text
     checked, document, others = parse_manifest_file(text, str(manifest), changes)
@@ -168,7 +175,10 @@ def _check_name_clash(manifest: Path, config_map: dict[str, Any], others: tuple[
 
 
 def _where_expected(job: BackupSyncJob, pack: bool) -> str:
-    """Describe where a program that is not uploaded comes from."""
+    """Say where the workers will find a program that `submit` does not upload, such as in their image.
+
+    `pack` is false if the user has turned the upload off (`--no-program`).
+    """
     program = job.spec.program
     if program.config_map:
         return f"the files in ConfigMap {program.config_map}; nothing is uploaded"
@@ -183,15 +193,17 @@ def _where_expected(job: BackupSyncJob, pack: bool) -> str:
 
 
 class OlderOperator(Invalid):
-    """The cluster's CRD lacks a field that `submit` has added to the job."""
+    """The cluster's operator is too old: its CRD lacks a field that `submit` has added to the job."""
 
 
 def with_fallback(
     read: Callable[[bool], Submission], submit: Callable[[Submission], Job], warn: Callable[[str], object]
 ) -> Job:
-    """Submit a job. If the cluster does not accept its archive, try again without the optional files.
+    """Submit a job. If the cluster does not accept the archive of its code, try again with fewer files.
 
-    `read` is told whether it may pack an archive, and raises BackupSyncError if the required files need one.
+    The second try has only the files that fit into a ConfigMap. `read` builds the submission, and is told
+    whether it may pack an archive. It raises BackupSyncError if the program cannot do without one, and then
+    there is no second try.
     """
     whole = read(True)
     plain = None
@@ -214,7 +226,10 @@ def with_fallback(
 
 
 def check_on_server(connection: Connection, submission: Submission) -> bool:
-    """Let the API server validate the job. Returns whether its name is free, which is checked last."""
+    """Validate a job with a server-side dry run, and return False if its name is already taken.
+
+    The API server checks the name last, so the job is valid in either case. An invalid job raises Invalid.
+    """
     namespace = str(submission.job["metadata"]["namespace"])
     what = f"job {submission.name} in namespace {namespace}"
     if submission.archive is not None:
@@ -234,7 +249,10 @@ def check_on_server(connection: Connection, submission: Submission) -> bool:
 
 
 def send(connection: Connection, submission: Submission, progress: UploadProgress | None = None) -> Job:
-    """Create a submission's job and its supporting objects; see `Client.submit`."""
+    """Create a job on the cluster, with its code and the manifest's other objects, and return the job.
+
+    `progress` is called while an archive of the code is uploaded. Raises Conflict if the job already exists.
+    """
     job = submission.job
     namespace = str(submission.job["metadata"]["namespace"])
     path = paths.jobs(namespace)
@@ -266,7 +284,11 @@ def send(connection: Connection, submission: Submission, progress: UploadProgres
 
 
 def _create(connection: Connection, job: Object, path: str, what: str) -> Object:
-    """Create the job, whose name the dry run has just found free."""
+    """Create the job, retrying while the API server is unreachable, and return the created object.
+
+    `path` is the API path of the namespace's jobs, and `what` names the job in errors. A dry run has just
+    found the name free, so a conflict on a retry means that an earlier try succeeded.
+    """
     tries = 0
 
     def create() -> Object:

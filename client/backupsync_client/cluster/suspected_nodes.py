@@ -21,12 +21,16 @@ from backupsync_client.cluster.explain import LEASE_LABEL
 from backupsync_client.cluster.types import Suspicion
 
 CLEAR_TRIES: Final = 5
-"""A renewal of the Lease, by default every two seconds, makes a write fail if it falls after the read."""
+"""How often `nodes --clear` tries to update the operator's Lease. A try fails with a conflict if the operator
+renews the Lease, by default every two seconds, between the read and the write."""
 _OTHER_NAMESPACE: Final = "pass the operator's namespace, as in `-n backupsync-system`"
 
 
 def list_suspicions(connection: Connection) -> list[Suspicion]:
-    """Return the suspicions of every operator that the user can see. Raises ClusterError."""
+    """Return the reports of slow or faulty nodes, from the Lease of each operator that the user can see.
+
+    Raises ClusterError.
+    """
     suspicions = []
     for lease in _operator_leases(connection):
         in_force, _ = _read(lease, connection.now())
@@ -35,7 +39,10 @@ def list_suspicions(connection: Connection) -> list[Suspicion]:
 
 
 def clear_node(connection: Connection, node: str) -> list[Suspicion]:
-    """Clear a node for every operator that the user can see, and return what it was suspected of."""
+    """Make the operators stop avoiding `node` as slow or faulty, and return the reports that were cleared.
+
+    This affects every operator whose Lease the user can see.
+    """
     cleared = []
     for lease in _operator_leases(connection):
         cleared += _clear(connection, lease, node)
@@ -43,7 +50,11 @@ def clear_node(connection: Connection, node: str) -> list[Suspicion]:
 
 
 def _operator_leases(connection: Connection) -> list[Object]:
-    """Return the Leases of all operators, or those in the connection's namespace if that is forbidden."""
+    """Return the Leases of all operators, or only those in the connection's namespace.
+
+    The latter applies if the user may not list the Leases of all namespaces. Raises NotFound if there are
+    none.
+    """
     try:
         leases = _list_leases(connection, None)
     except Forbidden:
@@ -83,12 +94,16 @@ def _list_leases(connection: Connection, namespace: str | None) -> list[Object]:
 
 
 def _lacks_permission(error: Forbidden) -> bool:
-    """Whether the request was refused for its resource, and not for the user's login or impersonation."""
+    """Whether a Forbidden error is about access to Leases, rather than about login or impersonation."""
     return "leases.coordination.k8s.io" in str(error)
 
 
 def _read(lease: Object, now: datetime) -> tuple[list[StoredSuspicion], dict[str, float]]:
-    """Return the suspicions of a Lease that are in force, and its cleared nodes."""
+    """Parse the annotations in which an operator's Lease records the nodes suspected of being slow.
+
+    Returns the suspicions that have neither expired nor been cleared, and for each node that a user has
+    cleared, the Unix time of the latest evidence that was dismissed.
+    """
     annotations = lease["metadata"].get("annotations") or {}
     try:
         cleared = read_cleared(annotations)

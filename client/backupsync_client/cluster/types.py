@@ -10,7 +10,7 @@ from backupsync_client.job_types import CamelCase, Event, Job, parse_job
 
 
 class Suspicion(CamelCase, frozen=True, kw_only=True):
-    """A job's finding that a node is slow. Until it expires, new pods prefer other nodes."""
+    """A job's finding that a node is slow or faulty. Until it expires, new pods prefer other nodes."""
 
     node: str
     job: str
@@ -25,7 +25,7 @@ class Run(CamelCase, frozen=True, kw_only=True):
     """The files of one job on a checkpoint volume. Each job that used the volume has its own directory."""
 
     uid: str
-    """The job's metadata.uid."""
+    """The metadata.uid of the job that these files on the checkpoint volume belong to."""
     iteration: int | None
     """Iteration of the latest checkpoint, or None if there is no checkpoint."""
     model: bool
@@ -46,7 +46,8 @@ class File(CamelCase, frozen=True, kw_only=True):
     """A file on a job's volume."""
 
     path: str
-    """Relative to the working directory of a chief or a DDP job, or else to the checkpoint directory."""
+    """The file's path relative to the script's working directory (with `program.chief` or `program.ddp`), or
+    else to the checkpoint directory."""
     size: int
     """Size in bytes."""
     written: datetime
@@ -61,10 +62,11 @@ class LogLine(CamelCase, frozen=True, kw_only=True):
     pod: str
     role: str
     rank: int
-    """A worker's rank or a shard's index."""
+    """The rank of the worker, or the index of the shard, whose pod wrote the line."""
     attempt: int
     time: str
-    """Timestamp in RFC 3339 format, with nanoseconds."""
+    """Timestamp in RFC 3339 format, with nanoseconds. Empty for a line that was read from the job's
+    volume."""
     text: str
     init_container: str = ""
     """The init container that wrote the line. Empty for the main container."""

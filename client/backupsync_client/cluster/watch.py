@@ -18,7 +18,8 @@ UNTIL: Final[tuple[Until, ...]] = get_args(Until)
 _WATCH_SECONDS: Final = 240.0
 """Duration of one watch request, shorter than typical load balancer timeouts."""
 _READ_TIMEOUT_SECONDS: Final = 75.0
-"""A live watch sends a bookmark every minute, so a longer silence means a dead connection."""
+"""The timeout for reading from a watch. A live watch sends a bookmark every minute, so a longer silence means
+a dead connection."""
 _PAUSE_SECONDS: Final = 1.0
 
 
@@ -29,7 +30,11 @@ def wait_for_job(
     timeout: float | None,
     on_change: Callable[[Job], object] | None,
 ) -> Job:
-    """Wait until a job reaches a state; see `Client.wait`."""
+    """Wait until a job reaches the state `until`, and return the job as it was last seen.
+
+    `on_change` is called with the job each time it is read or changes. Raises NotFound, Ended if the job can
+    no longer reach that state, or TimedOut after `timeout` seconds (never if None).
+    """
     deadline = None if timeout is None else time.monotonic() + timeout
     job: Job | None = None
     for document in watch_job(connection, name, deadline):
@@ -50,9 +55,10 @@ def wait_for_job(
 
 
 def has_reached(until: Until, job: Job | None, *, gone: bool) -> bool:
-    """Whether the job has reached `until`. Raises Ended if it no longer can.
+    """Whether the job has reached the state `until`. Raises Ended if it no longer can.
 
-    A past state counts as reached: a job that succeeded has been running.
+    `gone` says that the job has been deleted. A job that has succeeded counts as having reached "accepted"
+    and "running".
     """
     if until == "deleted":
         return gone
@@ -84,7 +90,7 @@ def has_reached(until: Until, job: Job | None, *, gone: bool) -> bool:
 
 
 def failure_reason(job: Job) -> str:
-    """Return the reason and message of a job's failure, as a suffix for a line."""
+    """Return ": REASON: MESSAGE" from a job's Failed condition, to append to a line; else ""."""
     failed = job.condition("Failed")
     if failed is None or failed.status != "True":
         return ""
@@ -92,9 +98,10 @@ def failure_reason(job: Job) -> str:
 
 
 def watch_job(connection: Connection, name: str, deadline: float | None) -> Iterator[Object | None]:
-    """Yield the job object now and after each change, or None while it does not exist, until `deadline`.
+    """Yield the BackupSyncJob resource as a dict, now and after each change; None while it does not exist.
 
-    An interrupted watch restarts with a GET. Raises errors that are permanent or last too long.
+    This ends at `deadline`, a `time.monotonic()` value, or never if that is None. An interrupted watch
+    restarts with a GET. Raises errors that are permanent or last too long.
     """
     retry = RetryPolicy()
     while True:
@@ -113,12 +120,12 @@ def watch_job(connection: Connection, name: str, deadline: float | None) -> Iter
 
 
 def describe_job(connection: Connection, name: str) -> str:
-    """Name a job in an error message."""
+    """Return "job NAME in namespace NAMESPACE", for an error message."""
     return f"job {name} in namespace {connection.namespace}"
 
 
 def get_job(connection: Connection, name: str) -> Object:
-    """Return a job's object. Raises NotFound."""
+    """Read the BackupSyncJob resource `name` from the API server, as a dict. Raises NotFound."""
     if (job := find_job(connection, name)) is None:
         remedy = "`backupsync list --cluster` lists the jobs, and -n NAMESPACE selects another namespace"
         raise NotFound(f"{describe_job(connection, name)}: not found; {remedy}")
@@ -126,7 +133,7 @@ def get_job(connection: Connection, name: str) -> Object:
 
 
 def find_job(connection: Connection, name: str) -> Object | None:
-    """Return a job's object, or None if it does not exist."""
+    """Read the BackupSyncJob resource `name` from the API server, as a dict; None if it does not exist."""
     path = paths.jobs(connection.namespace, name)
     try:
         return connection.request("GET", path, describe_job(connection, name))
@@ -139,7 +146,12 @@ def find_job(connection: Connection, name: str) -> Object | None:
 def _watch(
     connection: Connection, name: str, version: str | None, deadline: float | None
 ) -> Iterator[Object | None]:
-    """Yield the objects of one watch request. The caller reads again when it ends, also after 410 Gone."""
+    """Yield the job's resource after each change that one watch request reports, or None for its deletion.
+
+    The watch starts after the resourceVersion `version`, if given, and lasts at most until about `deadline`,
+    a `time.monotonic()` value. This ends when the request does, also on an error event such as 410 Gone. The
+    caller must then read the job again.
+    """
     seconds_left = _WATCH_SECONDS if deadline is None else min(_WATCH_SECONDS, deadline - time.monotonic())
     if seconds_left <= 0:
         return

@@ -21,13 +21,15 @@ from backupsync.stragglers.samples import HEARTBEAT, METRICS
 
 POLL_SECONDS = 0.2
 MAX_RESPONSE_BYTES = 16 * 1024 * 1024
-"""Maximum response size in bytes, the same as the operator's."""
+"""The largest HTTP response that is accepted from the aggregator. The operator has the same limit."""
 _STATUS = msgspec.json.Decoder(AggregatorStatus)
 MIN_SCRAPE_SECONDS: Final = 0.25
 MAX_SCRAPE_SECONDS: Final = 15.0
-"""Maximum scrape interval, which is a typical one for Prometheus."""
+"""The longest time between two scrapes of a local aggregator's metrics. It is a typical scrape interval of
+Prometheus."""
 SCRAPES_PER_WINDOW: Final = 4
-"""Scrapes per window, so that one or two can fail."""
+"""How many times the aggregator's metrics are scraped per `stragglers.window.seconds`, the period over which
+step times are compared, within limits on the interval. With several scrapes, one or two can fail."""
 _NAMES: Final = frozenset({HEARTBEAT, *METRICS})
 
 
@@ -51,7 +53,10 @@ class AggregatorClient:
             raise UnreachableError(f"GET /status: invalid response: {error}") from error
 
     def control(self, desired: Desired) -> bool:
-        """`POST /control`; False if the aggregator has a newer desired state. Raises UnreachableError."""
+        """Send the aggregator its desired state, such as the list of workers, with `POST /control`.
+
+        Returns False if it already has a newer one. Raises UnreachableError.
+        """
         code, body = self._request("POST", "/control", msgspec.json.encode(desired))
         if code == 409:
             return False
@@ -104,7 +109,10 @@ class AggregatorClient:
 
 
 class StatusPoller:
-    """Polls one aggregator's status, and sends it the desired state until it has applied it."""
+    """A thread that polls a local aggregator's status over HTTP.
+
+    It also sends the desired state, such as the list of workers, until the aggregator has applied it.
+    """
 
     def __init__(self, http_file: Path, epoch: int, token: str, changed: Callable[[], None]) -> None:
         self._http_file = http_file
@@ -115,7 +123,8 @@ class StatusPoller:
         self._desired: Desired | None = None
         self.latest: AggregatorStatus | None = None
         self._asked_at: float | None = None
-        """The time of the first request after the latest response."""
+        """The monotonic time of the oldest request that the aggregator has not answered; None if there is
+        none."""
         self._closed = threading.Event()
         self._wake = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"poll-{epoch}", daemon=True)
@@ -123,12 +132,12 @@ class StatusPoller:
 
     @property
     def unanswered_seconds(self) -> float:
-        """For how long requests have gone unanswered."""
+        """For how long the aggregator has not answered the status requests; 0 if it answered the latest."""
         asked_at = self._asked_at
         return 0.0 if asked_at is None else time.monotonic() - asked_at
 
     def set_desired(self, desired: Desired) -> None:
-        """Send this desired state, retrying until it is applied."""
+        """Keep sending the aggregator its desired state, such as the worker list, until it is applied."""
         if desired != self._desired:
             self._desired = desired
             self._wake.set()
@@ -175,7 +184,11 @@ class StatusPoller:
 
 
 def read_port(http_file: Path, epoch: int | None = None) -> int | None:
-    """Read a port file; None if it is missing or belongs to another epoch."""
+    """Return the HTTP port that a local process has written to `http_file`.
+
+    Returns None if the file is missing or invalid. If `epoch` is given, a file that holds more than a bare
+    port must also be from the aggregator with that number, which counts the job's aggregators from 1.
+    """
     try:
         document = json.loads(http_file.read_bytes())
     except (OSError, ValueError):
@@ -189,7 +202,7 @@ def read_port(http_file: Path, epoch: int | None = None) -> int | None:
 
 
 class SampleReader:
-    """Scrapes one aggregator's straggler metrics until it is closed."""
+    """Scrapes one aggregator's metrics for detecting slow workers, in a thread, until it is closed."""
 
     def __init__(self, http_file: Path, epoch: int, rule: StragglerSpec, changed: Callable[[], None]) -> None:
         self._http_file = http_file
@@ -205,7 +218,7 @@ class SampleReader:
 
     @property
     def latest(self) -> Samples:
-        """The latest samples, or the reason why they are unusable."""
+        """The workers' latest metrics for straggler detection, or the reason why there are none."""
         message = "the aggregator's metrics have not been read yet"
         return self._latest or unusable_samples(reasons.NOT_ASKED_YET, message, epoch=self._epoch)
 
@@ -234,7 +247,10 @@ class SampleReader:
 
 
 def parse_series(text: str, at: float) -> Iterator[Series]:
-    """Parse the straggler metrics from Prometheus text scraped at Unix time `at`. Raises ValueError."""
+    """Yield the samples in Prometheus text that are needed to detect slow workers, such as step times.
+
+    `at` is the Unix time of the scrape. Raises ValueError if the text is malformed.
+    """
     for family in text_string_to_metric_families(text):
         for sample in family.samples:
             if sample.name in _NAMES:

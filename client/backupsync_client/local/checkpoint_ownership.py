@@ -36,7 +36,7 @@ _LOCK_TIMEOUT_SECONDS: Final = 1.0
 
 
 class Owner(Struct, frozen=True):
-    """The content of the marker file."""
+    """The name and UID of the job that owns a checkpoint directory, as stored in its .backupsync-job.json."""
 
     job: str
     uid: str
@@ -44,7 +44,11 @@ class Owner(Struct, frozen=True):
 
 @contextmanager
 def locked(path: Path) -> Iterator[None]:
-    """Create and lock `path`, if its file system has locks. Raises BackupSyncError if it is in use."""
+    """Create the checkpoint directory `path`, and hold its lock.
+
+    Raises BackupSyncError if it is in use or cannot be written. On a file system without locks, it never
+    counts as in use.
+    """
     handle = _lock(path)
     try:
         yield
@@ -53,7 +57,11 @@ def locked(path: Path) -> Iterator[None]:
 
 
 def check(path: Path, job: str, *, replace: bool) -> None:
-    """Raise BackupSyncError if a new run of `job` must not use `path`."""
+    """Raise BackupSyncError if a new run of `job` must not write its checkpoints to the directory `path`.
+
+    The directory must be missing, be empty, or belong to a job of that name. It may contain earlier
+    checkpoints only with `replace`, the user's permission to delete them.
+    """
     try:
         path.lstat()
         if not path.is_dir():
@@ -68,7 +76,11 @@ def check(path: Path, job: str, *, replace: bool) -> None:
 
 
 def admit(path: Path | str, owner: Owner | None, job: str, *, overwrites: bool) -> None:
-    """Raise BackupSyncError unless a new run of `job` may use this non-empty location."""
+    """Raise BackupSyncError unless a new run of `job` may use a checkpoint location that has files.
+
+    Its `owner` must be a job of the same name, and `overwrites` must be false: it says that the run would
+    overwrite earlier checkpoints without `--replace`.
+    """
     if owner is None:
         raise _path_error(
             path, "contains files that BackupSync did not write; choose an empty or a new directory"
@@ -84,7 +96,7 @@ def admit(path: Path | str, owner: Owner | None, job: str, *, overwrites: bool) 
 
 
 def check_same_run(path: Path, uid: str) -> None:
-    """Raise BackupSyncError if another run has taken over `path` from the resuming run `uid`."""
+    """Raise BackupSyncError if another run has taken over the checkpoint directory that run `uid` resumes."""
     owner = owner_of(path)
     if owner is not None and owner.uid != uid:
         raise _path_error(
@@ -95,7 +107,7 @@ def check_same_run(path: Path, uid: str) -> None:
 
 
 def claim(path: Path, job: str, uid: str) -> None:
-    """Create the directory and write the marker. Raises BackupSyncError."""
+    """Create a checkpoint directory, and write the file that names its owner. Raises BackupSyncError."""
     try:
         path.mkdir(parents=True, exist_ok=True)
         marker = msgspec.json.encode(Owner(job, uid)) + b"\n"
@@ -121,9 +133,10 @@ def clear(path: Path) -> None:
 
 
 def delete(path: Path, job: str) -> bool:
-    """Delete the job's checkpoints, and the directory if it is then empty.
+    """Delete the job's checkpoints in `path`, and that directory if it is then empty. Returns True.
 
-    Return False if the job does not own it. Raises BackupSyncError while a run uses it.
+    If the job does not own the directory, nothing is deleted and False is returned. Raises BackupSyncError
+    while a run uses it.
     """
     if not _belongs_to(path, job):
         return False
@@ -140,7 +153,7 @@ def delete(path: Path, job: str) -> bool:
 
 
 def owner_of(path: Path) -> Owner | None:
-    """Read the marker in `path`; None if there is none."""
+    """Return the job that owns the checkpoint directory `path`, or None if no valid marker file names one."""
     try:
         return msgspec.json.decode((path / MARKER).read_bytes(), type=Owner)
     except (OSError, msgspec.MsgspecError):
@@ -194,7 +207,12 @@ def _path_error(path: Path | str, why: str) -> BackupSyncError:
 
 
 def check_store(address: str, job: str, *, replace: bool) -> None:
-    """Check an object store for a new run. It has no locks, so only epoch claims separate running jobs."""
+    """Raise BackupSyncError if a new run of `job` must not write its checkpoints to this object store URL.
+
+    The location must be empty or belong to a job of that name. It may contain earlier checkpoints only with
+    `replace`, the user's permission to delete them. A store has no locks, so two running jobs are kept apart
+    only by the ownership files that their aggregators write in `claims/`.
+    """
     store = ObjectStore(address)
     if names := store.names():
         has_checkpoints = any(WRITTEN_NAMES.fullmatch(name.partition("/")[0]) for name in names)
@@ -202,14 +220,20 @@ def check_store(address: str, job: str, *, replace: bool) -> None:
 
 
 def claim_store(address: str, job: str, uid: str) -> None:
-    """Write the marker to an object store, then delete an earlier run's files. Raises BackupSyncError."""
+    """Mark a checkpoint location in an object store as this job's, and delete an earlier run's files.
+
+    Raises BackupSyncError.
+    """
     store = ObjectStore(address)
     store.write(MARKER, msgspec.json.encode(Owner(job, uid)))
     store.remove(*_written_keys(store))
 
 
 def delete_from_store(address: str, job: str, uid: str) -> bool:
-    """Delete this run's files from an object store; False if another run owns it."""
+    """Delete a run's checkpoints and other files from an object store, and return True.
+
+    Nothing is deleted, and False is returned, unless the location is marked as that of this `job` and `uid`.
+    """
     store = ObjectStore(address)
     if _store_owner(store) != Owner(job, uid):
         return False

@@ -17,19 +17,25 @@ with suppress(ImportError):  # the command line also imports this module on Wind
     import tty
 
 ChiefOutput = Literal["shown", "stderr", "hidden"]
-"""Whether the chief's output is shown as it was written, entirely on stderr, or only in its log."""
+"""Where `backupsync run` shows the output of the user's script, besides its log: on stdout and stderr as it
+was written ("shown"), all on stderr ("stderr"), or nowhere ("hidden")."""
 
 _CHUNK_BYTES: Final = 1 << 16
 _FINISH_SECONDS: Final = 2.0
-"""A subprocess that has left the chief's process group may keep the streams open forever."""
+"""How long to wait for the rest of a script's output after it has exited. The wait is limited because a
+subprocess that has left the script's process group may keep the streams open forever."""
 
 
 class OutputCopier:
-    """Copies the output of one chief, or of one DDP worker, in a thread."""
+    """Copies a script's stdout and stderr to its log file and, unless hidden, to those of this process.
+
+    The script runs in a DDP worker, or in the chief (the process that runs a script's own optimizer). The
+    copying runs in a thread.
+    """
 
     def __init__(self, log: Path, output: ChiefOutput) -> None:
         self.log = log
-        """The file for the output from now on."""
+        """The log file to which output is appended. It can be changed while the process runs."""
         self._is_shown = output != "hidden"
         # One channel keeps the order of the lines if both streams have the same destination.
         self._destinations = (2,) if output != "shown" or os.path.sameopenfile(1, 2) else (1, 2)
@@ -38,7 +44,7 @@ class OutputCopier:
 
     @contextmanager
     def streams(self) -> Iterator[tuple[Connection, Connection]]:
-        """Yield the chief's stdout and stderr, which can be passed to a new process."""
+        """Start copying, and yield the write ends that the new process should use as stdout and stderr."""
         writers = []
         for destination in self._destinations:
             reader, writer = _open_channel(destination if self._is_shown else None)
@@ -51,7 +57,7 @@ class OutputCopier:
             yield stdout, stderr
 
     def finish(self) -> None:
-        """Wait for the last output of a chief that has exited."""
+        """Wait briefly until the remaining output of the exited process has been copied."""
         self._thread.join(_FINISH_SECONDS)
 
     def _copy(self) -> None:
@@ -81,7 +87,7 @@ class OutputCopier:
 
 
 def _open_channel(destination: int | None) -> tuple[int, int]:
-    """Return the reading and the writing end of a pipe, or of a pseudo-terminal for a terminal."""
+    """Return the read and write ends of a pipe, or of a pseudo-terminal if `destination` is a terminal."""
     if destination is not None and os.isatty(destination):
         reader, writer = os.openpty()
         tty.setraw(writer)  # the real terminal translates the line ends
@@ -98,7 +104,7 @@ def _copy_size(terminal: int, pseudo_terminal: int) -> None:
 
 
 def _read(reader: int) -> bytes | None:
-    """Return the available output, which is empty at the end; None if there is none yet."""
+    """Read what is available from a non-blocking file descriptor: b"" at its end, None if nothing is yet."""
     try:
         return os.read(reader, _CHUNK_BYTES)
     except BlockingIOError:

@@ -23,11 +23,13 @@ from backupsync.runtime.process import fast_exit
 from backupsync.runtime.stdio import lossy_stream
 
 TIME_SLICE_SECONDS: Final = 0.05
-"""The default of 1-2 ms is shorter than a step, so workers that share a CPU evict each other's cache."""
+"""The time slice that a local worker requests from the Linux scheduler. The default of 1-2 ms is shorter than
+a step, so workers that share a CPU would evict each other's cache."""
 _SCHED_SETATTR: Final = {"x86_64": 314, "aarch64": 274}
-"""System call numbers; glibc has no wrapper before 2.41."""
+"""The number of Linux's sched_setattr system call, by CPU architecture. glibc has no wrapper before 2.41."""
 _ATTRIBUTES: Final = struct.Struct("=IIQiIQQQII")
-"""sched_setattr(2): size, policy, flags, nice, priority, runtime, deadline, period, two for utilization."""
+"""The layout of `struct sched_attr` for sched_setattr(2): size, policy, flags, nice, priority, runtime,
+deadline, period, and the minimum and maximum utilization."""
 _KEEP_POLICY: Final = 0x08
 ROLE_MODULES = {
     "worker": "backupsync_worker.main",
@@ -36,15 +38,17 @@ ROLE_MODULES = {
     "shard": "backupsync_aggregator.shard.main",
 }
 DDP_WORKER: Final = "ddp-worker"
-"""The role of a worker in a DDP job. Its script gets none of the tuning that the other roles get."""
+"""The role name under which a DDP job's worker process is started. Unlike the role "worker", it gets no
+performance tuning, such as longer scheduler time slices."""
 _MODULES: Final = ROLE_MODULES | {DDP_WORKER: "backupsync_worker.ddp.launch.launcher"}
 _PR_SET_PDEATHSIG = 1
 
 
 def request_long_time_slices() -> None:
-    """Request long time slices for this thread and its future threads. Older kernels ignore it.
+    """Ask the Linux scheduler for long time slices for this thread and its future threads.
 
-    Processes with shorter slices, such as the aggregator, still get the CPU immediately.
+    Older kernels ignore the request. Processes with shorter slices, such as the aggregator, still get the CPU
+    immediately.
     """
     number = _SCHED_SETATTR.get(platform.machine())
     if sys.platform != "linux" or number is None:
@@ -57,7 +61,7 @@ def request_long_time_slices() -> None:
 
 
 def die_with_parent() -> None:
-    """Ask Linux to kill this process when its parent dies. On other systems, a thread does that."""
+    """Ask Linux to kill this process when its parent dies. On other systems, this does nothing."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
@@ -69,7 +73,11 @@ def run_role(
     environment: Mapping[str, str] | None = None,
     streams: Sequence[Connection] = (),
 ) -> None:
-    """Set up the process and run its role, with stdout and stderr in `streams` or the log. Never returns."""
+    """Run a newly forked process of a local job as a worker, aggregator or other `role`. Never returns.
+
+    `launch` is the configuration for the role's `main`, and `environment` has variables to set. Stdout and
+    stderr go to `streams` if they are given, and otherwise to the file `log`.
+    """
     # With a new session, Ctrl-C reaches only the engine, and the program's subprocesses (DataLoader workers)
     # can be killed with it as one process group.
     os.setsid()

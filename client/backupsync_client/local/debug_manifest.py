@@ -8,13 +8,18 @@ from backupsync.spec.training import Scaling
 from backupsync_client.local.job_kinds import kind_of
 
 _NEVER_SECONDS: Final = 1e9
-"""About 30 years. JSON has no infinity."""
+"""A timeout that never expires: about 30 years, because JSON has no infinity."""
 _WIRE_TIMEOUT_SECONDS: Final = 600.0
-"""The most that a manifest allows. It limits only the wait for the aggregator, which no debugger stops."""
+"""The `wire.timeoutSeconds` of a `--debug` run, which is the most that a manifest allows. That is enough,
+because it limits only the worker's wait for the aggregator, which no debugger pauses."""
 
 
 def debug_job(job: BackupSyncJob) -> BackupSyncJob:
-    """Return the job with a single process, no deadlines and no checkpoints. Raises BackupSyncError."""
+    """Return a copy of the job for `run --debug`: one worker process, no deadlines and no checkpoints.
+
+    Raises BackupSyncError if the job's script runs its own optimizer (`program.ddp` or `program.chief`),
+    because it cannot be debugged in this way.
+    """
     if job.spec.script_owns_state:
         field = "ddp" if job.spec.is_ddp else "chief"
         raise BackupSyncError(

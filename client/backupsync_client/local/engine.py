@@ -50,15 +50,22 @@ from backupsync_client.local.validation import changes, require_capacity, valida
 from backupsync_client.local.virtual_time import with_process_count
 
 RECONCILE_SECONDS = 0.2
-"""Maximum time between reconciles; job.json is polled, not watched."""
+"""The longest time between two reconciles of a local job. Its stored manifest, job.json, is polled for edits
+at least this often."""
 SAVE_SECONDS = 1.0
-"""How often the status is saved when only the progress has changed."""
+"""How often a local job's status is written to disk if only its training progress has changed."""
 MAX_UNSAVED_SECONDS = 60.0
-"""How long the job keeps running while its status cannot be saved."""
+"""How long a local job keeps running while its status cannot be written, as on a full disk."""
 
 
 class Engine:
-    """Runs one job until it finishes or is stopped."""
+    """Runs one local job, as the operator runs a job on a cluster: it observes, plans and executes in a loop.
+
+    `job_setup.py` creates it, and the job's lock allows only one per job. `run` blocks until the job has
+    finished or is stopped, while background threads poll the aggregator. The same function as in the operator
+    decides which processes start and stop, so a job behaves as it does on a cluster. No process of the job
+    outlives its engine.
+    """
 
     def __init__(
         self,
@@ -99,17 +106,21 @@ class Engine:
 
     @property
     def job(self) -> BackupSyncJob:
-        """The current manifest."""
+        """The current manifest of the local job that this engine runs."""
         return self._job
 
     @property
     def _planned_job(self) -> BackupSyncJob:
-        """The job that the planner sees. In virtual time, it has one worker for each process."""
+        """The manifest from which the processes to run are derived.
+
+        It is the current one, except with `--virtual`, where its workers are the few real processes that
+        compute for all simulated workers.
+        """
         return with_process_count(self._job, self._settings.virtual_processes)
 
     @property
     def interrupted(self) -> bool:
-        """Whether a stop was requested."""
+        """Whether the local job has been asked to stop, as with Ctrl-C."""
         return self._signals.requested
 
     def run(self) -> JobStatus:
@@ -151,7 +162,11 @@ class Engine:
             self._wait(result.requeue_after)
 
     def _report_killed_save(self) -> None:
-        """Let the planner see the killed workers of a DDP job, whose script may have been saving."""
+        """After a second Ctrl-C, kill a DDP job's workers and report if that may have cut a save short.
+
+        This applies only to a script that saves a checkpoint on SIGTERM. It reconciles once more, and emits
+        the resulting events but executes no other action.
+        """
         if not self._job.spec.program.saves_on_sigterm:
             return
         self._processes.kill_all()
@@ -224,7 +239,10 @@ class Engine:
             self._emit(event("Normal", reasons.SPEC_CHANGED, difference))
 
     def _try_save(self, result: Plan) -> bool:
-        """Save the planned status. If that fails, return False: the plan must not be executed."""
+        """Write the job status of a reconcile's `result`, and return whether that succeeded.
+
+        If it did not, the caller must not execute the result's actions.
+        """
         try:
             self._save(result)
         except OSError as error:
@@ -234,7 +252,11 @@ class Engine:
         return True
 
     def _tolerate(self, error: OSError) -> None:
-        """Tolerate a full disk for a while, then raise BackupSyncError."""
+        """Handle a failure to write the job's status, as on a full disk: warn once, and let the job go on.
+
+        Raises BackupSyncError if the failures last for `MAX_UNSAVED_SECONDS`, or if the state directory is
+        gone.
+        """
         now = time.monotonic()
         path = self._directory.path
         if self._unwritten_since is None:
@@ -348,7 +370,11 @@ class Engine:
         )
 
     def _progress(self) -> AggregatorStatus | None:
-        """Return the last known progress, without replicas and rates if it is from an earlier aggregator."""
+        """Return the aggregator's last saved status, or None if there is none.
+
+        If the aggregator has been replaced since, the outdated training rate, ETA, and lists of workers and
+        parameter server shards are cleared.
+        """
         progress = self._status.progress
         if progress is None or progress.epoch == self._status.aggregator.attempt:
             return progress

@@ -21,28 +21,31 @@ class Event(Struct, frozen=True, kw_only=True):
     """An event of a local job, modelled on a Kubernetes Event."""
 
     at: float
-    """Unix time."""
+    """The Unix time of the event."""
     kind: Literal["Normal", "Warning"] = "Normal"
     reason: reasons.Reason
-    """In CamelCase."""
+    """The event's reason, in CamelCase."""
     message: str
     detail: str = ""
     """Error output of a process, such as the user's traceback."""
     role: str = ""
-    """The role of the process that wrote `detail`."""
+    """The role of the process whose error output is in `detail`, such as "worker"; empty if there is none."""
 
 
 _DECODER = msgspec.json.Decoder(Event)
 
 
 def append_event(path: Path, event: Event) -> None:
-    """Append an event to the file."""
+    """Append a local job's event to the file at `path`, as one line of JSON."""
     with path.open("ab") as file:
         file.write(_ENCODER.encode(event) + b"\n")
 
 
 def read_events(path: Path) -> Iterator[Event]:
-    """Yield the events in order, skipping an incomplete last line."""
+    """Yield a local job's events from the JSON Lines file at `path`, oldest first.
+
+    An incomplete last line is skipped, and a missing file yields nothing.
+    """
     try:
         lines = path.read_bytes().splitlines(keepends=True)
     except FileNotFoundError:
@@ -55,24 +58,27 @@ def read_events(path: Path) -> Iterator[Event]:
 def event(
     kind: Literal["Normal", "Warning"], reason: reasons.Reason, message: str, detail: str = "", role: str = ""
 ) -> Event:
-    """Create an event with the current time."""
+    """Create a local job's event with the current time.
+
+    `detail` is a process's error output, such as a traceback, and `role` is its role, such as "worker".
+    """
     return Event(at=time.time(), kind=kind, reason=reason, message=message, detail=detail, role=role)
 
 
 class Snapshot(Struct, frozen=True, kw_only=True):
-    """The state of a job after one reconcile."""
+    """The state of a local job after one reconcile, as it is passed to the progress display."""
 
     job: BackupSyncJob
     status: JobStatus
     replicas: tuple[Replica, ...]
     aggregator: AggregatorStatus | None
-    """The aggregator's latest known status."""
+    """The aggregator's latest known status; None until it has reported one."""
     stopping: bool = False
     explanation: tuple[str, ...] = ()
     at: float = 0.0
-    """Unix time."""
+    """The Unix time of the snapshot."""
     starting: str = ""
-    """What the job is waiting for before its first iteration."""
+    """What the job is waiting for before it can train, such as workers that are loading; else empty."""
     output: tuple[OutputRecord, ...] = ()
     """What the program has printed since the previous snapshot."""
 
@@ -87,17 +93,17 @@ class Observer(Protocol):
         """Show an event."""
 
     def close(self) -> None:
-        """Release the terminal."""
+        """End the display of the run's progress, and release the terminal."""
 
 
 class NullObserver:
-    """An observer that shows nothing."""
+    """Takes the place of the progress display in a run that should print no progress."""
 
     def show(self, snapshot: Snapshot) -> None:
-        """Do nothing."""
+        """Ignore the job's latest state."""
 
     def show_event(self, event: Event) -> None:
-        """Do nothing."""
+        """Ignore the job's event."""
 
     def close(self) -> None:
-        """Do nothing."""
+        """Do nothing, as there is no display to close."""

@@ -16,7 +16,10 @@ _LOCK_TIMEOUT_SECONDS = 1.0
 
 
 def write_atomically(path: Path, data: bytes, *, durable: bool = True, mode: int = 0o600) -> None:
-    """Replace the content of `path` atomically, with fsync if `durable`. Raises OSError."""
+    """Replace the content of `path` atomically, with fsync if `durable`. Raises OSError.
+
+    The file gets the permissions `mode`, even if it had others before.
+    """
     handle, name = tempfile.mkstemp(prefix=f".{path.name}-", dir=path.parent)
     try:
         with os.fdopen(handle, "wb") as file:
@@ -34,7 +37,7 @@ def write_atomically(path: Path, data: bytes, *, durable: bool = True, mode: int
 
 
 def state_directory_error(path: Path, why: str) -> BackupSyncError:
-    """Return the error for an unusable state directory."""
+    """Return the error for an unusable state directory, in which local jobs keep their files."""
     return BackupSyncError(
         f"state directory {path}: {why}; choose another with --state-dir or BACKUPSYNC_HOME"
     )
@@ -61,14 +64,17 @@ def _sync_directory(path: Path) -> None:
 
 
 class JobLock:
-    """A job's lock, held by its engine."""
+    """A file lock that `backupsync run` holds while it runs a job, so that no job runs twice at once."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     @contextmanager
     def held(self, job: str) -> Iterator[None]:
-        """Hold the lock. Raises BackupSyncError if another process holds it."""
+        """Hold a local job's lock during the block, so that no other process can run that job.
+
+        Raises BackupSyncError if another process holds it.
+        """
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             handle = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -83,7 +89,7 @@ class JobLock:
             os.close(handle)
 
     def holder(self) -> int | None:
-        """Return the pid of the engine that holds the lock, or None."""
+        """Return the pid of the process that holds the job's lock: 0 if it is unknown, None if none does."""
         try:
             handle = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError:

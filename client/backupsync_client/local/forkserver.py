@@ -27,17 +27,20 @@ Idle OpenMP threads would spin for milliseconds after each operation, on other w
 such as a gradient into shared memory, take half the time when they bypass the cache.
 """
 SAFE_PATH: Final = ("PYTHONSAFEPATH", "backupsync")
-"""Keeps the working directory off the forkserver's path. `preload` unsets it for the user's subprocesses."""
+"""The name and value of an environment variable that keeps the working directory off the forkserver's
+`sys.path`. The forkserver then unsets it, so that the user's subprocesses do not inherit it."""
 PRELOADED: Final = "backupsync_client.local.forkserver_preload"
 _started: dict[str, str] = {}
-"""The hash seed of this process's forkserver, once it has been started."""
+"""Empty until this process has started its forkserver. It then holds that server's PYTHONHASHSEED under the
+key "seed"."""
 _start_lock: Final = threading.Lock()
-"""Starting the forkserver temporarily changes process-wide state."""
+"""Held while the forkserver is started, because that temporarily changes process-wide state, such as the
+environment and the signal handlers."""
 
 
 @contextmanager
 def forkserver_environment(hash_seed: str) -> Iterator[None]:
-    """Temporarily set the environment that the forkserver must start with."""
+    """Temporarily set the environment that the forkserver must start with; `hash_seed` is PYTHONHASHSEED."""
     name, value = SAFE_PATH
     wanted = {**PROCESS_ENVIRONMENT, name: value, **os.environ, HASH_SEED_VARIABLE: hash_seed}
     before = dict(os.environ)
@@ -52,7 +55,10 @@ def forkserver_environment(hash_seed: str) -> Iterator[None]:
 
 @contextmanager
 def ignore_terminal_signals() -> Iterator[None]:
-    """Temporarily ignore terminal signals, so that new processes ignore them too."""
+    """Temporarily ignore SIGINT, SIGQUIT and SIGHUP, so that new processes ignore them too.
+
+    This does nothing outside the main thread.
+    """
     saved = {}
     try:
         # Raised outside the main thread, where there is no terminal to guard against.
@@ -78,7 +84,10 @@ def short_tempdir() -> Iterator[None]:
 
 @contextmanager
 def discard_stderr() -> Iterator[None]:
-    """Temporarily discard stderr: the resource tracker would warn when it cleans up after killed workers."""
+    """Temporarily send stderr to /dev/null, so that a process that is started meanwhile inherits that.
+
+    This silences multiprocessing's resource tracker, which would warn when it cleans up after killed workers.
+    """
     saved = os.dup(2)
     devnull = os.open(os.devnull, os.O_WRONLY)
     try:
@@ -93,7 +102,8 @@ def discard_stderr() -> Iterator[None]:
 def start_forkserver(seed: str | None = None, also: Sequence[str] = ()) -> None:
     """Start the forkserver unless it is running. It imports torch and the modules `also` in the background.
 
-    A forkserver with a different hash `seed` is restarted, so pass a seed only while no job is running.
+    `seed` is its PYTHONHASHSEED; None keeps the previous or default one. A forkserver with a different seed
+    is restarted, so pass a seed only while no job is running.
     """
     with _start_lock:
         if _is_running() and seed in (None, _started.get("seed", seed)):  # or started by other code
@@ -112,7 +122,10 @@ def start_forkserver(seed: str | None = None, also: Sequence[str] = ()) -> None:
 
 
 def _create_temp_dir() -> None:
-    """Give multiprocessing a directory that is removed with this process, not one inherited from a parent."""
+    """Give multiprocessing a new temporary directory, which is removed when this process ends.
+
+    It replaces any directory that was inherited from a parent process.
+    """
     multiprocessing.current_process()._config.pop("tempdir", None)  # type: ignore[attr-defined]
     remove_on_close(get_temp_dir())
 
@@ -143,7 +156,10 @@ def start_process(target: Callable[..., None], args: tuple[Any, ...], name: str)
 
 
 def call_in_fork(name: str, function: Callable[..., Any], *args: Any, timeout: float | None = None) -> Any:
-    """Return `function(*args)` as computed in a fork; None if the fork dies or times out."""
+    """Return `function(*args)` as computed in a fork of the forkserver, a process called `name`.
+
+    Return None if the function raises, the fork dies, or `timeout` seconds pass.
+    """
     receiver, sender = multiprocessing.get_context("forkserver").Pipe(duplex=False)
     process = start_process(_send_result, (sender, function, *args), name)
     sender.close()

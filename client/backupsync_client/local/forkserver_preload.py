@@ -30,7 +30,11 @@ _SERVER = os.getpid()
 
 
 def _freeze_later_imports() -> None:
-    """Also freeze modules preloaded after this one, but not when a user's program forks."""
+    """Call `gc.freeze()` before the forkserver forks, to cover the modules that it has imported since.
+
+    A child's garbage collector then leaves their memory shared. This does nothing when a user's program
+    forks.
+    """
     if os.getpid() == _SERVER:
         gc.freeze()
 

@@ -32,13 +32,19 @@ _FIRST_ON_NODE: Final = re.compile(
 
 
 class JobKind:
-    """A job with the manifest's optimizer. The other kinds override what differs."""
+    """What a local run does differently for each kind of job, such as how it starts the workers.
+
+    This base class is for jobs whose aggregator runs the optimizer that the manifest declares. Subclasses
+    cover DDP jobs, and jobs with a chief, in which the user's script runs its own optimizer.
+    """
 
     description = "uses the manifest's optimizer"
     before_first_step = ""
-    """What the progress line says instead of iteration 0."""
+    """The text that the progress line shows before the first training step. If it is empty, the line shows
+    iteration 0."""
     logs_hint = ""
-    """Follows the path of the logs in the summary."""
+    """A hint that a run's summary prints below the path of the logs, with the placeholders {job} and {place}
+    (the options that find the job). Empty for none."""
 
     def __init__(self, spec: JobSpec) -> None:
         self.spec = spec
@@ -57,19 +63,30 @@ class JobKind:
         return ""
 
     def check_scaling(self, after: JobSpec) -> None:
-        """Raise BackupSyncError if the running job cannot change to the N and b of `after`."""
+        """Raise BackupSyncError if the running job cannot change to the numbers of workers in `after`."""
 
     def reason_to_discard(self, _status: JobStatus, /) -> str:
-        """Return why a run with this status may be replaced without asking, or an empty string."""
+        """Return why a new run may overwrite the job's previous run without `--replace`, or "" if it may not.
+
+        The argument is the previous run's status, and the result is a phrase such as "has failed".
+        """
         return ""
 
     @contextmanager
     def worker_launcher(self, launches: LaunchBuilder) -> Iterator[_WorkerLauncher]:
-        """Yield the function that configures a worker process, and hold what the workers share."""
+        """Yield the function that builds each worker process's configuration with the builder `launches`.
+
+        Anything that the workers share, such as a DDP job's rendezvous port, stays reserved until the context
+        exits.
+        """
         yield lambda job, replica, starts, _: launches.worker(job, replica, starts)
 
     def script_log(self, _directory: JobDirectory, _status: JobStatus, /) -> Path | None:
-        """Return the log of the process whose output the user sees, once it has started."""
+        """Return the log file of the script whose output the terminal shows.
+
+        That is the log of DDP worker 0, or of the chief (the process that runs a script's own optimizer).
+        Returns None before that process has started, and for other kinds of job.
+        """
         return None
 
     def phase(self, aggregator: AggregatorStatus) -> str:
@@ -78,7 +95,11 @@ class JobKind:
 
 
 class _ScriptJob(JobKind):
-    """The script writes its own checkpoints, so a run keeps only logs and a trace."""
+    """The base for jobs whose script runs its own optimizer and writes its own checkpoints, as with DDP.
+
+    Their state directory holds only logs and a trace, so a finished run can be replaced without losing a
+    model.
+    """
 
     def reason_to_discard(self, status: JobStatus) -> str:
         saved = status.progress is not None and status.progress.checkpoint_iteration is not None
@@ -124,7 +145,11 @@ class _DdpJob(_ScriptJob):
         return f"{self.spec.program.target} in DDP mode"
 
     def script_warning(self, directory: Path) -> str:
-        """Warn if the script singles out local rank 0, which each worker has."""
+        """Return a warning if the script's source tests for local rank 0 and the job has several workers.
+
+        Every worker is a torchrun node with its own local rank 0, but in a local run they all share one disk.
+        Returns "" if there is nothing to warn of.
+        """
         program = self.spec.program
         total = self.spec.aggregation.total
         name = program.script or f"{str(program.module).replace('.', '/')}.py"
@@ -168,7 +193,11 @@ class _DdpJob(_ScriptJob):
 
 
 def kind_of(spec: JobSpec) -> JobKind:
-    """Return the behaviour of this job's kind."""
+    """Return the object that handles what differs between kinds of local job, such as how workers start.
+
+    There is one for DDP jobs, one for `program.chief` (an extra copy of the script runs its optimizer), and a
+    default.
+    """
     if spec.is_ddp:
         return _DdpJob(spec)
     if spec.has_chief:

@@ -49,14 +49,17 @@ class RunOptions(Struct, frozen=True, kw_only=True):
     log_format: str = "text"
     injection: dict[str, Any] | None = None
     virtual: bool = False
-    """Advance a virtual clock by the step times of `injection` instead of waiting for them."""
+    """Whether to train on a simulated clock (`--virtual`). Nothing waits for slow workers: the clock advances
+    by the step times that the field `injection` gives for each worker."""
     processes: int | None = None
-    """Number of worker processes in virtual time."""
+    """With `--virtual`, among how many OS processes the simulated workers' gradient computations are divided.
+    None chooses that from the cores and the workers."""
     standalone: bool = False
-    """Present the workers of a DDP job to its script as one torchrun node."""
+    """Present the workers of a DDP job to its script as one torchrun node, instead of one node each."""
     chief_output: ChiefOutput = "shown"
     command_line: str = ""
-    """The manifest and its overrides, as given on the command line."""
+    """The manifest or script and its options, as given on the command line, for the suggested command that
+    resumes the job."""
 
 
 class PreparedJob(Struct, frozen=True, kw_only=True):
@@ -67,7 +70,7 @@ class PreparedJob(Struct, frozen=True, kw_only=True):
     resumed_from: JobStatus | None
     """Status of the run that is resumed; None for a new run."""
     changes: str = ""
-    """How the manifest differs from that run's."""
+    """For a resumed job, a description of how the manifest differs from the earlier run's; else empty."""
 
 
 @contextmanager
@@ -78,7 +81,11 @@ def admitted(
     options: RunOptions,
     waiting: AbstractContextManager[object] | None = None,
 ) -> Iterator[PreparedJob]:
-    """Check and prepare a job and hold its locks, inside `waiting` while torch is imported."""
+    """Check that a local job can start, write its state directory, and yield the prepared job.
+
+    The job and its checkpoint directory are locked against other runs until the block ends. The context
+    manager `waiting`, such as a spinner, is entered during the checks that have to import torch.
+    """
     if options.replace and options.resume:
         raise BackupSyncError("--replace deletes the checkpoints that --resume needs; use only one of them")
     require_training_packages()
@@ -93,7 +100,10 @@ def admitted(
 
 
 def check_can_start(job: BackupSyncJob, directory: JobDirectory, options: RunOptions) -> None:
-    """Raise BackupSyncError if the job cannot start. Writes nothing; the caller holds the lock."""
+    """Raise BackupSyncError if a local job cannot start or resume.
+
+    This writes nothing. The caller holds `directory.lock`, which keeps out other runs of the job.
+    """
     choose_port(job.spec)
     if _resumes(directory, options):
         _check_resume(job, directory, options)
@@ -108,7 +118,10 @@ def check_can_start(job: BackupSyncJob, directory: JobDirectory, options: RunOpt
 
 
 def _virtual_processes(job: BackupSyncJob, directory: JobDirectory, options: RunOptions) -> int:
-    """Return the number of worker processes in virtual time; 0 in real time."""
+    """Return how many OS processes compute the gradients of the workers that `--virtual` simulates.
+
+    That is 0 unless the option is given, or the job resumes a run that had it.
+    """
     if options.virtual:
         return processes_for(job.spec, options.processes)
     before = directory.read_settings().virtual_processes if _resumes(directory, options) else 0
@@ -116,7 +129,9 @@ def _virtual_processes(job: BackupSyncJob, directory: JobDirectory, options: Run
 
 
 def prepare(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options: RunOptions) -> PreparedJob:
-    """Write the state of a checked job, deleting what it replaces. Raises BackupSyncError.
+    """Write the state directory of a new or resumed local job that has passed `check_can_start`.
+
+    A new run deletes the state and checkpoints of the run that it replaces. Raises BackupSyncError.
 
     The caller holds the job's lock and, if another job could use it, the checkpoint directory's.
     """
@@ -126,13 +141,19 @@ def prepare(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
 
 
 def start(prepared: PreparedJob, observer: Observer, options: RunOptions) -> Engine:
-    """Create the engine of a prepared job."""
+    """Return the `Engine` whose `run` method runs the prepared job, and shows its progress in `observer`.
+
+    This also starts the forkserver, from which the job's processes are forked.
+    """
     start_forkserver(prepared.settings.hash_seed)
     return Engine(prepared.directory, prepared.settings, observer, options.log_format, options.chief_output)
 
 
 def checkpoint_path(job: BackupSyncJob, directory: JobDirectory) -> Path:
-    """Return the local checkpoint directory: the manifest's, or else one in the job's state."""
+    """Return a local job's checkpoint directory: `checkpoint.path`, or else one in its state directory.
+
+    The latter also applies if the path is the URL of an object store.
+    """
     path = job.spec.checkpoint.path
     return directory.checkpoints if path is None or is_store_url(path) else Path(path).expanduser().absolute()
 
@@ -153,7 +174,7 @@ def _resumes(directory: JobDirectory, options: RunOptions) -> bool:
 
 
 def _failed_untrained(directory: JobDirectory) -> bool:
-    """Whether the run failed before its first update, so that replacing it loses nothing."""
+    """Whether a job's stored run failed before its first update, so that replacing it loses nothing."""
     status = directory.read_status()
     if status.phase != "Failed" or status.begun:
         return False
@@ -233,7 +254,13 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
 
 
 def _check_program(job: BackupSyncJob, stopped: JobSpec, status: JobStatus, settings: RunSettings) -> None:
-    """A script's checkpoints and the aggregator's are not interchangeable, and paths may be relative."""
+    """Raise BackupSyncError if the program of `job` cannot resume an earlier run.
+
+    `stopped`, `status` and `settings` are that run's spec, status and settings. The kind of job must be the
+    same, because the checkpoints that a script writes and those that the aggregator writes are not
+    interchangeable. If training had begun, a DDP script must set `program.resumes`, and a script that had not
+    finished must run in its earlier working directory, because its paths may be relative.
+    """
     name = job.metadata.name
     before = settings.working_directory
     check_same_kind(name, job.spec, stopped)
@@ -251,7 +278,10 @@ def _check_program(job: BackupSyncJob, stopped: JobSpec, status: JobStatus, sett
 
 
 def _check_clock(job: BackupSyncJob, settings: RunSettings, options: RunOptions) -> None:
-    """A trace cannot mix virtual and real time."""
+    """Raise BackupSyncError if a resume would switch between real time and the clock of `--virtual`.
+
+    A job's trace cannot mix the two.
+    """
     virtual = settings.virtual_processes > 0
     if options.injection is not None and options.virtual != virtual:
         option = "--inject" if virtual else "--virtual"
@@ -314,7 +344,10 @@ def _with_labels(job: BackupSyncJob, labels: dict[str, str]) -> BackupSyncJob:
 
 
 def _with_checkpoint_path(job: BackupSyncJob, path: Path) -> BackupSyncJob:
-    """Fill in the default checkpoint path, so that a restarted aggregator can always recover."""
+    """Return the job with `checkpoint.path` set to `path`, unless the manifest sets one.
+
+    Every local job thus has checkpoints from which a restarted aggregator can recover.
+    """
     if job.spec.checkpoint.path is not None:
         return job
     checkpoint = job.spec.checkpoint.model_copy(update={"path": str(path)})

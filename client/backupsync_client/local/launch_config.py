@@ -31,7 +31,8 @@ from backupsync_client.local.state_directory import JobDirectory, RunSettings
 _DRIVERS: Final = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 """Device files of the NVIDIA, AMD and WSL drivers. Without one, torch has no GPU."""
 _BALANCE_THRESHOLD: Final = 0.75
-"""Minimum memory and processor count relative to the first GPU; torch's own balance threshold."""
+"""The fraction of the first GPU's memory and multiprocessors that another GPU needs for workers to be spread
+over it. `torch.nn.DataParallel` warns of an imbalance at the same threshold."""
 _TIMEOUT_SECONDS: Final = 60.0
 """How long the detection of the GPUs may take."""
 _MAX_AGGREGATOR_THREADS: Final = 4
@@ -39,22 +40,31 @@ _UNLIMITED_BYTES: Final = 1 << 60
 
 
 class Gpus(NamedTuple):
-    """The local GPUs, and the environment variable that orders them."""
+    """The local GPUs, and the variable (such as CUDA_VISIBLE_DEVICES) that assigns them to workers."""
 
     variable: str = ""
     shared: tuple[str, ...] = ()
-    """The GPUs that are about as capable as the first; workers are spread over these."""
+    """The GPUs that workers are spread over: those that the user has made visible, or else those that are
+    about as capable as the first."""
     others: tuple[str, ...] = ()
 
     def for_worker(self, rank: int, processes: int = 1) -> dict[str, str]:
-        """Return the environment that lists this rank's GPUs first."""
+        """Return the variable, such as CUDA_VISIBLE_DEVICES, that lists a worker's own GPUs before the rest.
+
+        torch then uses those by default. The worker gets one for each of its `processes`. The result is empty
+        if there are not several GPUs to spread workers over.
+        """
         if len(self.shared) < 2:
             return {}
         own = [self.shared[(rank * processes + n) % len(self.shared)] for n in range(processes)]
         return {self.variable: ",".join(dict.fromkeys([*own, *self.shared, *self.others]))}
 
     def only_for_worker(self, rank: int, processes: int) -> dict[str, str]:
-        """Return the environment that hides other workers' GPUs. NCCL cannot share one, so all are used."""
+        """Return the variable, such as CUDA_VISIBLE_DEVICES, that shows a DDP worker only its own GPUs.
+
+        The worker gets one for each of its `processes`. Even much weaker GPUs are assigned, because NCCL
+        ranks cannot share a GPU. If there are fewer than two GPUs, the result is empty.
+        """
         gpus = (*self.shared, *self.others)
         if len(gpus) < 2:
             return {}
@@ -101,14 +111,17 @@ def _try_to_detect() -> Gpus:
 
 
 def endpoint_of(spec: JobSpec, port: int, runtime: Path) -> str:
-    """Return the aggregator's ZeroMQ endpoint."""
+    """Return the aggregator's ZeroMQ endpoint: TCP on `port`, or a socket in the directory `runtime`."""
     if spec.aggregation.wire.transport is Transport.TCP:
         return f"tcp://127.0.0.1:{port}"
     return f"ipc://{runtime}/aggregator"
 
 
 def choose_port(spec: JobSpec) -> int:
-    """Return a free TCP port, or 0 with Ipc. Raises BackupSyncError if the requested port is taken."""
+    """Return a free TCP port for the aggregator, or 0 if the job uses Unix sockets (`transport: Ipc`).
+
+    Raises BackupSyncError if the port that the manifest requests is taken.
+    """
     wire = spec.aggregation.wire
     if wire.transport is not Transport.TCP:
         return 0
@@ -137,7 +150,7 @@ def aggregator_threads() -> int:
 
 
 class LaunchBuilder:
-    """Builds the launch configurations of one run."""
+    """Builds the launch configuration, environment and log path of each process of a local job."""
 
     def __init__(
         self, directory: JobDirectory, settings: RunSettings, runtime: Path, log_format: str
@@ -150,7 +163,7 @@ class LaunchBuilder:
         self._gpus = cache(gpus_for)  # detected once, while the aggregator starts
 
     def worker(self, job: BackupSyncJob, replica: ReplicaId, starts: int) -> ProcessConfig:
-        """Return the configuration of a worker process."""
+        """Return the configuration of a worker process; `starts` counts the worker's earlier starts."""
         start = self._free_start(replica, starts)
         launch = self.worker_launch(job, replica, start)
         log = self._directory.worker_log(replica.rank, replica.attempt, start)
@@ -158,7 +171,10 @@ class LaunchBuilder:
         return ProcessConfig(launch, log, gpus)
 
     def worker_launch(self, job: BackupSyncJob, replica: ReplicaId, start: int) -> WorkerLaunch:
-        """Return what a worker is told, in whichever process it runs."""
+        """Return a worker's launch settings, such as its rank, its threads and the aggregator's endpoint.
+
+        They serve both a forked worker and one in this process (`--debug`). `start` counts its restarts.
+        """
         virtual = self._settings.virtual_processes > 0
         return WorkerLaunch(
             **self._common(job),
@@ -175,14 +191,18 @@ class LaunchBuilder:
         )
 
     def with_shown_output(self, worker: ProcessConfig) -> ProcessConfig:
-        """Make a worker pass its program's output to the engine."""
+        """Return a worker's configuration, changed so that `backupsync run` can show its program's output."""
         launch = msgspec.structs.replace(
             worker.launch, run_directory=str(self._runtime), output_file=str(self._directory.output_file)
         )
         return worker._replace(launch=launch)
 
     def worker_of_chief(self, job: BackupSyncJob, replica: ReplicaId, starts: int) -> ProcessConfig:
-        """Return the configuration of a worker that shares its run directory with a chief."""
+        """Return the configuration of a worker in a job whose chief process runs the script's optimizer.
+
+        The worker gets the run's temporary directory, which it shares with the chief. `starts` counts its
+        earlier starts.
+        """
         worker = self.worker(job, replica, starts)
         return worker._replace(
             launch=msgspec.structs.replace(worker.launch, run_directory=str(self._runtime))
@@ -191,7 +211,11 @@ class LaunchBuilder:
     def ddp_worker(
         self, job: BackupSyncJob, replica: ReplicaId, starts: int, status: JobStatus, port: int
     ) -> ProcessConfig:
-        """Return the configuration of a worker in a DDP job whose worker 0 listens on `port`."""
+        """Return the configuration of a worker in a DDP job whose worker 0 listens on `port`.
+
+        `starts` counts the worker's earlier starts. The job's `status` says whether the worker must wait for
+        an order before it starts its ranks.
+        """
         launch, log, *_ = self.worker(job, replica, starts)
         message = self._runtime / f"termination-{replica.rank}-{replica.attempt}"
         message.write_bytes(b"")
@@ -212,7 +236,11 @@ class LaunchBuilder:
         )
 
     def chief(self, job: BackupSyncJob, replica: ReplicaId, *, resume: bool) -> ProcessConfig:
-        """Return the configuration of the chief. It gets every CPU, since the workers wait for it."""
+        """Return the configuration of the chief, the process that runs the script's optimizer.
+
+        With `resume`, it continues from the job's checkpoint. By default it gets a thread for every CPU,
+        because the workers wait while it computes.
+        """
         launch = WorkerLaunch(
             **self._common(job),
             chief=True,
@@ -228,7 +256,11 @@ class LaunchBuilder:
     def aggregator(
         self, job: BackupSyncJob, replica: ReplicaId, desired: Desired, *, begun: bool
     ) -> ProcessConfig:
-        """Return the configuration of the aggregator process; `begun` means that training has started."""
+        """Return the configuration of the aggregator process.
+
+        `desired` is the state that it should bring about, such as which workers belong to the job. `begun`
+        means that training has started.
+        """
         epoch = replica.attempt
         http_file = self._directory.http_file(epoch)
         http_file.unlink(missing_ok=True)
@@ -267,7 +299,10 @@ class LaunchBuilder:
         return ProcessConfig(launch, self._directory.shard_log(index, attempt), {NODE_VARIABLE: "local"})
 
     def _trace_limit(self, spec: JobSpec) -> int:
-        """A replay is verified from its temporary trace, so that trace is unlimited."""
+        """Return the size limit of the job's trace, in bytes.
+
+        A `--replay` run has no limit, because its own temporary trace is needed in full to verify the result.
+        """
         return _UNLIMITED_BYTES if self._settings.replay_trace is not None else spec.trace.limit_bytes
 
     def _common(self, job: BackupSyncJob) -> dict[str, Any]:

@@ -19,33 +19,37 @@ from backupsync_client.local.state_directory import FINISHED, JobDirectory, loca
 
 
 class Outputs:
-    """Writes a run's trace and report to the state directory and to the paths that the user chose."""
+    """Writes a local run's trace (event log) and report to the job's directory and the user's paths."""
 
     def __init__(
         self, directory: JobDirectory, trace: Path | None, report: Path | None, *, traced: bool = True
     ) -> None:
-        """`traced` is False if the manifest disables the trace."""
+        """Set up the outputs of the job whose files are in `directory`.
+
+        `trace` and `report` are the paths given with `--trace` and `--report`, or None. `traced` is False if
+        the manifest disables the trace.
+        """
         self._traced = traced
         self._directory = directory
         self._trace = trace
         self._report = report
         self.report: Report | None = None
-        """Set when a traced run has finished."""
+        """The run's report, which `finish` builds from the trace. None before that, or without a trace."""
         self.problem = ""
-        """Why the report or trace could not be written."""
+        """Why `finish` could not write the report or the trace; empty if nothing failed."""
 
     @property
     def trace_path(self) -> Path:
-        """The trace path to show the user."""
+        """The trace's path to show the user: the one given with `--trace`, or else the job's own file."""
         return self._trace or self._directory.trace_file
 
     @property
     def report_path(self) -> Path:
-        """The report path to show the user."""
+        """The report's path to show the user: the one given with `--report`, or else the job's own file."""
         return self._report or self._directory.report_file
 
     def check(self) -> None:
-        """Raise BackupSyncError now if an output could not be written at the end."""
+        """Raise BackupSyncError before the run if the `--trace` or `--report` file could not be written."""
         if self._trace and self._report and self._trace.resolve() == self._report.resolve():
             raise BackupSyncError(
                 f"--report {self._report}: --trace names the same file; give the report and the trace "
@@ -77,7 +81,10 @@ class Outputs:
                 )
 
     def link_trace(self) -> None:
-        """Hard-link the user's trace to the job's, again whenever compaction has replaced that file."""
+        """Make the `--trace` path a hard link to the job's trace file, so that it grows during the run.
+
+        Call this repeatedly, because the aggregator replaces that file when it compacts the trace.
+        """
         if self._trace is None:
             return
         self._directory.trace_file.touch()
@@ -88,7 +95,10 @@ class Outputs:
             self._trace.hardlink_to(self._directory.trace_file)
 
     def finish(self) -> None:
-        """Write the report, and copy the trace if it is not linked. Errors do not fail the job."""
+        """After the run, write its report, and copy its trace to the `--trace` path unless that is a link.
+
+        Errors are kept in `problem`, and do not fail the job.
+        """
         source = self._directory.trace_file
         for name, write in (("report", self._write_report), ("trace", self._copy_trace)):
             try:
@@ -98,7 +108,10 @@ class Outputs:
                 self.problem = self.problem or f"the {name} was not written: {error}"
 
     def ending(self, job: BackupSyncJob, status: JobStatus, go_on: str) -> RunSummary:
-        """Return the result of the finished run."""
+        """Collect what the summary at the end of a run shows.
+
+        `go_on` tells the user how to resume the job.
+        """
         return RunSummary(
             job=job,
             status=status,
@@ -121,7 +134,10 @@ class Outputs:
             shutil.copyfile(source, self._trace)
 
     def _with_final_status(self, report: Report) -> Report:
-        """Add the status's warnings and outcome, which an aggregator that was only stopped cannot know."""
+        """Return the report with the warnings and the final outcome from the job's stored status.
+
+        The trace may lack the outcome, because an aggregator that was told to stop does not know why.
+        """
         status = self._directory.read_status()
         last_remarks = () if status.progress is None else status.progress.remarks
         # The trace has no line for this warning, which ends when the volume grows.
@@ -141,7 +157,7 @@ class Outputs:
 
 
 class TraceLinker:
-    """Wraps an observer and keeps the user's trace linked to the job's."""
+    """Wraps a progress display, and renews the hard link from `--trace` to the job's trace at each update."""
 
     def __init__(self, outputs: Outputs, observer: Observer) -> None:
         self._outputs = outputs
@@ -150,13 +166,13 @@ class TraceLinker:
         self.close = observer.close
 
     def show(self, snapshot: Snapshot) -> None:
-        """Refresh the link and forward the snapshot."""
+        """Renew the `--trace` file's hard link if necessary, and pass the snapshot to the wrapped display."""
         self._outputs.link_trace()
         self._observer.show(snapshot)
 
 
 def _is_ours(path: Path) -> bool:
-    """Whether the file is a trace, a report or empty."""
+    """Whether a file may be overwritten, because it is empty or is an earlier run's trace or report."""
     with path.open("rb") as file:
         first = file.read(200)
     return not first.strip() or first.startswith(b'{"kind":"header"') or b'"report_version"' in first

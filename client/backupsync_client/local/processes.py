@@ -26,7 +26,7 @@ from backupsync_client.local.files import tail
 from backupsync_client.local.forkserver import start_process
 
 LOG_TAIL_LINES = 60
-"""Number of lines to search at the end of a log."""
+"""How many lines at the end of an exited process's log are searched for its error message."""
 _TRACEBACK = "Traceback (most recent call last):"
 _CHAINED = (
     "During handling of the above exception, another exception occurred:",
@@ -35,7 +35,7 @@ _CHAINED = (
 _ERROR = re.compile(r"^[\d:.]+ (?:ERROR|CRITICAL) (?:worker|chief|aggregator|shard|log)[^:]*: ", re.MULTILINE)
 _FALLBACK_LINES = 5
 FROZEN_SECONDS = 30.0
-"""A process that has been stopped (SIGSTOP) for this long counts as frozen."""
+"""How long a local job's process must have been stopped, as by SIGSTOP, to be reported as frozen."""
 _CHECK_SECONDS = 1.0
 
 
@@ -53,19 +53,22 @@ def error_output(text: str) -> str:
 
 
 class ErrorShortener:
-    """Shortens multi-line error output in messages; only the Exited event shows it in full."""
+    """Shortens the tracebacks of crashed processes where the messages of a job's events quote them.
+
+    Only the Exited event shows a traceback in full.
+    """
 
     def __init__(self) -> None:
         self._outputs: list[str] = []
 
     def add(self, replica: Replica) -> None:
-        """Remember the error output of an exited replica."""
+        """Remember an exited process's error output, so that `shorten` recognizes it in later messages."""
         output = replica.message.strip()
         if "\n" in output and output not in self._outputs:
             self._outputs.append(output)
 
     def shorten(self, message: str) -> str:
-        """Replace known multi-line error output in `message` with its most informative line."""
+        """Return `message`, with any traceback that `add` has recorded cut to its most informative line."""
         for output in self._outputs:
             for text in (output, output[-MESSAGE_LIMIT:]):  # the planner quotes only the end
                 message = message.replace(text, summarize_crash(output).splitlines()[-1])
@@ -73,7 +76,10 @@ class ErrorShortener:
 
 
 def _first_of_chain(text: str, start: int) -> int:
-    """Return the start of the exception chain that ends with the traceback at `start`."""
+    """Return the offset in the log `text` of the first traceback in a chain of exceptions.
+
+    `start` is the offset of the chain's last traceback.
+    """
     while text[:start].rstrip().endswith(_CHAINED):
         earlier = text.rfind(_TRACEBACK, 0, start)
         if earlier < 0:
@@ -89,13 +95,16 @@ class ProcessConfig(NamedTuple):
     log: Path
     environment: dict[str, str] = {}
     role: str = ""
-    """The role for `run_role`, if it is not the replica's."""
+    """The role that the process runs as, such as "ddp-worker", if it differs from its replica's; else
+    empty."""
     shown: bool = False
-    """Whether the output is copied to the terminal, as a chief's always is."""
+    """Whether the process's output is copied to the terminal, as DDP worker 0's is. A chief (the process that
+    runs a script's own optimizer) is shown even without this."""
     termination_log: Path | None = None
     """The file in which the process explains its exit. Without one, its log is searched."""
     switches_log: bool = False
-    """Whether `switch_log` must be able to send the output to another file."""
+    """Whether the process's output must be able to move to another log file while it runs, as for a DDP
+    worker whose ranks restart in place."""
 
 
 ConfigBuilder = Callable[[ReplicaId, int], ProcessConfig]
@@ -122,7 +131,11 @@ class _Entry:
         self._stopped_checks = 0
 
     def check_state(self) -> None:
-        """Count consecutive checks that find the process stopped. A pause of the engine counts as one."""
+        """Check, at most once a second, whether the child process is stopped (as by SIGSTOP).
+
+        A freeze is detected by counting consecutive checks, not by time, so that a pause of `backupsync run`
+        itself adds only one check.
+        """
         if time.monotonic() - self._checked_at < _CHECK_SECONDS:
             return
         self._checked_at = time.monotonic()
@@ -145,7 +158,7 @@ class _Entry:
 
 
 class ProcessTable:
-    """The processes of a job, by replica."""
+    """Starts, stops and reaps the processes of a local job, and keeps the state of each."""
 
     def __init__(self, prepare: ConfigBuilder, chief_output: ChiefOutput = "hidden") -> None:
         self._chief_output = chief_output
@@ -153,7 +166,7 @@ class ProcessTable:
         self._entries: dict[ReplicaId, _Entry] = {}
         self._oom_kills = oom_kills()
         self.removed: list[Replica] = []
-        """The last state of the replicas that have exited after `stop`, until the caller clears it."""
+        """The final states of the replicas that have exited after `stop`. The caller empties this list."""
 
     def start(self, replica: ReplicaId) -> int | None:
         """Start or restart the replica and return its pid; None if it is already running."""
@@ -166,6 +179,7 @@ class ProcessTable:
         """Send SIGTERM, then SIGKILL after `grace_seconds`. The replica is removed once it has exited.
 
         With `interrupt`, SIGINT goes first. It cannot replace SIGTERM, because a starting process ignores it.
+        With a grace period of 0, only SIGKILL is sent.
         """
         entry = self._entries.get(replica)
         if entry is None:
@@ -187,20 +201,26 @@ class ProcessTable:
         self._signal(entry, signal.SIGCONT)
 
     def switch_log(self, replica: ReplicaId, log: Path) -> None:
-        """Send the further output of a running replica to another file."""
+        """Send the further output of a running replica to the file `log`.
+
+        This does nothing unless it was started with `switches_log`, or its output is shown on the terminal.
+        """
         entry = self._entries.get(replica)
         if entry is not None and entry.copier is not None and entry.log != log:
             entry.log = log
             entry.copier.log = log
 
     def keep(self, intended: Callable[[ReplicaId], bool]) -> None:
-        """Remove exited replicas that the plan no longer contains."""
+        """Forget the exited processes for which `intended` is false, because the job no longer needs them."""
         for entry in list(self._entries.values()):
             if entry.process is None and not intended(entry.id):
                 del self._entries[entry.id]
 
     def tick(self) -> list[Replica]:
-        """Reap exited processes and enforce grace periods. Return the replicas that exited unasked."""
+        """Reap exited processes, and kill those whose grace period has ended.
+
+        Returns the replicas that have just exited without being asked to stop.
+        """
         exited = []
         for entry in list(self._entries.values()):
             if entry.process is None:
@@ -219,11 +239,11 @@ class ProcessTable:
         return exited
 
     def replicas(self) -> tuple[Replica, ...]:
-        """Return the state of all replicas for the planner."""
+        """Return the state of each of the job's processes, for deciding which to start and stop."""
         return tuple(entry.view() for _, entry in sorted(self._entries.items()))
 
     def pid(self, replica: ReplicaId) -> int | None:
-        """Return the pid of a running replica."""
+        """Return the pid of a replica's process, or None if it is not running."""
         entry = self._entries.get(replica)
         return entry.pid if entry is not None and entry.process is not None else None
 
@@ -237,7 +257,7 @@ class ProcessTable:
         return any(entry.process is not None for entry in self._entries.values())
 
     def next_deadline(self) -> float | None:
-        """Return the seconds until the next grace period ends."""
+        """Return the seconds until the next stopping process is due for SIGKILL; None if none is stopping."""
         times = [e.kill_at for e in self._entries.values() if e.process is not None and e.kill_at is not None]
         return max(0.0, min(times) - time.monotonic()) if times else None
 

@@ -12,13 +12,14 @@ from backupsync.formatting import format_count
 from backupsync.runtime.output_records import OutputRecord
 
 MAX_CHARACTERS: Final = 4 << 20
-"""The most output to show in one reconcile. A terminal that cannot keep up would otherwise fall further and
-further behind, and with it the handling of Ctrl-C and of crashed workers."""
+"""The most characters of the program's output that `backupsync run` shows per pass of its loop. The rest is
+only in the logs. A terminal that cannot keep up would otherwise fall further and further behind, and with it
+the handling of Ctrl-C and of crashed workers."""
 _DECODER: Final = msgspec.json.Decoder(OutputRecord)
 
 
 class OutputReader:
-    """Follows the file of one run."""
+    """Follows the file to which a local job's workers append their program's output and Python warnings."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
@@ -26,7 +27,10 @@ class OutputReader:
         self._warning_hashes: set[int] = set()
 
     def read(self) -> tuple[OutputRecord, ...]:
-        """Return what is new, with each distinct warning only once in the run."""
+        """Return the program's output since the last call. Each distinct warning is returned only once.
+
+        Output beyond about `MAX_CHARACTERS` is replaced by a note that says how many lines were left out.
+        """
         records = []
         characters = 0
         omitted_lines = 0
@@ -50,7 +54,7 @@ class OutputReader:
         )
 
     def remove_file(self) -> None:
-        """Delete the file, whose text is also in the workers' logs."""
+        """Delete the file of forwarded output. Nothing is lost, because the workers' logs have it too."""
         with suppress(OSError):
             self.file.unlink()
 

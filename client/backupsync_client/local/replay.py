@@ -31,10 +31,11 @@ from backupsync_client.local.state_directory import JobDirectory
 from backupsync_client.local.validation import differences
 
 _IRRELEVANT = ("aggregator", "shard", "checkpoint", "runPolicy", "stragglers", "security", "trace")
-"""Parts of the spec that do not affect the parameters."""
+"""Sections of `spec` that do not affect the trained weights, and so may differ in a `--replay`."""
 _RESIZED = ("workers", "backupWorkers", "choose")
 _SCHEDULING = ("droppedBatches", "maxRequeues", "abandonLate", "belowQuorum")
-"""Scheduling settings, whose outcome the trace records."""
+"""Fields of `spec.aggregation` that only affect which mini-batches are used. The trace records that, so they
+may differ in a `--replay`."""
 _END = ("iterations", "examples", "epochs", "stopWhen")
 
 
@@ -43,16 +44,19 @@ class ReplayError(BackupSyncError):
 
 
 class ReplayOrigin(Struct, frozen=True):
-    """A checkpoint after which the trace has every gradient."""
+    """The checkpoint from which `--replay` starts if the beginning of the trace was reduced to a summary."""
 
     iteration: int
     checkpoint: Path
     compacted: int
-    """Number of iterations that were compacted."""
+    """The number of initial iterations of which the trace has only a summary, not the gradients."""
 
 
 def find_origin(trace: Path, history: History, checkpoints: Path) -> ReplayOrigin:
-    """Return the earliest checkpoint to replay from, and trim `history` to it. Raises ReplayError."""
+    """Find the earliest checkpoint from which to replay a trace whose beginning is only a summary.
+
+    The iterations before it are removed from `history`. Raises ReplayError if there is no such checkpoint.
+    """
     first = history.iterations[0].iteration
     last = history.iterations[-1].iteration
     candidates = []
@@ -74,7 +78,10 @@ def find_origin(trace: Path, history: History, checkpoints: Path) -> ReplayOrigi
 
 
 def _digest_of(checkpoint: Path) -> str | None:
-    """Return the digest of the run's initial parameters, which tells runs with the same name apart."""
+    """Return the hash of the run's initial weights that a checkpoint records; None if it is unreadable.
+
+    The hash tells runs with the same name apart.
+    """
     try:
         document: dict[str, Any] = json.loads((checkpoint / DOCUMENT).read_bytes())
         return str(document["progress"]["initial_digest"])
@@ -83,14 +90,18 @@ def _digest_of(checkpoint: Path) -> str | None:
 
 
 def _has_all(history: History, iteration: int) -> bool:
-    """Whether no later update uses a gradient from before `iteration`, as it can in Async mode."""
+    """Whether a replay can start at `iteration`: no update from then on uses an earlier gradient.
+
+    In Async mode, an update can use a gradient that was computed for an earlier iteration.
+    """
     return all(line.iteration >= iteration for line in history.gradients if applied_in(line) >= iteration)
 
 
 def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -> int:
-    """Replay the trace, print the result and return the exit code, 0 if identical. Raises ReplayError.
+    """Recompute the run that `trace` records, print whether the weights match, and return the exit code.
 
-    `checkpoints` is the checkpoint directory of the traced run.
+    The code is 1 if the replay fails or differs, and otherwise 0, also if an unfinished run left no weights
+    to compare with. `checkpoints` is the checkpoint directory of the traced run. Raises ReplayError.
     """
     if job.spec.script_owns_state:
         raise ReplayError(
@@ -113,7 +124,10 @@ def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -
 
 
 def _explain_divergence(trace: Path, ended: Ended | None) -> None:
-    """Raise ReplayError if a replay has diverged because of optimizer state that the trace lacks."""
+    """Raise ReplayError if a replay has diverged, and the workers' own optimizer state can explain that.
+
+    With `localState: Keep`, that state depends on events such as restarts, and the trace does not record it.
+    """
     if not ended or ended.reason != reasons.REPLAY_DIVERGED:
         return
     if cause := _state_untraced(trace, ended.iteration):
@@ -126,7 +140,10 @@ def _explain_divergence(trace: Path, ended: Ended | None) -> None:
 
 
 def _state_untraced(trace: Path, iteration: int) -> str | None:
-    """Describe the last event before `iteration` that changed optimizer state in a way replay cannot."""
+    """Describe the last event before `iteration` that made a worker's optimizer state irreproducible.
+
+    Such events are a dropped mini-batch, a restart or a resume. Returns None if the trace has none.
+    """
     if not iteration:
         return None
     cause = None
@@ -200,7 +217,7 @@ def _print_result(
 
 
 def _failure_message(status: JobStatus, ended: Ended | None) -> str:
-    """Return the aggregator's failure message, or the engine's if the aggregator was only stopped."""
+    """Return why a replay failed: the aggregator's own error, or else the job's Failed condition."""
     if ended is not None and ended.outcome == "Failed":
         return ended.message
     progress = status.progress
@@ -223,7 +240,10 @@ def _require_one_batch_size(trace: Path, history: History) -> None:
 
 
 def _with_traced_shards(job: BackupSyncJob, header: Header) -> BackupSyncJob:
-    """Let `shards: Auto` stand for the traced run's number of shards, which depends on where it ran."""
+    """Return the job with `shards: Auto` replaced by the number of shards that the recorded run had.
+
+    That number depends on where the job ran.
+    """
     if job.spec.aggregation.shards != "Auto":
         return job
     return with_shards(job, BackupSyncJob.model_validate(header.manifest).spec.aggregation.shard_replicas)
@@ -268,7 +288,10 @@ def _numeric(given: JobSpec) -> dict[str, Any]:
 
 
 def _require_complete(trace: Path, history: History, first: int) -> None:
-    """Raise ReplayError if the trace has a gap at or after iteration `first`."""
+    """Raise ReplayError if the trace lacks an update or an accepted gradient from iteration `first` on.
+
+    `history` is the parsed content of the file `trace`, and must begin at that iteration.
+    """
     applied = Counter(map(applied_in, _accepted(history)))
     for number, iteration in enumerate(history.iterations, first):
         if iteration.iteration != number or applied[number] != iteration.accepted:
@@ -283,12 +306,18 @@ def _accepted(history: History) -> list[Gradient]:
 
 
 def _is_balanced(gradient: Gradient) -> bool:
-    """Whether its job had `minBatchSize`. The share of a missing worker also has another size."""
+    """Whether a traced gradient shows that its job adapted batch sizes to worker speed (`minBatchSize`).
+
+    A gradient whose size differs only because it makes up for a missing worker does not count.
+    """
     return bool(gradient.batch_size or (gradient.share and not gradient.batches))
 
 
 def _warm_start(job: BackupSyncJob, traced: BackupSyncJob) -> dict[str, Any] | None:
-    """Return the warm-start source: the manifest's path, in case it has moved, or else the traced one."""
+    """Return the `checkpoint.from` for a replay, or None if the recorded run had none.
+
+    A path in the current manifest is preferred to the recorded one, because the weights may have moved.
+    """
     given = job.spec.checkpoint.from_
     recorded = traced.spec.checkpoint.from_
     if recorded is None:
@@ -298,7 +327,7 @@ def _warm_start(job: BackupSyncJob, traced: BackupSyncJob) -> dict[str, Any] | N
 
 
 def _replay_job(job: BackupSyncJob, history: History) -> BackupSyncJob:
-    """Return the replay job, with one worker for each rank that contributed, and no backups."""
+    """Return the manifest that recomputes a recorded run: a worker per recorded rank, and no backups."""
     ranks = 1 + max(gradient.rank for gradient in _accepted(history))
     document = job.model_dump(mode="json", by_alias=True)
     spec = document["spec"]

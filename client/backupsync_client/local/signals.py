@@ -8,7 +8,10 @@ from typing import Self
 
 
 class SecondInterrupt(BaseException):
-    """The second Ctrl-C. It is not an Exception, so error handlers do not catch it."""
+    """Raised on a second Ctrl-C, to kill a local job instead of waiting for its checkpoint.
+
+    It is not an Exception, so that error handlers do not catch it.
+    """
 
 
 class StopSignals:
@@ -28,7 +31,7 @@ class StopSignals:
 
     @property
     def requested(self) -> bool:
-        """Whether a stop was requested."""
+        """Whether the local job has been asked to stop, as by Ctrl-C or SIGTERM."""
         return self._received > 0
 
     def request(self) -> None:
@@ -37,7 +40,7 @@ class StopSignals:
         self._wake()
 
     def disarm(self) -> None:
-        """Stop raising SecondInterrupt, so that the shutdown can complete."""
+        """Stop raising SecondInterrupt on a repeated Ctrl-C, so that the shutdown can complete."""
         self._final = True
 
     def __enter__(self) -> Self:

@@ -13,7 +13,8 @@ from typing import Final
 from backupsync.errors import BackupSyncError
 
 MAX_DIRECTORY_BYTES: Final = 70
-"""Bytes. A socket path has at most 107 (unix(7)), and multiprocessing appends 33."""
+"""The longest path of a directory for Unix sockets, in bytes. A socket's path has at most 107 (unix(7)), and
+multiprocessing appends 33."""
 
 
 def directory_for_sockets() -> str:
@@ -33,7 +34,10 @@ def directory_for_sockets() -> str:
 
 
 def remove_on_close(path: Path | str) -> int:
-    """Remove a directory when the returned descriptor is closed, even by `kill -9`."""
+    """Return a file descriptor whose closing removes the directory `path`, even after a `kill -9`.
+
+    A background shell waits for the descriptor to be closed, and then deletes the directory.
+    """
     reader, writer = os.pipe()
     with suppress(OSError):  # no shell: the job's next run cleans up
         subprocess.run(  # noqa: S603 -- the path is an argument, not part of the script
@@ -51,7 +55,11 @@ def remove_on_close(path: Path | str) -> int:
 
 @contextmanager
 def runtime_directory(note: Path) -> Iterator[Path]:
-    """Create the run's socket directory and record it in `note`, removing any stale one recorded there."""
+    """Yield a temporary directory for a local run's sockets, and remove it afterwards.
+
+    Its path is written to the file `note`. If a killed run has left a path there, that directory is removed
+    first.
+    """
     if note.exists():
         shutil.rmtree(note.read_text(encoding="utf-8"), ignore_errors=True)
     path = Path(tempfile.mkdtemp(prefix="backupsync-", dir=directory_for_sockets()))  # mode 0700
@@ -76,9 +84,10 @@ def reserved_free_port() -> Iterator[int]:
 
 @contextmanager
 def reserved_port(port: int, *, any_other: bool) -> Iterator[int]:
-    """Reserve `port` (0 for none) even while no aggregator listens on it.
+    """Reserve the aggregator's TCP `port` by binding a socket that never listens, and yield the port.
 
-    With `any_other`, fall back to a free port if this one has been taken.
+    For 0, nothing is reserved. If the port is taken, a free one is used with `any_other`; otherwise the port
+    is yielded without a reservation.
     """
     candidates = [port] if port else []
     if port and any_other:

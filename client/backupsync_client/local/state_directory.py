@@ -47,11 +47,12 @@ class RunSettings(Struct, frozen=True, kw_only=True):
 
     uid: str
     manifest_source: str
-    """Path of the manifest, as the user gave it."""
+    """The manifest or script and its options, as the user gave them, for the suggested command that resumes
+    the job."""
     program_directory: str
     checkpoint_directory: str
     endpoint_port: int = 0
-    """TCP port of the aggregator; 0 with the Ipc transport."""
+    """TCP port of the aggregator; 0 if the job uses Unix sockets instead (the Ipc transport)."""
     threads: int = 1
     """Intra-op threads of every worker."""
     injection: dict[str, Any] | None = None
@@ -61,13 +62,17 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     """PYTHONHASHSEED of the job's processes; empty in state from older versions."""
     replay_trace: str | None = None
     virtual_processes: int = 0
-    """Number of worker processes in virtual time; 0 in real time."""
+    """With `--virtual`, which simulates the workers, how many processes compute the gradients for all of
+    them; 0 for a normal run."""
     home: str = ""
-    """Path of the job's state at its last start; empty in state from older versions."""
+    """The path of the job's state folder at its last start, by which a copy of the folder is recognized.
+    Empty in state from older versions."""
     working_directory: str | UnsetType = UNSET
-    """Where the script of a job with a chief last ran."""
+    """The directory in which the script last ran, if it saves its own files (`program.ddp` or
+    `program.chief`); otherwise unset."""
     standalone: bool = False
-    """Whether the script of a DDP job sees one torchrun node."""
+    """Whether a DDP job runs with `--standalone`, so that its script sees all workers as one torchrun
+    node."""
 
 
 def has_checkpoint(directory: str) -> bool:
@@ -84,7 +89,10 @@ def latest_checkpoint(directory: Path) -> int | None:
 
 
 def status_document(status: JobStatus) -> dict[str, Any]:
-    """Return `status` as plain data. Empty fields about shards and the chief are omitted."""
+    """Return a job's `status` as plain data for JSON, without the fields of roles that the job lacks.
+
+    For example, the fields about shards are omitted if they are empty.
+    """
     document = flatten_aggregator(msgspec.to_builtins(status))
     for part in (document, document["progress"] or {}):
         for name in _OPTIONAL_FIELDS & part.keys():
@@ -110,12 +118,17 @@ def state_dir_option(root: Path) -> str:
 
 
 def local_options(root: Path) -> str:
-    """Return the options with which a command that also serves clusters finds the jobs in `root`."""
+    """Return the options (`--local`, maybe `--state-dir`) with which a command finds the jobs in `root`."""
     return f"--local {state_dir_option(root)}".rstrip()
 
 
 class JobDirectory:
-    """The state folder of one job. Its documents are written atomically."""
+    """The folder with one local job's manifest, status and logs. Its documents are written atomically.
+
+    Any command may create this object and read the files, also while another process runs the job. That
+    process holds `lock`, and writes the status. Other commands edit the manifest only within `editing`, so
+    that no edit is lost.
+    """
 
     def __init__(self, root: Path, name: str) -> None:
         self.name = name
@@ -131,9 +144,11 @@ class JobDirectory:
         self.trace_file = self.path / "trace.jsonl"
         self.report_file = self.path / "report.json"
         self.runtime_file = self.path / "runtime"
-        """Holds the path of the running engine's socket directory."""
+        """A file that holds the path of the temporary directory with the job's sockets, while the job
+        runs."""
         self.output_file = self.path / "output.jsonl"
-        """While the job runs, holds the program's output that the engine shows."""
+        """The file through which workers pass their program's output to `backupsync run`, which shows it. It
+        exists only while the job runs."""
         self.logs = self.path / "logs"
         self.ports = self.path / "ports"
         self.checkpoints = self.path / "checkpoints"
@@ -141,7 +156,7 @@ class JobDirectory:
 
     @property
     def exists(self) -> bool:
-        """Whether a job with this name has state here."""
+        """Whether the job exists, which is when its state folder holds run.json."""
         return self.settings_file.exists()
 
     def require(self) -> None:
@@ -155,7 +170,7 @@ class JobDirectory:
             )
 
     def create(self) -> None:
-        """Create the folder and its key, readable only by this user."""
+        """Create the job's state folder and its secret key file, readable only by this user."""
         try:
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
             for folder in (self.logs, self.ports):
@@ -166,7 +181,7 @@ class JobDirectory:
             raise state_directory_error(self.path, f"cannot be written: {error.strerror}") from error
 
     def remove(self) -> None:
-        """Delete the folder and everything in it."""
+        """Delete the local job's state folder and everything in it."""
         shutil.rmtree(self.path, ignore_errors=False)
 
     def clear(self, keep: Path) -> None:
@@ -193,7 +208,10 @@ class JobDirectory:
             raise BackupSyncError(f"{self.job_file} is corrupt: {where} {first['msg']}".strip()) from error
 
     def write_job(self, job: BackupSyncJob, *, exclude_unset: bool = False) -> None:
-        """Replace the manifest; a running engine reloads it."""
+        """Replace the stored manifest, job.json. A running job picks up the change.
+
+        With `exclude_unset`, fields that were not set explicitly are omitted.
+        """
         text = job.model_dump_json(by_alias=True, indent=2, exclude_unset=exclude_unset)
         write_atomically(self.job_file, text.encode() + b"\n")
 
@@ -210,7 +228,11 @@ class JobDirectory:
         return (stat.st_mtime_ns, stat.st_ino)
 
     def read_settings(self) -> RunSettings:
-        """Read run.json, adjusting the checkpoint path in case the state was moved or copied."""
+        """Return the run's settings from run.json.
+
+        A default checkpoint path is changed to point into this folder, in case the folder was moved or
+        copied.
+        """
         settings = self._decode(self.settings_file, RunSettings)
         default_parts = Path("jobs", self.name, "checkpoints").parts
         is_default_path = Path(settings.checkpoint_directory).parts[-len(default_parts) :] == default_parts
@@ -219,11 +241,14 @@ class JobDirectory:
         return settings
 
     def write_settings(self, settings: RunSettings) -> None:
-        """Write run.json, which makes the job exist."""
+        """Save the run's settings to run.json. The job counts as existing once that file does."""
         write_atomically(self.settings_file, msgspec.json.format(msgspec.json.encode(settings)) + b"\n")
 
     def original(self) -> Path | None:
-        """Return the folder that this one was copied from, if it still exists."""
+        """If this state folder is a copy, return the folder that it was copied from.
+
+        Returns None if it is no copy, or if that folder no longer holds the same run.
+        """
         settings = self.read_settings()
         home = Path(settings.home or self.path)
         with suppress(OSError, BackupSyncError):
@@ -239,15 +264,18 @@ class JobDirectory:
             return msgspec.convert(nest_aggregator(stored), JobStatus, str_keys=True)
 
     def write_status(self, status: JobStatus, *, durable: bool = True) -> None:
-        """Save the status. This must precede the actions that it plans."""
+        """Save the job's status to status.json, with fsync if `durable`.
+
+        A reconcile must save its status before it starts or stops any process.
+        """
         write_atomically(self.status_file, msgspec.json.encode(status_document(status)), durable=durable)
 
     def write_explanation(self, lines: tuple[str, ...]) -> None:
-        """Save the planner's latest explanation for `backupsync explain`."""
+        """Save the lines that explain the latest reconcile's decisions, for `backupsync explain`."""
         write_atomically(self.explanation_file, msgspec.json.encode(lines), durable=False)
 
     def read_explanation(self) -> tuple[str, ...]:
-        """Return the planner's latest explanation."""
+        """Return the saved lines that explain the latest reconcile's decisions, if there are any."""
         return self._decode(self.explanation_file, tuple[str, ...]) if self.explanation_file.exists() else ()
 
     def write_verdicts(self, verdicts: tuple[WorkerHealth, ...]) -> None:
@@ -261,31 +289,47 @@ class JobDirectory:
         return self._decode(self.verdicts_file, tuple[WorkerHealth, ...])
 
     def worker_log(self, rank: int, attempt: int, start: int) -> Path:
-        """Return the log file of one start of a worker."""
+        """Return the path of a worker's log file.
+
+        `attempt` is its generation, which starts at 1 and rises with each replacement. `start` counts its
+        restarts within that generation, from 0.
+        """
         return self.logs / f"worker-{rank}-{attempt}-{start}.log"
 
     def last_line(self, rank: int, attempt: int) -> str:
-        """Return the last line that a worker's first start has logged."""
+        """Return the last line that a worker logged before any in-place restart; "" if there is none.
+
+        `attempt` is the worker's generation, which starts at 1 and rises with each replacement.
+        """
         return tail(self.worker_log(rank, attempt, 0), 1, 1024)
 
     def aggregator_log(self, epoch: int) -> Path:
-        """Return the log file of one aggregator."""
+        """Return the log file of the job's aggregator number `epoch`.
+
+        They count from 1, one for each start.
+        """
         return self.logs / f"aggregator-{epoch}.log"
 
     def chief_log(self, attempt: int) -> Path:
-        """Return the log file of one attempt of the chief."""
+        """Return the log file of the chief, the process that runs the script's optimizer.
+
+        `attempt` counts the chief's starts from 1.
+        """
         return self.logs / f"chief-{attempt}.log"
 
     def shard_log(self, index: int, attempt: int) -> Path:
-        """Return the log file of one attempt of a shard."""
+        """Return the log file of a parameter server shard. `attempt` counts the shard's starts from 1."""
         return self.logs / f"shard-{index}-{attempt}.log"
 
     def http_file(self, epoch: int) -> Path:
-        """Return the port file of one aggregator."""
+        """Return the file to which an aggregator writes its HTTP port. `epoch` counts its starts from 1."""
         return self.ports / f"aggregator-{epoch}.json"
 
     def metrics_file(self, rank: int, attempt: int) -> Path:
-        """Return the port file of a worker's /metrics endpoint."""
+        """Return the file to which a worker writes the port of its /metrics endpoint.
+
+        `attempt` is the worker's generation, which starts at 1 and rises with each replacement.
+        """
         return self.ports / f"worker-{rank}-{attempt}.json"
 
     def _read(self, path: Path) -> bytes:

@@ -14,13 +14,17 @@ from backupsync_client.local.forkserver import call_in_fork
 from backupsync_client.local.job_kinds import kind_of
 
 _FILES_IN_ENGINE: Final = 2
-"""Files per worker in the engine: the pipes to its process."""
+"""The file descriptors that `backupsync run` keeps open per worker: the pipes to its process."""
 _FILES_WITH_SHARED_MEMORY: Final = 3
-"""Files per worker in the aggregator, which inherits the hard limit: connection, memory and mapping."""
+"""The file descriptors that the aggregator keeps open per worker when they share memory: the connection, the
+memory and its mapping. The aggregator inherits this process's hard limit."""
 
 
 def require_training_packages() -> None:
-    """Raise now if the system or a missing package would crash each of a job's processes."""
+    """Raise an error unless this is Linux, and torch and the other training packages are installed.
+
+    Otherwise every process of a local job would crash after it has started.
+    """
     require_linux()
     for name in ("torch", "numpy", "zmq", "safetensors"):
         if find_spec(name) is None:
@@ -28,7 +32,10 @@ def require_training_packages() -> None:
 
 
 def require_capacity(spec: JobSpec, processes: int = 0) -> None:
-    """Raise TooFewFiles if the open-file limit is too low; `processes` is the count in virtual time."""
+    """Raise TooFewFiles if the limit on open files is too low for a local job's workers.
+
+    `processes` is the number of processes that the workers share under `--virtual`, or 0 for one per worker.
+    """
     files_per_worker = _FILES_WITH_SHARED_MEMORY if spec.may_share_memory else _FILES_IN_ENGINE
     require_open_files(
         processes or spec.aggregation.total,
@@ -43,7 +50,10 @@ def changes(before: BackupSyncJob, after: BackupSyncJob) -> str:
 
 
 def validate_update(before: BackupSyncJob, after: BackupSyncJob) -> BackupSyncJob:
-    """Return `after` if a running job can apply all its changes. Raises BackupSyncError."""
+    """Return the edited manifest `after` if a running job can apply all its changes from `before`.
+
+    Raises BackupSyncError if it cannot.
+    """
     old = _spec_of(before)
     new = _spec_of(after)
     for spec in (old, new):
@@ -65,7 +75,10 @@ def _spec_of(job: BackupSyncJob) -> dict[str, Any]:
 
 
 def differences(path: str, before: object, after: object) -> Iterator[tuple[str, object, object]]:
-    """Yield (path, before, after) for every field that differs."""
+    """Yield (dotted path, old value, new value) for every field that differs between two nested dicts.
+
+    `path` is the prefix of the paths, such as "spec". A missing field counts as None.
+    """
     if isinstance(before, dict) and isinstance(after, dict):
         for key in sorted(before.keys() | after.keys()):
             yield from differences(f"{path}.{key}", before.get(key), after.get(key))
@@ -78,7 +91,10 @@ def _describe_changes(before: object, after: object) -> str:
 
 
 def torch_problems(job: BackupSyncJob) -> list[Problem]:
-    """Validate the manifest's optimizer and schedule, if torch is installed."""
+    """Return the problems with the manifest's optimizer and schedule.
+
+    There are none if torch is not installed, or if the script runs its own optimizer.
+    """
     if (checks := _training_checks(job)) is None:
         return []
     problems = checks.validate_training(job.spec.training, job.spec.aggregation.outer_optimizer)
@@ -102,7 +118,10 @@ def _training_checks(job: BackupSyncJob) -> ModuleType | None:
 
 
 def torch_problems_in_fork(job: BackupSyncJob) -> list[Problem]:
-    """Run `torch_problems` in a fork. A crash is ignored, since the aggregator validates again."""
+    """Validate the manifest's optimizer and schedule in a subprocess, so that torch is not imported here.
+
+    If the subprocess crashes, no problem is reported, because the aggregator validates them again.
+    """
     if job.spec.script_owns_state:
         return []
     return call_in_fork("preflight", torch_problems, job) or []

@@ -14,7 +14,10 @@ from backupsync.spec import BackupSyncJob, JobSpec
 
 
 def virtual_profile(path: Path, spec: JobSpec) -> dict[str, Any]:
-    """Load and check the profile that drives the virtual clock. Raises BackupSyncError."""
+    """Load and check the file of step times for `--virtual`, which trains on a simulated clock.
+
+    Raises BackupSyncError if it is invalid, or if this kind of job cannot be simulated.
+    """
     if spec.script_owns_state:
         raise BackupSyncError(
             f"--virtual {path}: cannot be used with a chief or in a DDP job, where the script runs in real "
@@ -26,7 +29,10 @@ def virtual_profile(path: Path, spec: JobSpec) -> dict[str, Any]:
 
 
 def require_times(profile: Profile, source: str, spec: JobSpec) -> None:
-    """Raise BackupSyncError unless the profile gives a step time for every worker."""
+    """Raise BackupSyncError unless the profile of `--virtual` gives a step time for every simulated worker.
+
+    It also raises if the profile has a rule that kills a worker. `source` names the profile in messages.
+    """
     if profile.recorded is None and profile.step_seconds is None:
         raise BackupSyncError(
             f"{source}: stepSeconds: is missing, but --virtual needs it; set it to the step time of a "
@@ -47,7 +53,11 @@ def require_times(profile: Profile, source: str, spec: JobSpec) -> None:
 
 
 def processes_for(spec: JobSpec, requested: int | None) -> int:
-    """Return the number of processes: as requested, else one per core, or per worker if they keep state."""
+    """Return how many real processes compute the gradients of the workers that `--virtual` simulates.
+
+    Unless a number is `requested`, there are enough to fill the cores, or one per worker if workers keep
+    state between mini-batches. There are never more processes than workers.
+    """
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else (os.cpu_count() or 1)
     threads = spec.training.threads or 1
     default = spec.aggregation.total if workers_keep_state(spec) else max(1, cores // threads)
@@ -60,7 +70,10 @@ def workers_keep_state(spec: JobSpec) -> bool:
 
 
 def with_process_count(job: BackupSyncJob, processes: int) -> BackupSyncJob:
-    """Return the job as the planner sees it with this many processes; unchanged for 0 (real time)."""
+    """Return the job resized to `processes` workers and no backups: the processes that `--virtual` runs.
+
+    For 0, which means a run in real time, the job is returned unchanged.
+    """
     if not processes:
         return job
     size = job.spec.aggregation

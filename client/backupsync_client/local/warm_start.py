@@ -15,9 +15,10 @@ _FIELD: Final = "spec.checkpoint.from"
 
 
 def resolve_warm_start(job: BackupSyncJob, directory: JobDirectory, *emptied: Path) -> BackupSyncJob:
-    """Return `job` with its warm-start source as an absolute path. Raises BackupSyncError.
+    """Return `job` with the source of its starting weights, if it has one, as an absolute path or a URL.
 
-    The source must not be inside `emptied`, the directories that the new job may clear.
+    That source is `checkpoint.from` or `training.initFrom`. Raises BackupSyncError if it is missing or
+    unusable, or is inside `emptied`, the directories that the new job may clear.
     """
     source = job.spec.checkpoint.from_
     weights = job.spec.training.init_from
@@ -41,7 +42,7 @@ def resolve_warm_start(job: BackupSyncJob, directory: JobDirectory, *emptied: Pa
 def with_warm_start(
     job: BackupSyncJob, earlier: WarmStartSpec | None, weights: str | None = None
 ) -> BackupSyncJob:
-    """Return a copy of `job` with this `checkpoint.from` and `training.initFrom`."""
+    """Return a copy of `job` with `earlier` as `checkpoint.from`, and `weights` as `training.initFrom`."""
     parts = {
         "checkpoint": job.spec.checkpoint.model_copy(update={"from_": earlier}),
         "training": job.spec.training.model_copy(update={"init_from": weights}),

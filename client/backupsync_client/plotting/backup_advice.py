@@ -13,12 +13,19 @@ if TYPE_CHECKING:
 
 
 def plot(advice: "Advice", out: Path, marked: "Split | None" = None) -> None:
-    """Plot the advice to `out` (png, svg or pdf). Raises PlotError."""
+    """Plot the predicted speed for each number of backup workers to `out` (png, svg or pdf).
+
+    `marked` is the split into workers and backups to highlight, by default the best one. Raises PlotError if
+    `out` has another extension or cannot be written.
+    """
     save_figure(draw(advice, marked), out)
 
 
 def draw(advice: "Advice", marked: "Split | None" = None) -> Figure:
-    """Return the figure, highlighting `marked` or else the best split."""
+    """Return a figure of the iteration time and training speed for each split into workers and backups.
+
+    The split `marked` is highlighted, or else the best one.
+    """
     figure = Figure(figsize=(12, 4.5), layout="constrained")
     time, speed = figure.subplots(1, 2)
     required = [split.workers for split in advice.divisions]

@@ -18,7 +18,8 @@ PART_COLOURS: Final = {
     "restarts": "#B0245A",
     "repeated_work": "#A0785A",
 }
-"""By the keys of `backupsync.waiting.time_shares.PARTS`."""
+"""The colour, in plots and dashboards, of each activity that a job's time is divided into, such as computing
+or restarts. The keys are those of `backupsync.waiting.time_shares.PARTS`."""
 CAUSE_COLOURS: Final = {
     "compute": "#E5383B",
     "contention": "#F29A76",
@@ -30,4 +31,4 @@ CAUSE_COLOURS: Final = {
     "extra": "#1FBDB8",
     "unknown": "#8E8E8E",
 }
-"""By the keys of `backupsync.waiting.causes.CAUSES`."""
+"""The colour of each cause of waiting, by the keys of `backupsync.waiting.causes.CAUSES`."""

@@ -22,16 +22,20 @@ from backupsync_client.plotting.report_panels import metric_panel
 from backupsync_client.plotting.waiting_panel import shares_of, time_shares
 
 _LONG: Final = 5
-"""A gap of more than this many median gaps counts as a pause."""
+"""In a resumed run's plot, a gap between two points must be more than this many times the median gap to count
+as a pause. Pauses, at most one for each resume, are cut from the time axis."""
 _COLUMNS: Final = 6
-"""Divisible among one, two or three panels."""
+"""The columns of the figure's grid, which can be divided among one, two or three panels."""
 _Point = TypeVar("_Point", CurvePoint, EvaluationPoint, LoggedPoint)
 FORMATS: Final = ("png", "svg", "pdf")
 COLOURS: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 
 
 def without_pauses(report: Report) -> Report:
-    """Return the report with its longest gaps closed, at most one for each resume."""
+    """Return the report with the time between a job's stops and resumes cut from its time axis.
+
+    The pauses are taken to be the unusually long gaps between points, at most one for each resume.
+    """
     gaps = [(b.wall_seconds - a.wall_seconds, a.wall_seconds) for a, b in pairwise(report.curve)]
     if not report.resumes or not gaps:
         return report
@@ -94,7 +98,10 @@ def check_format(out: Path) -> None:
 
 
 def draw(reports: Sequence[Report], names: Sequence[str] = ()) -> Figure:
-    """Return the figure, without using pyplot's global state. Each of `names` gets an extra panel."""
+    """Return the figure that compares these run reports. Each metric in `names` gets an extra panel.
+
+    It does not use pyplot's global state.
+    """
     runs = [
         report_panels.PlottedRun(without_pauses(report), COLOURS[index])
         for index, report in enumerate(reports)

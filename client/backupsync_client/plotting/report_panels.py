@@ -17,20 +17,23 @@ from backupsync_client import formatting
 from backupsync_client.formatting import seconds
 
 _FAR: Final = 3
-"""Iterations of more than this many times the 90th percentile do not stretch the axis."""
+"""An iteration time above this multiple of the 90th percentile is an outlier, and is left off the plot's
+axis."""
 SUMMARY_ROWS: Final = (
     "iteration p50", "iteration p99", "slowdown by overhead", "iterations redistributed",
     "waiting for the chief", "wall time", "examples / s", "dropped", "refused", "mini-batches applied",
     "recent loss", "backward passes skipped", "time saved (estimate)", "b=1 would save (estimate)",
 )  # fmt: skip
 MAX_MARKED_POINTS: Final = 60
-"""Curves with at most this many points get markers."""
+"""A curve with at most this many points gets a marker at each one. A longer curve is only a line."""
 _FLATTENS: Final = 20
-"""A peak this many times a curve's median would flatten the curve on a linear scale."""
+"""A plot of positive values switches to a log scale if its highest value is at least this many times the
+lowest of its curves' medians. A linear scale would flatten that curve."""
 _DIVERGED: Final = 1e6
-"""A peak this many times the highest starting value would flatten the other curves on any scale."""
+"""A curve that exceeds this multiple of the highest starting value counts as diverged. It runs off the top of
+the plot, because it would flatten the other curves even on a log scale."""
 _HEADER_WIDTH: Final = 51
-"""Characters available for all run names in the table header."""
+"""The characters that the names of all runs together may take in the header of the plot's summary table."""
 
 
 class TimeUnit(NamedTuple):
@@ -50,35 +53,41 @@ def time_unit(longest: float) -> TimeUnit:
 
 
 def axis_limit(quantiles: Sequence[float]) -> float:
-    """Return the longest time that is not an outlier."""
+    """Return where the axis of iteration times should end: at the highest percentile that is no outlier.
+
+    `quantiles` has the percentiles 0 to 100, in seconds.
+    """
     return max(seconds for seconds in quantiles if seconds <= _FAR * quantiles[90])
 
 
 def outlier_label(quantiles: Sequence[float], end: float) -> str:
-    """Return a legend label for the iterations longer than `end`; empty if there are none."""
+    """Return a legend label for the iterations that are off the axis, which ends at `end` seconds; or "".
+
+    `quantiles` has the percentiles 0 to 100 of the iteration time.
+    """
     slowest = sum(seconds > end for seconds in quantiles)
     return f"off the axis: slowest {slowest}%, up to {formatting.seconds(quantiles[-1])}" if slowest else ""
 
 
 class PlottedRun(NamedTuple):
-    """A report and its colour."""
+    """One training run in a plot: its report, and the colour in which it is drawn."""
 
     report: Report
     colour: str
 
     @property
     def most_required(self) -> int:
-        """The larger of the initial and the final N."""
+        """The gradients per update (N) at the run's start or at its end, whichever is larger."""
         return max(self.report.required, (self.report.resized_to or (0, 0))[0])
 
     @property
     def balances(self) -> bool:
-        """Whether it gave slower workers smaller batches."""
+        """Whether the run gave slower workers smaller batches."""
         return any(worker.batch_size for worker in self.report.workers)
 
     @property
     def label(self) -> str:
-        """The legend label: name, mode, N and b."""
+        """The run's legend label: its name, its mode, and its numbers of workers and backup workers."""
         report = self.report
         if report.mode == "Async":
             size = f"{report.required} workers, 1 gradient per update"
@@ -115,7 +124,10 @@ def legend_entry(run: PlottedRun) -> Patch:
 
 
 def iteration_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
-    """Plot the ECDF of the iteration time, with the ideal dashed. Outliers do not stretch the axis."""
+    """Plot the cumulative distribution of each run's iteration time, without its outliers.
+
+    For a run with injected delays, a dashed curve shows the times that those delays alone would give.
+    """
     shares = [i / 100 for i in range(101)]
     started = [run for run in runs if run.report.iteration_quantiles]
     end = 1.05 * max((axis_limit(run.report.iteration_quantiles) for run in started), default=0.0)
@@ -149,7 +161,10 @@ def iteration_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
 
 
 def arrivals(axes: Axes, runs: Sequence[PlottedRun]) -> None:
-    """Plot the median and the p10-p90 range of the k-th gradient's arrival; hollow for k > N."""
+    """Plot when the k-th gradient of an iteration arrives, as the median and the p10-p90 range for each k.
+
+    Markers are hollow for the gradients beyond the number that an update needs.
+    """
     shown = [run for run in runs if run.report.arrivals]
     unit = time_unit(max((arrival.p90 for run in shown for arrival in run.report.arrivals), default=0.0))
     for index, run in enumerate(shown):
@@ -213,7 +228,10 @@ def losses(axes: Axes, runs: Sequence[PlottedRun]) -> None:
 
 
 def evaluations(axes: Axes, runs: Sequence[PlottedRun]) -> None:
-    """Plot one evaluation metric that the runs share, or else a logged one."""
+    """Plot over time one evaluation metric that the runs have in common.
+
+    If there is none, a metric that their training code has logged is plotted instead.
+    """
     evaluated = [_series(run.report.evaluations) for run in runs]
     logged = [_series(run.report.logged) for run in runs]
     for kind, series in (("evaluated", evaluated), ("logged", logged)):
@@ -238,7 +256,10 @@ def evaluations(axes: Axes, runs: Sequence[PlottedRun]) -> None:
 
 
 def outcomes(axes: Axes, runs: Sequence[PlottedRun]) -> None:
-    """Plot each rank's accepted, dropped and refused gradients as stacked bars."""
+    """Plot each rank's accepted, dropped (late) and refused (invalid) gradients as stacked bars.
+
+    For a DDP run, the bars are the computed and the skipped backward passes.
+    """
     width = 0.8 / len(runs)
     highest = 1
     for index, run in enumerate(runs):
@@ -282,14 +303,14 @@ def _outcome_counts(worker: WorkerReport) -> tuple[int, int, int]:
 
 
 def compute_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
-    """Plot each rank's median compute time."""
+    """Plot each rank's median time for a forward and backward pass."""
     unit = time_unit(max((w.compute_seconds_p50 or 0 for run in runs for w in run.report.workers), default=0))
     _bars_by_rank(axes, runs, lambda worker: (worker.compute_seconds_p50 or 0.0) * unit.per_second)
     axes.set(title="Median compute time (estimated if skipped)", ylabel=unit.name)
 
 
 def batch_sizes(axes: Axes, runs: Sequence[PlottedRun]) -> None:
-    """Plot each rank's last batch size, for the runs that balance their batches."""
+    """Plot each rank's last batch size, for the runs that gave slower workers smaller batches."""
     _bars_by_rank(axes, [run for run in runs if run.balances], lambda worker: worker.batch_size or 0)
     axes.set(title="Balanced batch size at the end", ylabel="examples")
 
@@ -359,18 +380,18 @@ DDP_PANELS: Final[tuple[Panel, ...]] = (
     compute_times,
     summary_table,
 )
-"""For DDP jobs, whose scripts do not report their evaluations."""
+"""The panels for DDP jobs, whose scripts do not report their evaluations."""
 
 
 def _running_mean(values: Sequence[float]) -> list[float]:
-    """Return the running mean over 1/40 of the points (at least 3)."""
+    """Smooth a curve: return the trailing mean at each point, over 1/40 of all points but at least 3."""
     span = max(3, len(values) // 40)
     windows = (values[max(0, index - span + 1) : index + 1] for index in range(len(values)))
     return [sum(window) / len(window) for window in windows]
 
 
 def _series(points: Sequence[EvaluationPoint | LoggedPoint]) -> dict[str, list[tuple[float, float]]]:
-    """Return the (seconds, value) pairs of each metric."""
+    """Return each metric's (seconds into the run, value) pairs, by the metric's name."""
     series: dict[str, list[tuple[float, float]]] = {}
     for point in points:
         for name, value in point.metrics.items():
@@ -400,7 +421,10 @@ def metric_names(reports: Sequence[Report]) -> list[str]:
 
 
 def metric_title(name: str) -> str:
-    """Return the title for a name such as `train/learning_rate`. The program's own names stay as they are."""
+    """Return a panel's title for a metric, such as "Learning rate" for `train/learning_rate`.
+
+    A name that the user's program chose keeps its spelling, as in "Evaluation: top_1".
+    """
     kind, _, metric = name.partition("/")
     if kind != "train":
         return f"{kind.capitalize()}: {metric}"
@@ -408,7 +432,7 @@ def metric_title(name: str) -> str:
 
 
 def metric_panel(axes: Axes, runs: Sequence[PlottedRun], name: str) -> None:
-    """Plot one metric of every run that has it; a star marks the best model."""
+    """Plot the metric `name` by iteration for every run that has it; a star marks the best model."""
     for run in runs:
         points = run.report.series().get(name, [])
         best = run.report.best

@@ -14,22 +14,26 @@ if TYPE_CHECKING:
     from backupsync_client.simulate import Comparison, RuleResult
 
 BASELINES: Final = ("oracle", "none")
-"""Baselines, which are drawn only as bounds."""
+"""The simulated rules that the plot does not draw as competitors: a perfect detector ("oracle") and no
+detection ("none"). They serve only as bounds."""
 _LINEAR_UP_TO: Final = 0.1
-"""The axis of false positives is logarithmic only above this rate, so that it can show none."""
+"""The plot's axis of false positives per 10,000 worker-iterations is linear up to this value, so that it can
+show zero, and logarithmic above."""
 _LABEL_COLUMNS: Final = 48
-"""The longest description of a scenario takes two lines of this length."""
+"""The characters per line at which a scenario's description is wrapped in the plot. The longest description
+then takes two lines."""
 MIN_SAVING: Final = 0.005
-"""Scenarios in which the oracle saves less than this fraction are not drawn."""
+"""The fraction of a job's time that a perfect straggler detector must save in a scenario for the scenario to
+appear in the plot of time saved."""
 
 
 def plot(result: "Comparison", out: Path) -> None:
-    """Plot the comparison to `out` (png, svg or pdf). Raises PlotError."""
+    """Plot a simulation's comparison of straggler rules to `out` (png, svg or pdf). Raises PlotError."""
     save_figure(draw(result), out)
 
 
 def draw(result: "Comparison") -> Figure:
-    """Return the figure for a comparison."""
+    """Return the figure that compares straggler rules by false positives, detection delay and time saved."""
     figure = Figure(figsize=(18, 7), layout="constrained")
     axes = figure.subplots(1, 3, width_ratios=[1.1, 1.1, 1.0])
     rules = [line for line in result.totals if line.rule not in BASELINES]
@@ -81,7 +85,7 @@ def _plot_false_positives(axes: Axes, result: "Comparison", colours: dict[str, s
 
 
 def _plot_time_saved(axes: Axes, result: "Comparison", colours: dict[str, str]) -> None:
-    """Plot the time saved as a percentage of what the oracle saves."""
+    """Plot the time that each straggler rule saves, as a percentage of what a perfect detector saves."""
     cells = {(line.scenario, line.rule): line.saved for line in result.lines}
     names = [name for name in result.scenarios if cells.get((name, "oracle"), 0.0) > MIN_SAVING]
     height = 0.8 / len(colours)

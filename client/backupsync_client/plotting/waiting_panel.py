@@ -15,7 +15,7 @@ _COLUMNS: Final = 150
 
 
 class Share(NamedTuple):
-    """One bar of the panel."""
+    """One bar of the plot "Where the time went": an activity or a slowdown, and its fraction of the time."""
 
     label: str
     ratio: float
@@ -25,18 +25,18 @@ class Share(NamedTuple):
 
     @property
     def lines(self) -> list[str]:
-        """The text beside the bar."""
+        """The text beside this bar of the plot of where the time went: its percentage, label and any fix."""
         remedy = wrap(f"remedy: {self.remedy}", _COLUMNS) if self.remedy else []
         return [*wrap(f"{self.ratio:.0%} {self.label}", _COLUMNS), *remedy]
 
     @property
     def height(self) -> float:
-        """The height of its row, in inches."""
+        """The height in inches of the row that this bar and its text take in the plot."""
         return max(0.42, 0.1 + 0.16 * len(self.lines))
 
 
 def shares_of(runs: Sequence[PlottedRun]) -> list[Share]:
-    """Return the bars of all runs whose reports have a time breakdown."""
+    """Return the bars of the plot "Where the time went", for each run whose report has that analysis."""
     shares = []
     for run in runs:
         if breakdown := run.report.time_breakdown:
@@ -60,7 +60,10 @@ def shares_of(runs: Sequence[PlottedRun]) -> list[Share]:
 
 
 def time_shares(axes: Axes, shares: Sequence[Share]) -> None:
-    """Plot the bars. The findings are thinner than the parts of the time that they explain."""
+    """Plot where the training time went, as horizontal bars.
+
+    Activities such as computing get thick bars, and the diagnosed slowdowns that explain them get thin ones.
+    """
     top = 0.0
     for share in shares:
         thickness = 0.16 if share.is_finding else 0.33

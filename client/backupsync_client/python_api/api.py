@@ -120,7 +120,11 @@ def run(
 
 
 def _read(job: Any, changes: Overrides) -> tuple[Path, BackupSyncJob]:
-    """Return the manifest's path, which locates the program, and the job."""
+    """Parse the `job` argument of `backupsync.run`, and return a manifest path and the job with `changes`.
+
+    The program is looked up next to that path. For a job that is not a file, it is a made-up one in the
+    working directory.
+    """
     if isinstance(job, str | os.PathLike):
         return Path(job), load_manifest(Path(job), changes)
     document = _document_of(job) if isinstance(job, BackupSyncJob) else _plain(job)
@@ -131,7 +135,11 @@ def _read(job: Any, changes: Overrides) -> tuple[Path, BackupSyncJob]:
 
 
 def _document_of(job: BackupSyncJob) -> dict[str, Any]:
-    """Return a job as plain data, without the default that an override of `everySeconds` must replace."""
+    """Return a job as plain data, without `checkpoint.everyIterations` if the user did not set that.
+
+    If the default were written out, it would count as the user's own value, and an override of
+    `checkpoint.everySeconds` would no longer replace it.
+    """
     document = job.model_dump(mode="json", by_alias=True)
     if "every_iterations" not in job.spec.checkpoint.model_fields_set:
         del document["spec"]["checkpoint"]["everyIterations"]

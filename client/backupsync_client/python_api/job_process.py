@@ -18,7 +18,7 @@ from backupsync_client.local.state_directory import JobDirectory
 
 
 class RunRequest(NamedTuple):
-    """The job that the caller wants to run."""
+    """What `backupsync.run` sends to its subprocess: the job to run, its paths and its options."""
 
     job: BackupSyncJob
     manifest: Path
@@ -27,7 +27,10 @@ class RunRequest(NamedTuple):
 
 
 def serve(pipe: Connection) -> None:
-    """Receive a job and run it. Send back snapshots and events, then the result or an error message."""
+    """Run one job in the subprocess of `backupsync.run`, which sends the job through `pipe`.
+
+    Snapshots of its progress and its events are sent back, and then the result or an error message.
+    """
     request, paths = pipe.recv()
     sys.path += [path for path in paths if path not in sys.path]  # workers import what the caller can
     directory = JobDirectory(request.state, request.job.metadata.name)

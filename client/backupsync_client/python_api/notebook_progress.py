@@ -18,7 +18,11 @@ _WIDTH: Final = 96
 
 
 def default_progress(spec: JobSpec | None = None) -> Observer:
-    """Return the progress display that suits the caller: notebook, terminal or log."""
+    """Return the progress display that suits the caller: notebook, terminal or log.
+
+    If `spec` is that of a script that runs its own optimizer, a terminal gets plain log lines too, because
+    such a script draws its own progress bars.
+    """
     if Console().is_jupyter:
         return NotebookProgress()
     # A script draws its own progress bars.
@@ -27,7 +31,7 @@ def default_progress(spec: JobSpec | None = None) -> Observer:
 
 
 class NotebookProgress:
-    """Shows the job's progress below the cell."""
+    """Shows a job's progress in a Jupyter notebook, below the cell that runs it."""
 
     def __init__(self) -> None:
         display: Any = sys.modules["IPython.display"].display

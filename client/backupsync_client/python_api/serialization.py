@@ -38,11 +38,15 @@ _NON_USER_PACKAGES: Final = {
     *("backupsync_operator", "backupsync_worker"),
 }
 _imported: dict[str, tuple[object, int]] = {}
-"""Each module's spec, and the mtime of its file when it was imported."""
+"""A cache for detecting edited source files: by module name, the module's `__spec__` and the mtime that its
+file had when it was imported."""
 
 
 def entrypoint_of(program: type) -> str:
-    """Return the entrypoint under which workers import the class. Raises ProgramError for a non-class."""
+    """Return the `module:Class` name under which workers import the pickled class `program`.
+
+    Raises ProgramError if `program` is not a class.
+    """
     if not isinstance(program, type):
         raise ProgramError(
             f"program = {program!r}: is not a class, but each worker must create its own instance; pass the "
@@ -65,7 +69,12 @@ def write_program(program: type, folder: Path) -> None:
 
 
 def assigned_to(program: type) -> list[AttributeRecord]:
-    """Return the attributes of the program's classes that are pickled by name, and of their modules."""
+    """Return the current attributes of a program's class, its base classes and their modules.
+
+    The classes of torch, BackupSync and the standard library are left out. So are those that are pickled by
+    value, as from a notebook. Workers import the others again, and so would miss what the caller of
+    `backupsync.run` has assigned to them.
+    """
     classes = [
         kind for kind in program.__mro__ if _package(kind.__module__) not in {*_NON_USER_PACKAGES, "torch"}
     ]
@@ -75,9 +84,10 @@ def assigned_to(program: type) -> list[AttributeRecord]:
 
 
 def record_attributes(program: type | None) -> bytes:
-    """Serialise the attributes of the user's modules and classes, and of library models and datasets.
+    """Pickle the caller's module and class attributes, so that workers see values assigned at run time.
 
-    Without a `program`, the files named by the manifest take precedence and differences are only reported.
+    This covers the user's own modules and classes, and the model and dataset classes of libraries. If
+    `program` is None, workers keep the values that they import, and only warn if the caller's differ.
     """
     own = {id(record.owner): record for record in assigned_to(program)} if program else {}
     records = {}
@@ -124,7 +134,11 @@ def _attributes(owner: Any, sends: Callable[[str], bool], *, settings_only: bool
 
 
 def _classes(holder: Any, module: str, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], type]]:
-    """Yield (path, class) for the classes defined in a module or class, including nested ones."""
+    """Yield (path, class) for the classes defined in `holder`, a module or class, including nested ones.
+
+    A path has the attribute names that lead from the module named `module` to the class. `path` is that of
+    `holder`.
+    """
     for name, value in list(vars(holder).items()):
         inside = (*path, name)
         is_class = issubclass(type(value), type)
@@ -141,7 +155,10 @@ def _is_model_or_data(owner: Any) -> bool:
 
 
 def _state_of(module: ModuleType) -> set[str]:
-    """Return a module's internal state variables. Sending `_ready = True` would skip its setup."""
+    """Return the names of a module's private variables, and of those that its functions set with `global`.
+
+    These are not sent to workers, where a value such as `_ready = True` would skip the module's setup.
+    """
     functions = [v for v in vars(module).values() if isfunction(v) and v.__globals__ is vars(module)]
     stored = set()
     for function in functions:
@@ -150,7 +167,7 @@ def _state_of(module: ModuleType) -> set[str]:
 
 
 def _was_edited(module: ModuleType) -> bool:
-    """Whether the file has changed since the import, which makes the caller's values outdated."""
+    """Whether a module's file has changed since it was imported, so that its values here are outdated."""
     current_mtime = int(Path(str(module.__file__)).stat().st_mtime) & 0xFFFFFFFF
     spec, imported_mtime = _imported.get(module.__name__, (None, current_mtime))
     if spec is not module.__spec__:  # a reload creates a new spec

@@ -20,38 +20,46 @@ from backupsync_client.simulate.job_model import (
 
 
 class SweepPoint(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The result for one split of the machines into N and b."""
+    """The simulated speed of one way to split the machines into N workers and b backup workers."""
 
     workers: int
     backup_workers: int
     iteration_seconds: float
-    """Mean iteration time."""
+    """The mean time per iteration with this number of backup workers."""
     iterations_gain: float
-    """Iterations per second relative to b = 0, which is the speedup for n = 0."""
+    """The iterations per second, relative to no backup workers. That is the speedup if gradients have no
+    noise, so that dropping some costs nothing."""
     equal_gain: float
-    """Speedup to a given model quality relative to b = 0, for n = P."""
+    """The speedup to a given model quality, relative to no backup workers, if the gradient noise scale in
+    mini-batches equals the number of machines."""
     fourfold_gain: float
-    """The same for n = 4 P."""
+    """The speedup to a given model quality, relative to no backup workers, if the gradient noise scale in
+    mini-batches is four times the number of machines."""
     gradients_gain: float
-    """Accepted gradients per second relative to b = 0, which is the speedup for large n."""
+    """The accepted gradients per second, relative to no backup workers. That is the speedup if gradients are
+    very noisy, so that each one counts in full."""
 
 
 class Sweep(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The results of all splits for one source of step times."""
+    """The simulated speed for each number of backup workers, with one scenario, profile or trace."""
 
     source: str
     machines: int
     choices: tuple[SweepPoint, ...]
 
     def best(self, gain: str) -> int:
-        """Return the smallest b that maximises the named gain."""
+        """Return the smallest number of backup workers that maximises the `SweepPoint` field named `gain`."""
         return max(self.choices, key=lambda choice: getattr(choice, gain)).backup_workers
 
 
 def sweep_backups(
     setting: Setting, shape: JobShape, most: int, progress: ProgressCallback = ignore_progress
 ) -> Sweep:
-    """Simulate the setting's jobs with 0 to `most` backups, without replacing any worker."""
+    """Simulate a scenario's jobs with 0 to `most` of their machines as backup workers.
+
+    `setting` gives the jobs' step times, and `shape` their number of machines and iterations. At least one
+    machine is not a backup worker, and no worker is replaced.
+    """
     machines = shape.workers
     results: list[SweepPoint] = []
     for b, seconds in enumerate(_seconds(setting, shape, min(most, machines - 1), progress)):
@@ -72,12 +80,19 @@ def sweep_backups(
 
 
 def gain(faster: float, required: int, machines: int, noise_scale: float) -> float:
-    """Return the speedup to a given quality if iterations are `faster` times as fast with N = `required`."""
+    """Return the speedup to a given model quality from averaging only `required` of `machines` gradients.
+
+    It is relative to waiting for all of them. `faster` is the speedup of each iteration, and `noise_scale`
+    the gradient noise scale in mini-batches.
+    """
     return faster * adascale_gain(required, machines, noise_scale)
 
 
 def _seconds(setting: Setting, shape: JobShape, most: int, progress: ProgressCallback) -> list[float]:
-    """Return the mean iteration time for 0 to `most` backups, all with the same step times."""
+    """Return the mean seconds per iteration with 0 to `most` backup workers, indexed by their number.
+
+    All are simulated on the same step times, from `setting`, and with the `shape.workers` machines in total.
+    """
     step_times = setting.step_times(shape.workers)
     rows = [JobRow(job, b, shape.workers - b) for b in range(most + 1) for job in range(len(step_times))]
     simulator = JobSimulator(shape, step_times, rows)

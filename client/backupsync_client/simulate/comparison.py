@@ -23,33 +23,43 @@ from backupsync_client.simulate.step_times import Floats, ProcessId, StepTimes
 from backupsync_client.simulate.straggler_rules import NEVER, BreakEvenDetector, Decision, JobState, Rule
 
 TUNING_SEEDS: Final = range(1000)
-"""Seeds for tuning thresholds. Reported results use other seeds."""
+"""The random seeds for tuning the straggler rules' thresholds in the simulator. Reported results use other
+seeds."""
 FIRST_SEED: Final = 1000
-"""First of the seeds for evaluating rules."""
+"""The first random seed of the simulated jobs on which straggler rules are evaluated. Lower seeds are
+reserved for tuning."""
 ALL = "all"
-"""Scenario name of the totals."""
+"""The scenario name under which a rule's totals over all scenarios are reported."""
 
 
 class Setting(Struct, frozen=True, kw_only=True):
-    """The jobs of one scenario."""
+    """The jobs to simulate for one scenario: their step times, their slowdowns and how they are scored."""
 
     name: str
     profiles: tuple[Profile, ...]
-    """One profile per job."""
+    """For each simulated job, the description of its workers' step times: their noise, slowdowns and
+    crashes."""
     step_seconds: float = 2.0
-    """Step time to use if a profile gives none."""
+    """The time of a step on a healthy worker, for a job whose entry in `profiles` does not set one."""
     heals_by_restart: bool = False
     lost_scrapes: float = 0.0
-    """Fraction of windows that are hidden from all rules."""
+    """The fraction of measurement windows whose metrics no straggler rule gets to see, as if Prometheus had
+    failed to scrape them."""
     episodes: tuple[tuple[Episode, ...], ...] = ()
-    """Further slowdowns of each job, if there are any."""
+    """For each job, the temporary slowdowns of its machines, in addition to those in its entry in `profiles`.
+    Empty if there are none."""
     restarts_all: bool = False
-    """Whether a replacement stops the whole job, as in DDP mode. Otherwise, it is a surge."""
+    """Whether replacing a worker stops the whole job, as in DDP mode. Otherwise the job trains on while the
+    new pod starts beside the old one."""
     straggler_factor: float = STRAGGLER_FACTOR
-    """An action on a worker with a lower permanent slowdown is a false positive."""
+    """The permanent slowdown factor from which a worker counts as a true straggler. Restarting or replacing a
+    faster one is a false positive."""
 
     def step_times(self, workers: int, *, healthy: bool = False) -> list[StepTimes]:
-        """Return the step times of each job, or those that it would have on healthy machines."""
+        """Return for each simulated job a generator of the step times of its `workers` workers.
+
+        With `healthy`, they are the times that the job would have on healthy machines.
+        """
         return [
             StepTimes(profile, workers, self.step_seconds, self.heals_by_restart, healthy=healthy)
             for profile in self.profiles
@@ -59,7 +69,11 @@ class Setting(Struct, frozen=True, kw_only=True):
 def simulate(
     setting: Setting, rules: Sequence[Rule], shape: JobShape, tell: ProgressCallback = ignore_progress
 ) -> list[Score]:
-    """Return each rule's score on the setting's jobs. Time saved is relative to never acting."""
+    """Simulate a scenario's jobs under each straggler rule, and return the rules' scores in order.
+
+    Time saved is relative to never replacing a worker. `shape` is the jobs' size and timing, and `tell` is
+    called with the fraction of the work that is done.
+    """
     all_rules = [*rules] if NEVER in rules else [NEVER, *rules]
     simulation = Simulation(setting, all_rules, shape)
     for _ in simulation.run(tell):
@@ -71,7 +85,7 @@ def simulate(
 
 
 class Simulation:
-    """The jobs of one setting under each rule, and once more on healthy machines."""
+    """Runs one scenario's jobs under each straggler rule, and once more on healthy machines as a baseline."""
 
     def __init__(self, setting: Setting, rules: Sequence[Rule], shape: JobShape) -> None:
         self._setting = setting
@@ -83,7 +97,8 @@ class Simulation:
             JobRow(job, rule, episodes=episodes[job]) for rule in range(len(rules)) for job in range(jobs)
         ]
         self.detectors = [rules[row.rule].begin() for row in rows]
-        """By row. The rows after these are the jobs on healthy machines, on which no rule acts."""
+        """The straggler rule's instance for each pair of job and rule, indexed by that pair's row in the
+        simulator's arrays. The baseline jobs on healthy machines have none."""
         factor = setting.straggler_factor
         self._score_keepers = [
             ScoreKeeper(row.job, step_times[row.job].onsets(factor), factor) for row in rows
@@ -93,7 +108,10 @@ class Simulation:
         self.world = JobSimulator(shape, step_times, rows)
 
     def run(self, progress: ProgressCallback = ignore_progress) -> Iterator[None]:
-        """Run to the end, and yield after every iteration."""
+        """Run all simulated jobs to the end under their straggler rules, and yield after every iteration.
+
+        `progress` is called with the fraction of the work that is done.
+        """
         for closed in self.world.iterations(progress):
             windows = dict(closed)
             if windows or self.world.ends_block:
@@ -102,7 +120,7 @@ class Simulation:
             yield
 
     def scores(self) -> list[Score]:
-        """Return the score of each rule."""
+        """Return the score of each straggler rule over the scenario's jobs, in the order of the rules."""
         return [self._score(index) for index in range(len(self._rules))]
 
     def _decide(self, row: int, window: Window | None) -> None:
@@ -127,7 +145,10 @@ class Simulation:
         self._apply(row, decision, state.slowdown)
 
     def _is_lost(self, row: int, window: int) -> bool:
-        """Whether the scrapes during a window and at its end are lost. All rules lose the same windows."""
+        """Whether the metrics of a job's measurement window are hidden from its rule, as by failed scrapes.
+
+        That covers the scrapes during the window and at its end. All rules miss the same windows.
+        """
         seed = self._setting.profiles[self.world.rows[row].job].seed
         share = self._setting.lost_scrapes
         return share > 0 and distributions.uniform(seed, "lost", window) < share
@@ -184,64 +205,70 @@ class Simulation:
 
 
 class RuleResult(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The result of one rule in one scenario."""
+    """How one straggler rule did in one simulated scenario: its actions, detections and time saved."""
 
     scenario: str
     rule: str
     worker_hours: float
     steps: int
-    """Restarts and replacements."""
+    """The number of restarts and replacements of workers that the rule ordered, over all jobs."""
     false_steps: int
-    """Restarts and replacements of workers that were not permanently slow."""
+    """The number of false positives: restarts and replacements of workers that had no permanent slowdown, or
+    one below the scenario's threshold for a straggler."""
     futile_steps: int
-    """Replacements that did not speed up the rank."""
+    """The number of replacements of permanently slow workers after which that rank was no faster."""
     false_per_10000: float
     stragglers: int
     found: int
     found_share: float | None
-    """None if there are no stragglers."""
+    """The fraction of the permanently slow workers that the straggler rule has detected; None if there are
+    none."""
     delay_windows_median: float | None
-    """Windows from onset to detection, including the onset's; None if no straggler was found."""
+    """The median number of measurement windows (the periods over which step times are compared) from when a
+    worker became slow until the rule detected it, counting the window in which it became slow. None if no
+    straggler was detected."""
     delay_windows_max: int | None
     delay_iterations_median: float | None
     iteration_seconds: float
-    """Mean iteration time."""
+    """The mean time per iteration of the simulated jobs under this rule."""
     saved: float
-    """Fraction of training time saved, compared with never replacing a worker."""
+    """The fraction of training time that the straggler rule saved, compared with never replacing a worker."""
     time_ratio: float = 1.0
-    """Training time divided by that of the same jobs on healthy machines."""
+    """The jobs' training time under this straggler rule, divided by their time on healthy machines."""
     job_seconds: tuple[float, ...] = ()
-    """Training time of each job. The jobs are in the same order under every rule."""
+    """The training time of each simulated job. The jobs are in the same order under every straggler rule."""
 
 
 class Comparison(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The settings and results of a simulation."""
+    """The parameters and results of a simulation that compares straggler rules on several scenarios."""
 
     workers: int
     backup_workers: int
     iterations: int
-    """Iterations per job."""
+    """The number of training iterations in each simulated job."""
     step_seconds: float
     jobs: int
-    """Jobs per scenario."""
+    """The number of jobs that were simulated for each scenario and straggler rule; the largest, if the
+    scenarios differ."""
     first_seed: int
     window_iterations: int
     window_seconds: float
     lost_scrapes: float
-    """Fraction of windows that are hidden from all rules."""
+    """The fraction of measurement windows whose metrics no straggler rule got to see, as if Prometheus had
+    failed to scrape them."""
     worker_hours: float
-    """Simulated worker-hours, summed over all rules."""
+    """The simulated training hours of all workers, summed over all jobs, scenarios and straggler rules."""
     rules: dict[str, str]
-    """Description of each rule, by name."""
+    """The description of each straggler rule that was compared, by name."""
     scenarios: dict[str, str]
     """Description of each scenario, by name."""
     totals: tuple[RuleResult, ...]
-    """Each rule's result over all scenarios."""
+    """Each straggler rule's result, added up over all scenarios."""
     lines: tuple[RuleResult, ...]
 
 
 class NamedSetting(Struct, frozen=True, kw_only=True):
-    """A setting and its description."""
+    """The jobs to simulate for one scenario, with the scenario's description (`what`) for the output."""
 
     setting: Setting
     what: str
@@ -254,7 +281,11 @@ def compare(
     first_seed: int,
     tell: ProgressCallback = ignore_progress,
 ) -> Comparison:
-    """Simulate every setting under every rule. The result is deterministic."""
+    """Simulate every scenario in `asked` under every straggler rule. The result is deterministic.
+
+    `shape` is the jobs' size and timing. `first_seed`, the first of the jobs' random seeds, is only recorded
+    in the result. `tell` is called with the fraction of the work that is done.
+    """
     scores = []
     for done, named in enumerate(asked):
         scores += simulate(named.setting, rules, shape, partial_progress(tell, done, len(asked)))

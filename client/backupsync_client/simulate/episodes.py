@@ -14,7 +14,10 @@ from backupsync_client.simulate.step_times import Floats
 
 
 class Episode(NamedTuple):
-    """A slowdown of the machine on which a rank runs when it begins. Times count from the job's start."""
+    """A temporary slowdown, by `factor`, of the machine on which a rank runs when the slowdown begins.
+
+    `begin` and `end` are seconds since the job's start.
+    """
 
     rank: int
     begin: float
@@ -23,16 +26,17 @@ class Episode(NamedTuple):
 
 
 class EpisodePattern(NamedTuple):
-    """How often, how long and how much each machine slows down."""
+    """How often, for how long and by how much each simulated machine slows down temporarily."""
 
     mean_gap_seconds: float
     seconds: tuple[float, float]
-    """The shortest and the longest duration. Durations are log-uniform."""
+    """The shortest and the longest duration of a temporary slowdown. Durations are log-uniform between
+    them."""
     factors: tuple[float, float]
-    """The lowest and the highest slowdown."""
+    """The lowest and the highest factor by which a temporary slowdown multiplies step times."""
 
     def draw(self, rng: random.Random, workers: int, until: float) -> tuple[Episode, ...]:
-        """Return independent episodes for each rank, up to `until` seconds."""
+        """Draw random temporary slowdowns for each rank independently, up to `until` seconds."""
         shortest, longest = self.seconds
         episodes = []
         for rank in range(workers):
@@ -45,22 +49,28 @@ class EpisodePattern(NamedTuple):
 
 
 class EpisodeFactors:
-    """The slowdown by episodes of every rank in every row of a simulation."""
+    """Tracks the factor by which temporary slowdowns currently slow each rank of each simulated job."""
 
     def __init__(self, episodes: Sequence[Sequence[Episode]], workers: int) -> None:
-        """`episodes` is indexed by row."""
+        """Start at time 0. `episodes` has the temporary slowdowns of each simulated job (row)."""
         self._remaining = [list(own) for own in episodes]
         self._factors: Floats = np.ones((len(episodes), workers))
         self._next_change: Floats = np.zeros(len(episodes))
 
     def at(self, now: Floats) -> Floats:
-        """Return the (rows, workers) factors at each row's time, which must not go back."""
+        """Return the slowdown factors, of shape (jobs, workers), at each simulated job's time in `now`.
+
+        The times must not decrease between calls.
+        """
         for row in np.flatnonzero(now >= self._next_change).tolist():
             self._update(row, float(now[row]))
         return self._factors
 
     def leave_machine(self, row: int, rank: int, now: float) -> None:
-        """End the rank's current episode. Later ones slow down its new machine."""
+        """End a rank's current temporary slowdown in the job `row`, as it has moved to another machine.
+
+        Its later slowdowns apply to the new machine.
+        """
         self._remaining[row] = [
             episode for episode in self._remaining[row] if episode.rank != rank or episode.begin > now
         ]

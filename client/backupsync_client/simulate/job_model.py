@@ -18,49 +18,64 @@ from backupsync_client.simulate.step_times import BLOCK, Flags, Floats, ProcessI
 
 Counts = NDArray[np.int64]
 ProgressCallback = Callable[[float], None]
-"""Called periodically with the completed fraction."""
+"""A function that a simulation calls periodically with the fraction of its work that is done, from 0 to 1."""
 NO_PROCESS: Final = ProcessId(attempt=0)
-"""Stands for a rank that has no worker."""
+"""The `ProcessId` of a rank that currently has no worker."""
 
 
 class Window(NamedTuple):
-    """The statistics of a closed window. Arrays are indexed by rank."""
+    """The step time statistics of one finished measurement window, on which straggler rules decide.
+
+    A window is a period of a minimum number of iterations and seconds. Arrays are indexed by rank.
+    """
 
     number: int
-    """Counted from 1."""
+    """The position of this measurement window among those of its job, counted from 1."""
     closed: float
-    """Seconds since the job started."""
+    """When the measurement window ended, in seconds since the job started."""
     iterations: int
     seconds: float
     iteration_p50: float
     samples: Counts
-    """Number of mini-batches that ran to completion in the window; `busy` covers only these."""
+    """For each rank, the number of mini-batches whose full step time was measured in this measurement window.
+    The median step time, `busy`, covers only these."""
     busy: Floats
-    """Median seconds from parameters to COMMIT; NaN without a sample."""
+    """Each rank's median step time in seconds, from receiving the parameters to sending the gradient; NaN if
+    none was measured."""
     late: Floats
-    """Fraction of iterations in which the rank's gradient was the N-th, dropped or missing."""
+    """For each rank, the fraction of iterations in which its gradient was the last that the update waited for
+    (the N-th), was dropped, or was missing."""
     accepted: Floats
-    """Fraction of iterations in which the rank's gradient was accepted."""
+    """For each rank, the fraction of the measurement window's iterations in which its gradient arrived in
+    time for the update."""
     whole: Flags
-    """Whether the rank kept the same process throughout the window."""
+    """For each rank, whether it was neither restarted nor replaced during the measurement window."""
 
 
 class Block(NamedTuple):
-    """The iterations that the attribution of waiting analyzes together. Unknown step times are NaN."""
+    """The step times of a run of consecutive iterations, which the aggregator analyzes for slow workers.
+
+    Unknown step times are NaN.
+    """
 
     seconds: Floats
-    """The duration of each iteration."""
+    """The duration of each iteration in this run of consecutive iterations."""
     accepted: Floats
-    """The step times of accepted gradients, by iteration and rank."""
+    """The step times of the workers whose gradients arrived in time for the update, by iteration and rank;
+    NaN for the others."""
     dropped: Floats
-    """The same for the late mini-batches that ran to completion, in the iteration in which they ended."""
+    """The step times of the mini-batches that were too late for their update but ran to completion, by the
+    iteration in which they ended and by rank."""
 
 
 class WindowAccumulator:
-    """Accumulates the current window of every row."""
+    """Collects the step times of each simulated job's current measurement window, until it is complete."""
 
     def __init__(self, rows: int, workers: int, iterations: int, seconds: float) -> None:
-        """A window closes once it has lasted both `iterations` and `seconds`."""
+        """Open a measurement window for each of `rows` jobs.
+
+        A window closes once it has lasted both `iterations` and `seconds`.
+        """
         self._min_length = (iterations, seconds)
         self._length: Counts = np.zeros(rows, dtype=np.int64)
         self._opened: Floats = np.zeros(rows)
@@ -72,10 +87,12 @@ class WindowAccumulator:
         self._whole: Flags = np.ones((rows, workers), dtype=bool)
 
     def add(self, seconds: Floats, own: Floats, carried: Floats, accepted: Flags, late: Flags) -> None:
-        """Record one iteration of every row.
+        """Record one iteration of every simulated job in its current measurement window.
 
-        `own` and `carried` are the step times of completed mini-batches from this and from earlier
-        iterations.
+        `seconds` has each job's iteration time; the other arrays are by job and rank. `own` and `carried` are
+        the step times measured in the iteration, or NaN: `own` of mini-batches that began in it, and
+        `carried` of late ones from earlier iterations. `accepted` marks the first N gradients, and `late` all
+        but the first N - 1.
         """
         if self._length.max() == self._times.shape[1]:
             self._times = np.concatenate([self._times, np.full_like(self._times, np.nan)], axis=1)
@@ -90,18 +107,21 @@ class WindowAccumulator:
         self._length += 1
 
     def forget(self, row: int, rank: int) -> None:
-        """Discard the rank's data after its process was replaced."""
+        """Discard a rank's measurements in the current window of the job `row`, as its process is new."""
         workers = self._whole.shape[1]
         self._busy[row, :, [rank, rank + workers]] = np.nan
         self._accepted[row, rank] = 0
         self._whole[row, rank] = False
 
     def open_number(self, row: int) -> int:
-        """Return the number of the row's window that is open."""
+        """Return the number, from 1, of the measurement window that the simulated job `row` is in."""
         return int(self._number[row]) + 1
 
     def close(self, now: Floats) -> list[tuple[int, Window]]:
-        """Return the complete windows with their rows, and open the next ones."""
+        """Close the measurement windows that are long enough at `now`, and open the next ones.
+
+        Returns the row (the simulated job's index) and the statistics of each closed window.
+        """
         iterations, seconds = self._min_length
         due = np.flatnonzero((self._length >= iterations) & (now - self._opened >= seconds))
         if not due.size:
@@ -160,7 +180,10 @@ def ignore_progress(_: float) -> None:
 
 
 def partial_progress(progress: ProgressCallback, number: int, of: int) -> ProgressCallback:
-    """Return the progress callback for part `number` (from 0) of `of` equal parts."""
+    """Return a callback that reports one part of a task to `progress` as a fraction of the whole.
+
+    The task has `of` equal parts, and this is part `number`, counted from 0.
+    """
     return lambda share: progress((number + share) / of)
 
 
@@ -168,44 +191,57 @@ class JobShape(NamedTuple):
     """The size and timing that all simulated jobs share."""
 
     required: int = 8
-    """N."""
+    """The number of gradients that each update averages, N."""
     backups: int = 2
-    """b."""
+    """The number of backup workers, b."""
     iterations: int = 7200
     window_iterations: int = 60
-    """Minimum iterations per window."""
+    """The fewest iterations in a measurement window, the period over which workers' step times are
+    compared."""
     window_seconds: float = 120.0
-    """Minimum duration of a window."""
+    """The shortest duration of a measurement window, the period over which workers' step times are
+    compared."""
     restart_seconds: float = 20.0
     """Time from an in-place restart or a crash until the worker is ready."""
     surge_seconds: float = 60.0
-    """Time from the creation of a new pod until it is ready."""
+    """The time from the creation of a worker's replacement pod until it is ready to train."""
     cold_iterations: int = 20
     """Iterations that a new process needs to warm up (caches, compilation, allocator)."""
     cold_factor: float = 2.0
-    """Slowdown during the warm-up."""
+    """The factor by which a new process's steps are slower during its first `cold_iterations`."""
 
     @property
     def workers(self) -> int:
-        """N + b."""
+        """The number of all workers, including the backup workers: N + b."""
         return self.required + self.backups
 
 
 class JobRow(NamedTuple):
-    """One job under one rule."""
+    """One row of the simulator's arrays: a simulated job under one straggler rule.
+
+    `job` is an index into the simulator's `step_times`, and `rule` into the caller's list of rules.
+    """
 
     job: int
     rule: int
     required: int | None = None
-    """Overrides the shape's N."""
+    """The number of gradients per update (N) in this job; None for that of the shared `JobShape`."""
     episodes: tuple[Episode, ...] = ()
 
 
 class JobSimulator:
-    """Advances all rows in lockstep."""
+    """Simulates many training jobs at once, each as one row of its arrays.
+
+    The simulators in this package create it and iterate over `run` or `iterations`, on one thread. Between
+    two yields, they apply a straggler rule's decisions with methods such as `restart` and `surge`. All rows
+    are always at the same iteration, but each has its own clock.
+    """
 
     def __init__(self, shape: JobShape, step_times: Sequence[StepTimes], rows: Sequence[JobRow]) -> None:
-        """`step_times` is indexed by job. Every row starts at time 0 with attempt 1 of every rank ready."""
+        """Start each simulated job in `rows` at time 0, with the first worker of every rank ready.
+
+        `step_times` is indexed by `JobRow.job`.
+        """
         count = len(rows)
         workers = shape.workers
         self.shape = shape
@@ -215,51 +251,65 @@ class JobSimulator:
         self.processes = [[ProcessId()] * workers for _ in rows]
         self._required = np.array([row.required or shape.required for row in rows])
         self._ends = np.arange(count), self._required - 1
-        """Index of each row's N-th arrival in the sorted arrivals."""
+        """An index into the sorted arrival times of gradients that selects each job's N-th, which ends its
+        iteration."""
         self._step_times = list(step_times)
         self._free_at: Floats = np.zeros((count, workers))
-        """When each worker can begin its next mini-batch."""
+        """By simulated job and rank, the earliest time at which the worker can begin its next mini-batch."""
         self._late_step: Floats = np.full((count, workers), np.nan)
-        """The duration of the late mini-batch that a worker is completing; NaN without one."""
+        """By job and rank, the step time of a mini-batch that missed its update, and that the worker is still
+        computing; NaN if there is none."""
         self._surge_ready_at: Floats = np.full((count, workers), np.inf)
         self._cold_until: NDArray[np.int64] = np.zeros((count, workers), dtype=np.int64)
         self._seconds: Floats = np.zeros((count, BLOCK, workers))
         self._completes: Flags = np.zeros((count, BLOCK, workers), dtype=bool)
         self._deaths: dict[int, list[ScheduledKill]] = {}
-        """Pending kills by row, valid until the row's block is generated again."""
+        """The scheduled crashes of workers in each simulated job, by row. They are valid until that job's
+        step times are generated again."""
         self.stops = [0] * count
-        """How often a replacement has stopped each row's whole job."""
+        """For each simulated job, how often replacing a worker has stopped the whole job, as in DDP mode."""
         self._blocks = Block(
             seconds=np.zeros((count, losses.BLOCK)),
             accepted=np.full((count, losses.BLOCK, workers), np.nan),
             dropped=np.full((count, losses.BLOCK, workers), np.nan),
         )
-        """The current block of every row."""
+        """Each simulated job's step times that have been collected since its last analysis for slow
+        workers."""
         self._block_iterations: Counts = np.zeros(count, dtype=np.int64)
         self._block_seconds: Floats = np.zeros(count)
         self.ended_blocks: dict[int, int] = {}
-        """By row, the iterations of the blocks that the last iteration has completed."""
+        """The simulated jobs (rows) that have just completed a block, a run of iterations to analyze for slow
+        workers, each with that block's number of iterations."""
         self.node_factors: Floats = np.ones((count, workers))
-        """On a finite cluster, the current slowdown of each rank's node."""
+        """By job and rank, the current slowdown factor of the worker's node. It is 1 unless a simulation of a
+        cluster sets it."""
         self._episodes = EpisodeFactors([row.episodes for row in rows], workers)
         self.windows = WindowAccumulator(count, workers, shape.window_iterations, shape.window_seconds)
 
     def run(self, progress: ProgressCallback = ignore_progress) -> Iterator[list[tuple[int, Window]]]:
-        """Run to the end, yielding (row, window) pairs whenever windows close.
+        """Run all jobs to the end, and yield (row, statistics) pairs whenever measurement windows close.
 
-        Restarts and surges requested between two yields start at the end of those windows.
+        A row is a simulated job's index, and a window a period over which step times are compared. Restarts
+        and replacements that are requested between two yields start at the end of those windows.
         """
         return filter(None, self.iterations(progress))
 
     def iterations(self, progress: ProgressCallback = ignore_progress) -> Iterator[list[tuple[int, Window]]]:
-        """Like `run`, but yield after every iteration, even if it has closed no window."""
+        """Run all jobs to the end, and yield after every iteration.
+
+        Each value lists the measurement windows that have just closed, as (row, statistics) pairs, and may be
+        empty.
+        """
         while self.iteration < self.shape.iterations:
             if self.iteration % BLOCK == 0:
                 progress(self.iteration / self.shape.iterations)
             yield self.advance()
 
     def advance(self) -> list[tuple[int, Window]]:
-        """Run one iteration of every row, and return the windows that it closes."""
+        """Run one iteration of every job, and return the row and statistics of each window that closes.
+
+        A window is the period over which the workers' step times are compared.
+        """
         if self.iteration % BLOCK == 0:
             self._enter_block()
         self._promote()
@@ -270,30 +320,34 @@ class JobSimulator:
 
     @property
     def ends_block(self) -> bool:
-        """Whether the last iteration has completed the block of any row."""
+        """Whether any job has just completed a block, a run of iterations to analyze for slow workers."""
         return bool(self.ended_blocks)
 
     def block(self, row: int) -> Block:
-        """Return the row's block that has just ended. It is valid until the next iteration."""
+        """Return the step times of the run of iterations that the job `row` has just completed.
+
+        They are for the analysis of slow workers, and are valid until the next iteration.
+        """
         return Block(*(values[row, : self.ended_blocks[row]] for values in self._blocks))
 
     def restart(self, row: int, rank: int) -> None:
-        """Restart the rank's process in place."""
+        """Restart the process of a rank of the simulated job `row`, on the same machine."""
         process = self.processes[row][rank]
         restarted = process._replace(start=process.start + 1)
         ready_at = self.now[row] + self.shape.restart_seconds
         self._replace(row, rank, restarted, ready_at, self.shape.cold_iterations)
 
     def surge(self, row: int, rank: int) -> None:
-        """Create a surge replica, which replaces the rank's process once it is ready."""
+        """Start a replacement pod for a rank of the job `row`, which takes over once it is ready."""
         self._surge_ready_at[row, rank] = min(
             self._surge_ready_at[row, rank], self.now[row] + self.shape.surge_seconds
         )
 
     def stop_and_replace(self, row: int, ranks: Sequence[int]) -> None:
-        """Stop the whole job once while these ranks move to new machines, as a DDP job does.
+        """Stop the whole simulated job `row` once while `ranks` move to new machines, as a DDP job does.
 
-        The stop is all that this costs: it includes the warm-up.
+        The stop lasts `surge_seconds`. That includes the new workers' warm-up, so their first steps are not
+        slower.
         """
         self.stops[row] += 1
         self.now[row] += self.shape.surge_seconds
@@ -303,7 +357,11 @@ class JobSimulator:
             self._move(row, rank, cold_iterations=0)
 
     def continue_with(self, row: int, now: float, processes: Sequence[ProcessId]) -> None:
-        """Begin the row's next iteration at `now` with these processes, of which at least N must exist."""
+        """Set the clock and each rank's process for the next iteration of the simulated job `row`.
+
+        `now` is in seconds since the job started. `processes` has `NO_PROCESS` for a rank without a worker;
+        at least N ranks must have one.
+        """
         self.now[row] = now
         changed = [rank for rank, process in enumerate(self.processes[row]) if process != processes[rank]]
         for rank in changed:
@@ -313,30 +371,33 @@ class JobSimulator:
             self._open_block(row)
 
     def cancel(self, row: int, rank: int) -> None:
-        """Cancel the rank's surge replica."""
+        """Cancel the replacement pod that is starting for a rank of the job `row`."""
         self._surge_ready_at[row, rank] = np.inf
 
     def surging(self, row: int) -> Flags:
-        """Return a mask of the ranks with a pending surge replica."""
+        """Return a mask of the ranks of the job `row` for which a replacement pod is starting."""
         pending: Flags = np.isfinite(self._surge_ready_at[row])
         return pending
 
     def ready(self, row: int) -> Flags:
-        """Return a mask of the ranks that are not restarting."""
+        """Return a mask of the ranks of the simulated job `row` that are running, and not restarting."""
         ready: Flags = (self._free_at[row] <= self.now[row]) | ~np.isnan(self._late_step[row])
         return ready
 
     def slowdown(self, row: int) -> Floats:
-        """Return the current permanent slowdown of each rank."""
+        """Return the factor by which each rank of the simulated job `row` is now permanently slowed down."""
         return self._step_times[self.rows[row].job].slowdown(self.iteration, self.processes[row])
 
     def slowdown_with(self, row: int, rank: int, process: ProcessId) -> float:
-        """Return the permanent slowdown that the rank would have with the given `process`."""
+        """Return the permanent slowdown factor that a rank of the job `row` would have with `process`.
+
+        `process` identifies the worker after a restart or replacement, so this tells whether that would help.
+        """
         processes = [*self.processes[row][:rank], process, *self.processes[row][rank + 1 :]]
         return float(self._step_times[self.rows[row].job].slowdown(self.iteration, processes)[rank])
 
     def _iterate(self) -> None:
-        """Advance every row by one iteration."""
+        """Simulate one iteration of every job, which ends when its N-th gradient arrives."""
         index = self.iteration % BLOCK
         seconds = self._seconds[:, index] * self._episodes.at(self.now) * self.node_factors
         completes = self._completes[:, index]
@@ -386,7 +447,10 @@ class JobSimulator:
             self._generate(row)
 
     def _generate(self, row: int) -> None:
-        """Generate the row's step times for a new block or after a process changed."""
+        """Generate the step times and crashes of the job `row` for the current `BLOCK` iterations.
+
+        This is needed every `BLOCK` iterations, and whenever one of the job's processes changes.
+        """
         block = self.iteration // BLOCK
         step_times = self._step_times[self.rows[row].job]
         processes = self.processes[row]
@@ -404,7 +468,10 @@ class JobSimulator:
                 self._move(row, rank, self.shape.cold_iterations)
 
     def _move(self, row: int, rank: int, cold_iterations: int) -> None:
-        """Let the rank's next attempt take over, on a new machine."""
+        """Replace a rank's simulated worker with a new one, which runs on a new machine and is ready now.
+
+        Its steps are slower for `cold_iterations` iterations, while it warms up.
+        """
         successor = ProcessId(self.processes[row][rank].attempt + 1)
         self._episodes.leave_machine(row, rank, float(self.now[row]))
         self._replace(row, rank, successor, self.now[row], cold_iterations)

@@ -17,17 +17,22 @@ from backupsync_client.simulate.job_model import Block
 
 
 class LossMetrics:
-    """The slow workers of one job, and what they have cost."""
+    """Finds a simulated job's slow workers and the time that they have cost, as the aggregator would."""
 
     def __init__(self) -> None:
         self.slow_workers = SlowWorkers()
         self.examples = 0
-        """The accepted gradients so far, each of which counts as one example."""
+        """The number of training examples so far, for the simulated metrics. Each accepted gradient counts as
+        one."""
         self._meter = LossMeter()
         self._processes: Sequence[tuple[int, int]] = ()
 
     def take(self, block: Block, processes: Sequence[tuple[int, int]]) -> None:
-        """Analyze a block. `processes` has each rank's attempt and number of restarts."""
+        """Update which workers are slow, and the time that they have cost, from the iterations in `block`.
+
+        `processes` identifies each rank's current process, by a number that each replacement raises and by
+        its number of restarts in place.
+        """
         ended = [rank for rank, earlier in enumerate(self._processes) if processes[rank] != earlier]
         if len(ended) == len(processes):
             self._meter = LossMeter()

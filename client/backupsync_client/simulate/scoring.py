@@ -8,72 +8,80 @@ from msgspec import Struct
 from backupsync_client.simulate.step_times import Flags, Floats
 
 STRAGGLER_FACTOR: Final = 1.5
-"""A worker that is permanently slower by at least this factor is a true straggler."""
+"""By default, a simulated worker counts as a true straggler, which a rule should detect, if it is permanently
+slower than a healthy worker by at least this factor."""
 ANY_SLOWDOWN: Final = 1.001
-"""Takes the place of STRAGGLER_FACTOR in scenarios in which every permanently slow worker is a straggler."""
+"""A slowdown factor just above 1. As a scenario's threshold, it makes every permanently slow worker count as
+a true straggler."""
 
 
 class Detection(Struct, frozen=True, kw_only=True, rename="camel"):
-    """A true straggler and the delay until the rule detected it."""
+    """A permanently slow worker of a simulated job, and how long a straggler rule took to detect it."""
 
     job: int
     rank: int
     windows: int | None = None
-    """Windows from onset to detection, including the onset's; None if it was never detected."""
+    """The number of windows (periods over which step times are compared) from when the worker became slow
+    until the rule detected it, counting the one in which it became slow. None if it was never detected."""
     iterations: int | None = None
-    """Iterations from onset to detection."""
+    """The number of iterations from when the worker became slow until the rule detected it; None if it never
+    did."""
 
 
 class Score(Struct, frozen=True, kw_only=True, rename="camel"):
-    """A rule's result over all jobs of one or more scenarios."""
+    """A straggler rule's result over all simulated jobs of one or more scenarios."""
 
     scenario: str
     rule: str
     jobs: int
     iterations: int
-    """Summed over all jobs."""
+    """The number of simulated iterations, summed over all jobs."""
     workers: int
-    """N + b."""
+    """The number of all workers, N + b."""
     seconds: float
-    """Training time, summed over all jobs."""
+    """The training time under this straggler rule, summed over all simulated jobs."""
     false_steps: int
-    """Restarts and replacements of workers that were not permanently slow."""
+    """The number of false positives: restarts and replacements of workers that had no permanent slowdown, or
+    one below the scenario's threshold for a straggler."""
     futile_steps: int
-    """Replacements of true stragglers that did not speed up the rank."""
+    """The number of replacements of true stragglers after which that rank was no faster."""
     steps: int
-    """All restarts and replacements."""
+    """The number of restarts and replacements of workers that the rule ordered, whether right or wrong."""
     found: tuple[Detection, ...]
-    """The true stragglers, detected or not."""
+    """One entry for each true straggler in the simulated jobs, whether the rule detected it or not."""
     seconds_without: float = 0.0
-    """Training time if no worker is ever replaced."""
+    """The total training time that the same jobs take if no worker is ever replaced."""
     seconds_healthy: float = 0.0
-    """Training time on healthy machines."""
+    """The total training time that the same jobs take on healthy machines."""
     job_seconds: tuple[float, ...] = ()
-    """Training time of each job."""
+    """The training time of each simulated job under this straggler rule."""
 
     @property
     def time_ratio(self) -> float:
-        """Training time divided by that on healthy machines."""
+        """The jobs' training time under this straggler rule, divided by their time on healthy machines."""
         return self.seconds / self.seconds_healthy if self.seconds_healthy else 1.0
 
     @property
     def false_per_10000(self) -> float:
-        """False positives per 10,000 worker-iterations."""
+        """The restarts and replacements of workers that were no stragglers, per 10,000 worker-iterations."""
         return 1e4 * self.false_steps / (self.iterations * self.workers)
 
     @property
     def worker_hours(self) -> float:
-        """Simulated worker-hours."""
+        """The simulated training time in hours, summed over all jobs and multiplied by their workers."""
         return self.seconds * self.workers / 3600
 
     @property
     def mean_iteration_seconds(self) -> float:
-        """Mean iteration time."""
+        """The mean time per iteration of the simulated jobs under this straggler rule."""
         return self.seconds / self.iterations
 
     @property
     def saved(self) -> float:
-        """Fraction of time saved compared with never acting; negative if the rule cost time."""
+        """The fraction of training time that the straggler rule saved, compared with replacing no worker.
+
+        It is negative if the rule cost time.
+        """
         return 1.0 - self.seconds / self.seconds_without if self.seconds_without else 0.0
 
     @property
@@ -83,15 +91,19 @@ class Score(Struct, frozen=True, kw_only=True, rename="camel"):
         return sum(detected) / len(detected) if detected else None
 
     def delays(self) -> list[int]:
-        """Return the detection delays in windows, in ascending order."""
+        """Return how many measurement windows each detected straggler took to detect, in ascending order."""
         return sorted(straggler.windows for straggler in self.found if straggler.windows is not None)
 
 
 class ScoreKeeper:
-    """Accumulates the score of one job under one rule."""
+    """Counts a straggler rule's detections, actions and false positives in one simulated job."""
 
     def __init__(self, job: int, onsets: Mapping[int, int], factor: float = STRAGGLER_FACTOR) -> None:
-        """`onsets` maps each rank to the iteration in which it becomes a straggler: slower by `factor`."""
+        """Begin to score a straggler rule in the simulated job with the index `job`.
+
+        `onsets` maps each true straggler's rank to the iteration from which it is slower by at least
+        `factor`.
+        """
         self._factor = factor
         self.steps = 0
         self.false_steps = 0
@@ -102,16 +114,21 @@ class ScoreKeeper:
         self._found: dict[int, Detection] = {}
 
     def window(self, iteration: int, slowdown: Floats, flagged: Flags) -> None:
-        """Record the window that closes before `iteration`."""
+        """Record the ranks that the rule has `flagged` as stragglers at the end of a measurement window.
+
+        This also adds the window to the detection delays. The window closes before `iteration`, and
+        `slowdown` has each rank's true permanent slowdown factor.
+        """
         self.within_window(iteration, slowdown, flagged)
         for rank, onset in self._onsets.items():
             self._windows[rank] += iteration > onset
 
     def within_window(self, iteration: int, slowdown: Floats, flagged: Flags) -> None:
-        """Record the ranks that a rule flags before `iteration`. The current window counts in full.
+        """Record the ranks that the rule has `flagged` as stragglers before `iteration`.
 
-        Only a rank's first detection counts. A rank that is replaced by mistake before its onset never
-        becomes a straggler.
+        `slowdown` has each rank's true permanent slowdown factor. For the detection delay, the current window
+        (the period over which step times are compared) counts in full. Only a rank's first detection counts.
+        A rank that is replaced by mistake before it becomes slow never counts as a straggler.
         """
         for rank, onset in self._onsets.items():
             if iteration < onset:
@@ -127,7 +144,11 @@ class ScoreKeeper:
                 )
 
     def step(self, slowdown: float, after: float, *, replaces: bool) -> None:
-        """Record a restart or replacement, given the worker's slowdown before and after it."""
+        """Count a restart or, if `replaces`, a replacement of a worker that the straggler rule has ordered.
+
+        `slowdown` and `after` are the worker's true slowdown factors before and after it. It is a false
+        positive if the worker was no straggler, and futile if a straggler's replacement is no faster.
+        """
         self.steps += 1
         if slowdown < self._factor:
             self.false_steps += 1
@@ -135,12 +156,12 @@ class ScoreKeeper:
             self.futile_steps += 1
 
     def found(self) -> tuple[Detection, ...]:
-        """Return the true stragglers so far."""
+        """Return the job's true stragglers so far, each with its detection delay if it was detected."""
         return tuple(self._found[rank] for rank in sorted(self._found))
 
 
 def total(scores: Iterable[Score], scenario: str) -> Score:
-    """Add up the scores of one rule over several scenarios."""
+    """Add up one straggler rule's scores from several scenarios, and name the result `scenario`."""
     all_scores = list(scores)
     return Score(
         scenario=scenario,

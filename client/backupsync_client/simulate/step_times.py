@@ -20,24 +20,25 @@ Floats = NDArray[np.float64]
 Flags = NDArray[np.bool_]
 
 BLOCK: Final = 512
-"""Iterations generated at once."""
+"""The number of iterations for which simulated step times are generated at once."""
 COMPLETED_FRACTION: Final = 1 / FULL_BATCH_SHARE
-"""Fraction of mini-batches that run to completion even when late."""
+"""The fraction of mini-batches that a worker computes to the end even when they are too late for the update,
+so that its step time can be measured."""
 
 
 class ProcessId(NamedTuple):
-    """Identifies the process of a rank."""
+    """Identifies a rank's process: `attempt` counts its pods from 1, and `start` its in-place restarts."""
 
     attempt: int = 1
     start: int = 0
 
     def node(self, rank: int) -> str:
-        """Return its virtual node name; as in a local run, each attempt has its own."""
+        """Return a made-up name for the process's node. Each replacement (attempt) gets a new one."""
         return local_node(rank, self.attempt)
 
 
 class ScheduledKill(NamedTuple):
-    """The rank's process is killed at its first step between these iterations."""
+    """A simulated crash: the rank's process is killed at its first step from iteration `first` to `last`."""
 
     first: int
     last: int
@@ -45,7 +46,10 @@ class ScheduledKill(NamedTuple):
 
 
 class StepTimes:
-    """Step times of the N+b workers of one job."""
+    """Generates the step times of one simulated job's workers.
+
+    They follow a `Profile`, whose rules add noise, slowdowns and crashes to a fixed or recorded step time.
+    """
 
     def __init__(
         self,
@@ -56,11 +60,11 @@ class StepTimes:
         *,
         healthy: bool = False,
     ) -> None:
-        """`step_seconds` is the fallback where the profile gives no step time.
+        """Draw step times from `profile`, with `step_seconds` as the base time if it gives none.
 
         With `heals_by_restart`, a restart ends a permanent slowdown, as for a memory leak. With `healthy`,
-        the random numbers are the same, but no Persistent rule applies and no recorded rank is slower than
-        the others.
+        the random noise is the same, but the profile's lasting slowdowns (`Persistent`) are left out, and
+        recorded step times are scaled to the same median for all ranks.
         """
         self.workers = workers
         self.step_seconds = profile.step_seconds or step_seconds
@@ -81,7 +85,10 @@ class StepTimes:
             self._medians = np.ones(workers)
 
     def seconds(self, block: int, processes: Sequence[ProcessId]) -> Floats:
-        """Return the (BLOCK, W) step times of a block for these processes."""
+        """Return the step times of these processes for `BLOCK` iterations, of shape (BLOCK, workers).
+
+        The first of those iterations is `block * BLOCK`.
+        """
         if self._block != block:
             pairs = zip(self._profile.rules, self._seeds, strict=True)
             self._block = block
@@ -106,13 +113,19 @@ class StepTimes:
         return seconds
 
     def to_the_end(self, block: int) -> Flags:
-        """Return a (BLOCK, W) mask of the mini-batches that run to completion even when late."""
+        """Return a (BLOCK, workers) mask of the mini-batches that run to completion even when late.
+
+        It covers the `BLOCK` iterations from `block * BLOCK` on.
+        """
         seed = distributions.digest(self._profile.seed, "to-the-end")
         flags: Flags = _generator(seed, block).random((BLOCK, self.workers)) < COMPLETED_FRACTION
         return flags
 
     def deaths(self, block: int, processes: Sequence[ProcessId]) -> list[ScheduledKill]:
-        """Return the kills of these processes in the block, in order."""
+        """Return the crashes that the profile schedules for these processes, in order.
+
+        This covers the `BLOCK` iterations from `block * BLOCK` on.
+        """
         kills = []
         for rule in self._profile.rules:
             if not isinstance(rule, Kill):
@@ -129,7 +142,10 @@ class StepTimes:
         return sorted(kills)
 
     def slowdown(self, iteration: int, processes: Sequence[ProcessId]) -> Floats:
-        """Return each rank's permanent slowdown factor in this iteration: the ground truth."""
+        """Return the factor by which each simulated rank is permanently slowed down in this iteration.
+
+        It is the true value, without noise.
+        """
         block = iteration // BLOCK
         factor = self._recorded_medians(processes)
         for rule in self._profile.rules:
@@ -140,7 +156,10 @@ class StepTimes:
         return factor
 
     def onsets(self, least: float) -> dict[int, int]:
-        """Return, by rank, the first iteration with a permanent slowdown of at least `least`."""
+        """Return the iteration from which each simulated rank is permanently at least `least` times slower.
+
+        Ranks that never become that slow are left out.
+        """
         onsets: dict[int, int] = {}
         processes = [ProcessId()] * self.workers
         for iteration in sorted({0, *(rule.first_iteration for rule in self._profile.rules)}):
@@ -149,7 +168,10 @@ class StepTimes:
         return onsets
 
     def _applies(self, rule: Rule, block: int, processes: Sequence[ProcessId]) -> Flags | None:
-        """Return a (BLOCK, W) mask of the steps that the rule applies to, or None if there are none."""
+        """Return a (BLOCK, workers) mask of the steps that a noise, slowdown or crash `rule` affects.
+
+        It covers the `BLOCK` iterations from `block * BLOCK` on. Returns None if no step is affected.
+        """
         first = rule.first_iteration
         length = rule.iterations
         begin = block * BLOCK
@@ -190,7 +212,11 @@ class StepTimes:
         return base
 
     def _recorded_medians(self, processes: Sequence[ProcessId]) -> Floats:
-        """Return each rank's recorded median relative to the overall median; 1 for a replacement."""
+        """Return how slow each rank was in the real run whose step times the simulation replays.
+
+        That is its median step time, relative to the median over the ranks. It is 1 for a rank that has been
+        replaced, and if no step times are replayed.
+        """
         return np.where([process.attempt > 1 for process in processes], 1.0, self._medians)
 
     def _median_ratios(self) -> Floats:
@@ -204,7 +230,10 @@ class StepTimes:
 
 
 def _recorded(profile: Profile) -> dict[int, Floats]:
-    """Return each rank's recorded step times, padded to equal length with the rank's median."""
+    """Return the real step times that `profile` replays, by rank; empty if it has none.
+
+    They are scaled as the profile says, and padded to equal length with the rank's median.
+    """
     recorded = profile.recorded
     if recorded is None or not recorded.times:
         return {}
@@ -222,7 +251,11 @@ def _generator(seed: int, block: int) -> np.random.Generator:
 
 
 class _BlockSampler(distributions.Sampler):
-    """Draws a rule's values for a whole block. Each mini-batch is computed once, so Ticket acts like Step."""
+    """Draws the random numbers of one rule for step times, for `BLOCK` iterations and all workers at once.
+
+    The simulator computes each mini-batch only once, so drawing per mini-batch (`drawnBy: Ticket`) is the
+    same as drawing per step (`drawnBy: Step`).
+    """
 
     def __init__(self, rule: Rule, seed: int, block: int, workers: int) -> None:
         shared = getattr(rule, "drawn_by", None) is DrawnBy.ITERATION

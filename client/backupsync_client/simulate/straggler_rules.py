@@ -25,66 +25,72 @@ START_TIME: Final = 1_700_000_000.0
 """Unix time at which a simulated job starts."""
 EPOCH: Final = 1
 FEWEST_PEERS: Final = 2
-"""The lowest value of stragglers.minimumPeers."""
+"""The lowest value that `spec.stragglers.minimumPeers` accepts: the fewest other workers that a worker's step
+time can be compared with."""
 
 
 class JobState(NamedTuple):
-    """The job state that a rule can see in addition to the window."""
+    """The state of a simulated job that a straggler rule can see, apart from the measured step times."""
 
     now: float
-    """Seconds since the job started."""
+    """The simulated time in seconds since the job started."""
     processes: tuple[ProcessId, ...]
     """The current process of each rank."""
     ready: Flags
-    """Ranks whose process is running."""
+    """A mask of the ranks whose process is running, and not restarting."""
     surging: Flags
-    """Ranks with a pending surge replica."""
+    """A mask of the ranks for which a replacement pod is starting."""
     iterations_left: int
     slowdown: Floats
-    """The true permanent slowdown of each rank. Only the oracle may read it."""
+    """The true permanent slowdown factor of each rank. Only the oracle, the baseline rule with perfect
+    knowledge, may read it."""
     straggler_factor: float = STRAGGLER_FACTOR
-    """The permanent slowdown from which the scenario counts a worker as a straggler."""
+    """The permanent slowdown factor from which the scenario counts a worker as a true straggler."""
     restarts_all: bool = False
-    """Whether a replacement stops the whole job."""
+    """Whether replacing a worker stops the whole job for a while, as in DDP mode."""
     stops: int = 0
-    """How often that has happened."""
+    """How often replacing a worker has stopped the whole job so far."""
 
     def attempt(self, rank: int) -> int:
-        """Return the rank's attempt. After a stop, the workers that keep their machines get a new one."""
+        """Return the generation (attempt) of the rank's worker, from 1, as the aggregator would report it.
+
+        If replacements stop the whole job, each stop gives all ranks a new attempt, even those that keep
+        their machines.
+        """
         return 1 + self.stops if self.restarts_all else self.processes[rank].attempt
 
 
 class Decision(NamedTuple):
-    """A rule's decision for one window."""
+    """What a straggler rule has decided: the ranks that it flags as slow, and what to do with them."""
 
     flagged: Flags
     restart: tuple[int, ...] = ()
-    """Ranks to restart in place."""
+    """The ranks whose process should be restarted on the same machine."""
     surge: tuple[int, ...] = ()
-    """Ranks to replace."""
+    """The ranks whose worker should be replaced by a new pod on another machine."""
     cancel: tuple[int, ...] = ()
-    """Ranks whose surge replica is cancelled."""
+    """The ranks whose replacement pod, which is still starting, should be cancelled."""
 
 
 class Detector(Protocol):
-    """A rule's instance for one job, which may keep state."""
+    """A straggler rule's instance for one simulated job, which may keep state between its decisions."""
 
     def judge(self, window: Window, state: JobState) -> Decision:
-        """Evaluate the window that just closed."""
+        """Decide which workers to flag and replace, from the measurement window that has just closed."""
 
 
 class Rule(NamedTuple):
-    """A named straggler rule."""
+    """A named rule that decides which slow workers of a simulated job to replace."""
 
     name: str
     what: str
-    """Description of its condition."""
+    """A sentence for the simulator's output that says when the rule replaces a worker."""
     begin: Callable[[], Detector]
-    """Creates the rule's detector for a new job."""
+    """Creates a new instance of the straggler rule, with its own state, for one simulated job."""
 
 
 class NoAction:
-    """The baseline that never acts, which shows what stragglers cost."""
+    """The baseline straggler rule that never replaces a worker, which shows what stragglers cost."""
 
     def judge(self, window: Window, _state: JobState) -> Decision:
         """Flag no worker."""
@@ -92,38 +98,49 @@ class NoAction:
 
 
 class Oracle:
-    """The baseline that knows the true slowdowns, which shows how much time can be saved."""
+    """The baseline straggler rule that knows the true slowdowns, which shows how much time can be saved."""
 
     def judge(self, _window: Window, state: JobState) -> Decision:
-        """Replace each permanently slow worker once."""
+        """Flag the true stragglers from their known slowdowns, and replace each rank at most once."""
         flagged: Flags = state.slowdown >= state.straggler_factor
         due = flagged & ~state.surging & np.array([process.attempt == 1 for process in state.processes])
         return Decision(flagged, surge=tuple(np.flatnonzero(due).tolist()))
 
 
 class Threshold:
-    """A third-party rule that replaces every worker meeting a condition in one window."""
+    """Another system's straggler rule, which replaces a worker as soon as it meets a condition."""
 
     def __init__(self, condition: Callable[[Window, Flags], Flags]) -> None:
-        """`condition` receives the window and a mask of the ranks that ran throughout it."""
+        """Create the rule from `condition`, which returns a mask of the ranks to replace.
+
+        It receives a measurement window's statistics, and a mask of the ranks that ran throughout that
+        window.
+        """
         self._condition = condition
 
     def judge(self, window: Window, state: JobState) -> Decision:
-        """Flag and replace the workers that meet the condition."""
+        """Flag and replace the workers that meet this rule's condition in the measurement `window`."""
         measured = window.whole & state.ready & ~np.isnan(window.busy)
         flagged = self._condition(window, measured) & measured if measured.any() else measured
         return Decision(flagged, surge=tuple(np.flatnonzero(flagged & ~state.surging).tolist()))
 
 
 class DlRover:
-    """DLRover's rule: the faster of two rounds takes over twice the median. Needs four nodes or more."""
+    """DLRover's straggler rule, which needs four workers or more.
+
+    It replaces a worker if even the shorter of its last two measured step times is over twice the workers'
+    median.
+    """
 
     def __init__(self) -> None:
         self._busy_before: Floats | None = None
         self._processes_before: tuple[ProcessId, ...] = ()
 
     def judge(self, window: Window, state: JobState) -> Decision:
-        """Use this window and the previous one as the two rounds."""
+        """Replace the workers whose step time is over twice the median, even in the faster of two windows.
+
+        This measurement window and the previous one stand for DLRover's two rounds of measurement.
+        """
         before = self._busy_before
         processes = self._processes_before
         self._busy_before = window.busy
@@ -143,7 +160,7 @@ class DlRover:
 
 
 class ConsecutiveWindows:
-    """Wraps a rule so that it acts only after flagging a process in several consecutive windows."""
+    """Wraps a straggler rule to act only once it has flagged a worker in several measurements in a row."""
 
     def __init__(self, judge: Detector, windows: int) -> None:
         self._judge = judge
@@ -151,7 +168,7 @@ class ConsecutiveWindows:
         self._streaks: dict[int, tuple[ProcessId, int]] = {}
 
     def judge(self, window: Window, state: JobState) -> Decision:
-        """Flag and replace the workers that were flagged in each of the last windows."""
+        """Replace the workers that the wrapped rule has flagged in enough measurement windows in a row."""
         matched = self._judge.judge(window, state).flagged
         before = self._streaks
         self._streaks = {}
@@ -165,7 +182,7 @@ class ConsecutiveWindows:
 
 
 def with_patience(rule: Rule, windows: int) -> Rule:
-    """Return the rule, changed to act only after `windows` consecutive windows."""
+    """Return a straggler rule that acts only once `rule` has flagged a worker `windows` times in a row."""
     if windows == 1:
         return rule
     what = f"{rule.what}, if that holds for {windows} measurement windows in a row"
@@ -173,19 +190,26 @@ def with_patience(rule: Rule, windows: int) -> Rule:
 
 
 def drop_ratio(window: Window, _measured: Flags) -> Flags:
-    """The naive rule: more than 80 % of a worker's gradients are dropped."""
+    """Flag the workers that had over 80 % of their gradients dropped as late: a naive straggler rule."""
     flagged: Flags = 1.0 - window.accepted > 0.8
     return flagged
 
 
 def nvrx(window: Window, measured: Flags) -> Flags:
-    """NVRx's rule: the fastest rank's time divided by the worker's time is below 0.75."""
+    """Flag the workers whose speed is below 75 % of the fastest worker's, as NVIDIA's NVRx does.
+
+    The fastest is chosen among `measured`, a mask of the ranks that ran throughout the measurement window.
+    """
     flagged: Flags = np.min(window.busy[measured]) / window.busy < 0.75
     return flagged
 
 
 def envoy(window: Window, measured: Flags) -> Flags:
-    """Envoy's rule: acceptance rate below mean - 1.9 sigma. Needs 5 hosts; flags at most 10 % or one."""
+    """Flag the workers with unusually few on-time gradients, as Envoy's outlier detection would.
+
+    Their rate must be 1.9 standard deviations below the mean. This needs 5 `measured` workers, and flags at
+    most 10 % of them, or one if that is more.
+    """
     rate = np.where(measured, window.accepted, np.inf)
     if measured.sum() < 5:
         return np.zeros_like(measured)
@@ -196,7 +220,10 @@ def envoy(window: Window, measured: Flags) -> Flags:
 
 
 def hadoop(window: Window, measured: Flags) -> Flags:
-    """Hadoop's rule: above the median plus 3 scaled median absolute deviations. Needs 10 workers."""
+    """Flag the workers with unusually long step times, by Hadoop's straggler rule.
+
+    The limit is the median plus 3 scaled median absolute deviations. This needs 10 `measured` workers.
+    """
     if measured.sum() < 10:
         return np.zeros_like(measured)
     median = np.median(window.busy[measured])
@@ -241,22 +268,30 @@ ORACLE: Final = Rule(
 
 
 class BackupSyncDetector:
-    """Runs `assess` for one job with the threshold rule, and keeps its history."""
+    """Applies BackupSync's own threshold rule (`stragglers.assess`) to one simulated job.
+
+    That rule replaces a worker that has exceeded the limits in `stragglers.slow` for several measurement
+    windows.
+    """
 
     rule = StragglerRule.THRESHOLD
 
     def __init__(self, spec: StragglerSpec, shape: JobShape) -> None:
-        """The mode is forced to Enforce, because only a rule that acts can be compared."""
+        """Set up BackupSync's straggler rule with the settings in `spec`, for one simulated job.
+
+        `shape` gives the job's size and timing. `spec.mode` is overridden with Enforce, because only a rule
+        that replaces workers can be compared with others.
+        """
         self.history = StragglerHistory()
         self._spec = spec.model_copy(update={"mode": StragglerMode.ENFORCE})
         self._shape = shape
 
     def judge(self, window: Window, state: JobState) -> Decision:
-        """Evaluate the window that just closed."""
+        """Decide which workers to flag and replace, from the measurement window that has just closed."""
         return self._assess(to_samples(window, state), state)
 
     def _assess(self, samples: Samples, state: JobState) -> Decision:
-        """Translate the result of `assess` into flagged ranks and remediations."""
+        """Run BackupSync's real straggler logic on the metrics, and convert its result to a `Decision`."""
         result = assess(self._spec, self._job_view(state), samples, self.history, START_TIME + state.now)
         self.history = result.history
         flagged = np.zeros(len(state.processes), dtype=bool)
@@ -301,7 +336,11 @@ class BackupSyncDetector:
 
 
 class BreakEvenDetector(BackupSyncDetector):
-    """Runs `assess` with the break-even rule, which also decides at the end of every block."""
+    """Applies BackupSync's break-even rule, which replaces a slow worker once that pays, to one job.
+
+    It also decides between the ends of measurement windows, whenever the time lost to slow workers is
+    updated.
+    """
 
     rule = StragglerRule.BREAK_EVEN
 
@@ -311,7 +350,10 @@ class BreakEvenDetector(BackupSyncDetector):
         self._latest_window = Samples(at=START_TIME, epoch=EPOCH)
 
     def measure(self, block: Block, state: JobState) -> None:
-        """Analyze the block that just ended, as the aggregator does whether or not it is scraped."""
+        """Update the time lost to slow workers from the run of iterations (`block`) that just ended.
+
+        The aggregator does this whether or not its metrics are scraped.
+        """
         processes = [(state.attempt(rank), process.start) for rank, process in enumerate(state.processes)]
         self.metrics.take(block, processes)
 
@@ -321,7 +363,7 @@ class BreakEvenDetector(BackupSyncDetector):
         return self.judge_losses(state)
 
     def judge_losses(self, state: JobState) -> Decision:
-        """Evaluate the current losses, beside the latest window."""
+        """Decide which workers to replace, from the time they have cost and their latest step times."""
         samples = structs.replace(
             self._latest_window,
             at=START_TIME + state.now,
@@ -333,7 +375,7 @@ class BreakEvenDetector(BackupSyncDetector):
 
 
 def to_samples(window: Window, state: JobState) -> Samples:
-    """Return the window as a scrape of the aggregator's metrics would report it."""
+    """Return a measurement window's statistics as a scrape of the aggregator's metrics would report them."""
     processes = [
         ProcessId(state.attempt(rank), process.start) for rank, process in enumerate(state.processes)
     ]
@@ -341,7 +383,10 @@ def to_samples(window: Window, state: JobState) -> Samples:
 
 
 def window_samples(window: Window, processes: Sequence[ProcessId], at: float) -> Samples:
-    """Return the window's metrics for these processes, as scraped at the Unix time `at`."""
+    """Return a measurement window's statistics as the aggregator's metrics, scraped at Unix time `at`.
+
+    `processes` has each rank's current process.
+    """
     count = window.samples.tolist()
     busy = window.busy.tolist()
     late = window.late.tolist()
@@ -371,7 +416,11 @@ def window_samples(window: Window, processes: Sequence[ProcessId], at: float) ->
 
 
 def backupsync_rule(spec: StragglerSpec, shape: JobShape) -> Rule:
-    """Return the rule that a new job with these settings gets."""
+    """Return the BackupSync straggler rule that a new job with `spec` gets.
+
+    The break-even rule replaces a worker by the time that it has cost, and the threshold rule by fixed
+    limits. `shape` gives the simulated job's size and timing.
+    """
     if _uses_break_even(spec):
         what = "BackupSync's break-even rule, which a job with these settings gets"
         return Rule("ours", what, lambda: BreakEvenDetector(spec, shape))
@@ -380,7 +429,11 @@ def backupsync_rule(spec: StragglerSpec, shape: JobShape) -> Rule:
 
 
 def other_backupsync_rule(spec: StragglerSpec, shape: JobShape) -> Rule:
-    """Return the one of BackupSync's two rules that a job with these settings does not get."""
+    """Return the BackupSync straggler rule, break-even or threshold, that `spec` does not select.
+
+    `shape` gives the simulated job's size and timing. If it has too few workers for the threshold rule's
+    `minimumPeers`, that is lowered, but not below 2.
+    """
     if not _uses_break_even(spec):
         what = "BackupSync's break-even rule (spec.stragglers.rule: BreakEven)"
         return Rule("break-even", what, lambda: BreakEvenDetector(spec, shape))

@@ -16,7 +16,7 @@ NONE = "-"
 
 
 def render(comparison: Comparison) -> str:
-    """Return the comparison as text."""
+    """Return a comparison of straggler rules as text with Markdown tables, for `backupsync simulate`."""
     return "\n".join(_render(comparison)) + "\n"
 
 
@@ -75,7 +75,7 @@ def _job_times(result: Comparison) -> Iterator[str]:
 
 
 def render_cluster(results: Sequence[ScenarioResult]) -> str:
-    """Return the results on finite clusters as text."""
+    """Return the results of the scenarios on a simulated cluster with limited nodes, as text tables."""
     jobs = format_count(len(results[0].jobs), "job")
     lines = [f"Simulated {jobs} per row in mode Enforce (first random seed: {results[0].first_seed}).", ""]
     for is_ddp, title in ((False, "With a parameter server:"), (True, "In DDP mode:")):
@@ -121,7 +121,7 @@ _CLUSTER_LEGEND = (
 
 
 def render_spot(results: Sequence[SpotResult]) -> str:
-    """Return the results on spot machines as text."""
+    """Return the results of the simulated jobs on spot machines, as a text table with a legend."""
     first = results[0]
     jobs = format_count(len(first.jobs), "job")
     lines = [f"Simulated {jobs} of {first.hours:g} h per row (first random seed: {first.first_seed}).", ""]
@@ -164,7 +164,7 @@ _SPOT_LEGEND = (
 
 
 def render_sweep(swept: Sequence[Sweep]) -> str:
-    """Return the results of a sweep over b as text."""
+    """Return the simulated speedups for each number of backup workers, as text tables."""
     lines = [line for result in swept for line in _choices(result)]
     return "\n".join([*lines, *SWEEP_LEGEND, ""])
 
@@ -239,7 +239,10 @@ def _found(line: RuleResult) -> str:
 
 
 def _matrix(result: Comparison, cell: Callable[[RuleResult], str]) -> Iterator[str]:
-    """Yield a table of scenarios by rules, without its empty rows."""
+    """Yield the lines of a table with a row for each scenario and a column for each straggler rule.
+
+    `cell` formats each entry. Rows that have only "-" are left out.
+    """
     cells = {(line.scenario, line.rule): cell(line) for line in result.lines}
     rows = [(name, *(cells[name, rule] for rule in result.rules)) for name in result.scenarios]
     yield from table(("scenario", *result.rules), [row for row in rows if set(row[1:]) != {NONE}])

@@ -51,10 +51,12 @@ def get_model(
 ) -> None:
     """Download a job's model as model.safetensors.
 
-    Downloads the final model, or the model in the latest checkpoint if the job has not finished. The job is
-    looked up on the cluster unless you pass --local, even if BACKUPSYNC_TARGET is local. The model is read
-    from the pod of the aggregator (the parameter server), or through a temporary pod that mounts the
-    checkpoint volume. Checkpoints in an object store are read directly, with your credentials.
+    Downloads the final model, or the model in the latest checkpoint if the job has not finished. It warns if
+    that model is untrained, and says how many iterations it is behind the job.
+
+    The job is looked up on the cluster unless you pass --local, even if BACKUPSYNC_TARGET is local. The
+    model is read from the pod of the aggregator (the parameter server), or through a temporary pod that
+    mounts the checkpoint volume. Checkpoints in an object store are read directly, with your credentials.
 
     The download is verified against the checkpoint's SHA-256 and the file's header. The temporary pod mounts
     the volume read-only and is as restricted as the job's pods. It is deleted even on Ctrl-C, and exits after
@@ -118,11 +120,13 @@ def checkpoints(
     image: ReaderImage = None,
     output: OutputOption = Output.TEXT,
 ) -> None:
-    """List or remove the checkpoints on a job's volume.
+    """List a job's checkpoints, or remove those of earlier jobs.
 
-    Successive jobs with the same name share one volume. The list has one line for each of these runs, with
-    its job's UID. The volume is read through the pod of the aggregator (the parameter server) or through a
-    temporary pod.
+    On a cluster, successive jobs with the same name share one volume. The list has one line for each of these
+    runs, with its job's UID, and below it the iterations that checkpoint.resumeIteration can choose. Times
+    are in UTC. The volume is read through the pod of the aggregator (the parameter server) or through a
+    temporary pod, and an object store with your credentials. The job is looked up on the cluster unless you
+    pass --local.
     """
     # Handle SIGTERM like Ctrl-C, so that the temporary pod is deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -47,6 +47,9 @@ def compare_jobs(
     value such as `0.93 (iteration 600)` (`measuredAt`) is older than the last update, and is never marked as
     the best once the job has ended. `no result` (`missing`) means that the latest evaluation failed or gave
     NaN, or that the final parameters were not evaluated.
+
+    If a program logs a metric that its evaluation returns too, such as `accuracy`, the logged value is
+    `train accuracy`. In JSON, it is `accuracy`, and the evaluation's is `evaluation/accuracy`.
     """
     backend = LocalBackend(state_root(state_dir))
     results = [_run(backend.job(name)) for name in dict.fromkeys(jobs)]
@@ -92,7 +95,7 @@ def _result(directory: JobDirectory) -> Result:
 
 
 def _result_from_status(status: JobStatus) -> Result:
-    """Build a result from the status, which is the only source for a run without a trace."""
+    """Build a job's results for `backupsync compare` from its status, the only source if it has no trace."""
     progress = status.progress
     loss = {} if progress is None or progress.loss is None else {"loss": progress.loss}
     evaluated = disambiguate(progress.evaluation, progress.metrics) if progress else {}
@@ -161,7 +164,7 @@ def _table(runs: list[ComparedRun], *, examples: bool = False) -> Table:
 
 
 def _setting(value: Any) -> Text:
-    """Format a value as in a manifest."""
+    """Format a job's setting for a table cell, as a manifest would spell it; a dash for None."""
     if value is None:
         return Text("–")
     return Text(value if isinstance(value, str) else json.dumps(value))

@@ -18,12 +18,16 @@ from backupsync_client.cli.options import JobName, Output, OutputOption
 from backupsync_client.cli.output import print_message, print_result
 
 _SUFFIX: Final = ".backupsync"
-"""Marks the event files that were exported, which a later export replaces."""
+"""The file name suffix of exported TensorBoard event files, by which a later export finds and replaces
+them."""
 _EVERY_SECONDS: Final = 5.0
 
 
 class EventFile:
-    """The event file of one run in the directory `place`. Replaces earlier exports."""
+    """Writes one job's metrics to a TensorBoard event file in the directory `place`.
+
+    The files of earlier exports in that directory are deleted.
+    """
 
     def __init__(self, place: Path) -> None:
         try:
@@ -40,13 +44,17 @@ class EventFile:
         except OSError as error:
             raise BackupSyncError(f"--tensorboard {place}: cannot be written: {error.strerror}") from error
         self._until: dict[str, int] = {}
-        """The last iteration written for each kind of record."""
+        """For each kind of metric sample, the last iteration that was written to the event file."""
         self._resumes: set[tuple[int, int]] = set()
-        """(epoch, iteration) of the resumes seen so far."""
+        """Each time that the aggregator has resumed from a checkpoint, as far as its event log has been
+        read. An entry is (the aggregator's attempt number, the iteration that it resumed from)."""
         self._restart_at(0)
 
     def catch_up(self, trace: Path) -> None:
-        """Append new records, and retract the iterations that an aggregator restart rolled back."""
+        """Append the new metrics in `trace`, the aggregator's event log, to the TensorBoard event file.
+
+        If a restart of the aggregator has rolled iterations back, TensorBoard is told to discard them.
+        """
         from tensorboard.compat.proto.event_pb2 import Event  # noqa: PLC0415
         from tensorboard.compat.proto.summary_pb2 import Summary  # noqa: PLC0415
 
@@ -77,7 +85,10 @@ class EventFile:
         self._writer.close()
 
     def _restart_at(self, step: int) -> None:
-        """Write a START event. After the first one, TensorBoard discards its data from `step` on."""
+        """Write a `SessionLog.START` event, which makes TensorBoard discard its data from `step` on.
+
+        The first such event in a file discards nothing.
+        """
         from tensorboard.compat.proto.event_pb2 import Event, SessionLog  # noqa: PLC0415
 
         self._writer.add_event(Event(step=step, session_log=SessionLog(status=SessionLog.START)))
@@ -138,7 +149,10 @@ def _refuse_ddp(trace: Path, job: str) -> None:
 
 
 def _traces(jobs: Backend, job: str, follow: bool) -> Iterator[Path]:
-    """Yield the job's trace. With `follow`, yield it repeatedly, the last time after the job has ended."""
+    """Yield the path of the job's trace, the aggregator's event log.
+
+    With `follow`, yield it repeatedly, the last time after the job has ended.
+    """
     while follow and jobs.is_starting(job):
         time.sleep(1.0)
     if follow:
@@ -153,7 +167,10 @@ def _traces(jobs: Backend, job: str, follow: bool) -> Iterator[Path]:
 
 
 def _write_table(trace: Path, path: Path) -> None:
-    """Write one row per iteration, including the evaluation of that iteration's parameters."""
+    """Write the metrics in `trace`, the aggregator's event log, to a CSV file, one row per iteration.
+
+    An evaluation is in the row of the iteration whose parameters it evaluated.
+    """
     rows: dict[int, dict[str, object]] = {}
     for sample in metric_samples(read_trace(trace)):
         position = {

@@ -23,7 +23,7 @@ _MANIFEST: Final = "job.yaml"
 
 
 class Template(StrEnum):
-    """The kind of training code."""
+    """The examples of training code that `backupsync init` can write."""
 
     LOOP = "loop"
     DDP = "ddp"
@@ -39,7 +39,7 @@ _DESCRIPTIONS: Final = {
     Template.TRAINER: "a script with Hugging Face's Trainer",
     Template.LIGHTNING: "a Lightning script",
 }
-"""The choices on a terminal, in the order in which they are shown."""
+"""The description of each template in the menu of `backupsync init`, in the order of that menu."""
 _MANIFESTS: Final = {Template.PROGRAM: "program.yaml", Template.DDP: "ddp.yaml"}
 _REQUIREMENTS: Final = {
     Template.TRAINER: {"transformers": ">=4.57.1,<6", "accelerate": ">=1.3,<2"},
@@ -49,7 +49,8 @@ _REQUIREMENTS: Final = {
         "torchmetrics": ">=0.10,<2",
     },
 }
-"""The packages that a template needs besides torch. The first name is also the extra that installs them."""
+"""The packages that each template needs besides torch, with their version ranges. The name of a template's
+first package is also that of the pip extra that installs them all."""
 
 
 def init(
@@ -99,7 +100,7 @@ def init(
 
 
 def _refuse_to_overwrite(directory: Path) -> None:
-    """Raise BackupSyncError if one of the files exists."""
+    """Raise BackupSyncError if the directory already has a train.py or a job.yaml."""
     if taken := [str(directory / name) for name in (_SCRIPT, _MANIFEST) if os.path.lexists(directory / name)]:
         raise BackupSyncError(
             f"{' and '.join(taken)} would be overwritten; name another directory, as in "
@@ -108,7 +109,10 @@ def _refuse_to_overwrite(directory: Path) -> None:
 
 
 def _ask_for_template() -> Template:
-    """Ask until the answer is a template's name or number. Raises BackupSyncError if the input ends."""
+    """Ask which example `init` should write, until the answer is a name or number from the menu.
+
+    An empty answer chooses `program`. Raises BackupSyncError if the input ends.
+    """
     answers = {"": Template.PROGRAM}
     typer.echo("Which example do you want to start from?\n")
     for number, (template, description) in enumerate(_DESCRIPTIONS.items(), start=1):
@@ -132,7 +136,10 @@ def _ask_for_template() -> Template:
 
 
 def _render(template: Template, name: str) -> dict[str, str]:
-    """Return the text of each file by its name. Raises BackupSyncError if the job's name is invalid."""
+    """Return the texts of a template's train.py and job.yaml, by file name.
+
+    Raises BackupSyncError if `name` is not a valid name for a job.
+    """
     folder = files("backupsync_client") / "templates"
     source = folder / _MANIFESTS.get(template, "script.yaml")
     packages = [package + versions for package, versions in _REQUIREMENTS.get(template, {}).items()]
@@ -147,7 +154,7 @@ def _render(template: Template, name: str) -> dict[str, str]:
 
 
 def _write(directory: Path, texts: dict[str, str]) -> None:
-    """Create all the files or none of them. Raises BackupSyncError."""
+    """Create a file in `directory` for each name in `texts`: all, or none. Raises BackupSyncError."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
         with ExitStack() as undo:
@@ -163,7 +170,7 @@ def _write(directory: Path, texts: dict[str, str]) -> None:
 
 
 def _next_steps(directory: Path, template: Template) -> str:
-    """Return the commands that train the example, including those that install what is missing."""
+    """Return the commands that `init` suggests next: to install what is missing, and train the example."""
     packages = [name.replace("-", "_") for name in _REQUIREMENTS.get(template, ())]
     place = shlex.quote(f"./{directory}" if str(directory).startswith("-") else str(directory))
     run_options = " --standalone" if template is Template.DDP else ""
@@ -182,5 +189,5 @@ def _next_steps(directory: Path, template: Template) -> str:
 
 
 def _install_command(extras: list[str], *modules: str) -> list[str]:
-    """Return the command that installs the extras, or nothing if all their modules are there."""
+    """Return a list with the pip command that installs `extras`, or [] if all `modules` are installed."""
     return [] if all(map(find_spec, modules)) else [f"pip install '/path/to/backupsync[{','.join(extras)}]'"]

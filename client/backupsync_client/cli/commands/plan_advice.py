@@ -19,30 +19,41 @@ from backupsync.shard_advisor import MIN_PART_BYTES, ExchangeModel, ShardAdvice,
 from backupsync.spec import suggestions
 
 _MAX_COMPRESSED_BITS_PER_SECOND: Final = 2.5e9
-"""On faster links, Int8 costs more CPU time than it saves in transfers."""
+"""The highest network speed at which `backupsync plan` recommends Int8 compression. On faster links, it costs
+more CPU time than it saves in transfers."""
 
 
 class Network(NamedTuple):
-    """The machines to plan for. Without `gigabits` and `exchange`, their network is that of the run."""
+    """The number of machines and the network that `backupsync plan` should plan for.
+
+    `gigabits` is the speed of a link in Gbit/s, and `exchange` the seconds of communication per iteration. If
+    both are None, the network is assumed to be that of the analyzed run.
+    """
 
     machines: int
     gigabits: float | None = None
     exchange: float | None = None
     dedicated: bool = False
-    """Whether shards have machines of their own, in the run as well as in the plan."""
+    """Whether the parameter server's shards run on machines without workers (`--dedicated-shards`). This is
+    assumed both of the analyzed run and of the planned job."""
 
     @property
     def measured(self) -> bool:
-        """Whether the communication time comes from the run."""
+        """Whether to use the analyzed run's communication time: no --link or --exchange was given."""
         return self.gigabits is None and self.exchange is None
 
     def is_one_host(self, run: TraceStats) -> bool:
-        """Whether the plan is for the single host that the run used."""
+        """Whether the analyzed run used a single host, and the user gave no other network to plan for."""
         return self.measured and run.traffic is not None and run.traffic.one_host
 
 
 def advise_job(run: TraceStats, network: Network, noise_scale: float) -> Advice:
-    """Return all recommendations. Raises BackupSyncError if the run lacks what `network` needs."""
+    """Recommend workers, backup workers, shards, local steps, batch sizes and compression for a job.
+
+    `noise_scale` is the gradient noise scale: the number of mini-batches per update beyond which averaging
+    more helps little. Raises BackupSyncError if the analyzed `run` lacks a measurement that is needed to
+    predict times on `network`.
+    """
     spec = run.job.spec
     machines = network.machines
     _require_measurements(run, network)
@@ -80,7 +91,11 @@ def _compression_pays(
     shards: ShardAdvice | None,
     machines: int,
 ) -> bool:
-    """Whether the job mostly waits for uncompressed bytes on a link that is slow enough for Int8."""
+    """Whether to recommend Int8 compression: the job mostly waits for transfers, on a slow enough link.
+
+    `stats` holds the step times predicted on `machines`. `steps` and `shards` are the advice, if any, on the
+    optimizer steps that workers take between synchronizations and on parameter server shards.
+    """
     traffic = run.traffic
     if traffic is None or shards is None or traffic.gradient_bytes < MIN_PART_BYTES:
         return False
@@ -113,7 +128,7 @@ def _require_measurements(run: TraceStats, network: Network) -> None:
 
 
 def _advise_shards(run: TraceStats, network: Network) -> ShardAdvice | None:
-    """Return the advice on S, or None if the model's size or the network is unknown."""
+    """Recommend a number of parameter server shards. None if the model's size or the network is unknown."""
     model = _exchange_model(run, network)
     if model is None or run.computing is None:
         return None
@@ -148,7 +163,10 @@ def _exchange_model(run: TraceStats, network: Network) -> ExchangeModel | None:
 
 
 def _planned_stats(run: TraceStats, network: Network, sharding: ShardAdvice | None) -> StepStats:
-    """Return the statistics that the run would have had with the planned network and shards."""
+    """Return the step times that the analyzed run would have had on `network` with the advised shards.
+
+    If the communication time cannot be predicted, the measured step times are returned.
+    """
     exchange = network.exchange if sharding is None else sharding.recommended.exchange_seconds
     keeps_shards = sharding is None or sharding.recommended is sharding.current
     is_as_run = network.measured and keeps_shards and network.machines == len(run.stats.times)

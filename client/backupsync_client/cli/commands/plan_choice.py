@@ -8,7 +8,11 @@ from backupsync.spec.aggregation import MAX_SHARDS
 
 
 def recommended(advice: Advice, run: TraceStats) -> Split:
-    """Return the best split, or the current one if a change would gain too little."""
+    """Return the numbers of workers and backup workers that `backupsync plan` recommends.
+
+    That is the fastest split of the machines, or the job's current one if a change would gain too little. If
+    smaller batches for slow workers are recommended, the job keeps its number of backup workers.
+    """
     if prefers_balancing(advice, run):  # every machine trains, and backup workers only cover sudden delays
         backups = len(run.stats.times) - len(run.stats.arrivals)
         return advice.of(advice.machines - backups) or advice.divisions[0]
@@ -19,9 +23,12 @@ def recommended(advice: Advice, run: TraceStats) -> Split:
 
 
 def prefers_balancing(advice: Advice, run: TraceStats) -> bool:
-    """Whether to recommend balanced batches: unless the best split is faster, also per example.
+    """Whether to recommend smaller batches for slow workers, instead of dropping their gradients.
 
-    At a low noise scale, the examples of slow machines hardly count. But it grows as the model learns.
+    It is recommended unless the best choice of backup workers both makes faster progress and trains more
+    examples per second, or the plan uses local steps. Both measures count, because the examples of slow
+    machines hardly add progress while the gradient noise scale is low, but that scale grows as the model
+    learns.
     """
     balanced = advice.balancing
     if balanced is None or planned_steps(advice, run) > 1:
@@ -32,23 +39,29 @@ def prefers_balancing(advice: Advice, run: TraceStats) -> bool:
 
 
 def planned_steps(advice: Advice, run: TraceStats) -> int:
-    """Return the number of local steps (H) in the plan."""
+    """Return the number of local optimizer steps per synchronization that `backupsync plan` recommends.
+
+    If it has no advice on local steps, that is the job's current number.
+    """
     return advice.exchanging.local_steps if advice.exchanging else run.job.spec.aggregation.steps
 
 
 def current_split(advice: Advice, run: TraceStats) -> Split | None:
-    """Return the split that the run used; None if the plan is for another number of machines."""
+    """Return the predicted speed with the numbers of workers and backup workers of the analyzed run.
+
+    Returns None if the advice is for another number of machines.
+    """
     return advice.of(len(run.stats.arrivals)) if advice.machines == len(run.stats.times) else None
 
 
 def drops_shards(advice: Advice, run: TraceStats) -> bool:
-    """Whether the plan is for one host, and the job has shards."""
+    """Whether to recommend removing the job's parameter server shards, because it runs on one host."""
     one_host = run.traffic is not None and run.traffic.one_host and advice.sharding is None
     return one_host and run.job.spec.aggregation.shard_replicas > 0
 
 
 def planned_shards(advice: Advice, run: TraceStats) -> int:
-    """Return the number of shards (S) in the plan."""
+    """Return the number of parameter server shards that `backupsync plan` recommends; 1 means no sharding."""
     if advice.sharding is not None:
         return advice.sharding.recommended.shards
     if drops_shards(advice, run):
@@ -57,12 +70,12 @@ def planned_shards(advice: Advice, run: TraceStats) -> int:
 
 
 def keeps_auto_shards(advice: Advice, run: TraceStats) -> bool:
-    """Whether the job has `shards: Auto`, and that gives the number of shards in the plan."""
+    """Whether the job has `shards: Auto`, and Auto already gives the recommended number of shards."""
     return run.job.has_auto_shards and planned_shards(advice, run) == min(advice.machines, MAX_SHARDS)
 
 
 def optional_speedups(advice: Advice, run: TraceStats) -> dict[str, str]:
-    """Return the unset fields that would help the planned job, each with its effect."""
+    """Return the manifest options that are off and would help the job, each with a phrase on its effect."""
     spec = run.job.spec
     best = recommended(advice, run)
     effects = dict[str, str]()

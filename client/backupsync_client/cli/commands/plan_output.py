@@ -27,7 +27,11 @@ _MAX_ROWS: Final = 12
 
 
 def format_advice(advice: Advice, run: TraceStats) -> Iterator[str]:
-    """Yield the output lines. The last one has the options for all recommended changes, if there are any."""
+    """Yield the lines that `backupsync plan` prints for the `advice` derived from a recorded `run`.
+
+    If any change is recommended, the last line has the `--set` options that apply them all, unless the plan
+    has more machines than a job may have workers.
+    """
     noise = "too large to measure" if advice.noise_scale >= MAX_NOISE_SCALE else f"{advice.noise_scale:,.1f}"
     yield f"{advice.machines} machines, gradient noise scale {noise}\n"
     if advice.sharding is not None:
@@ -55,7 +59,7 @@ def format_advice(advice: Advice, run: TraceStats) -> Iterator[str]:
 
 
 def _splits(advice: Advice, run: TraceStats) -> Iterator[str]:
-    """Yield the table of splits, with the recommended one first."""
+    """Yield the table of ways to split the machines into workers and backups, the recommended one first."""
     best = recommended(advice, run)
     current = current_split(advice, run)
     has_rates = best.learning_rate is not None
@@ -80,7 +84,7 @@ def _rows(advice: Advice, run: TraceStats) -> list[Split]:
 
 
 def _best_split(advice: Advice, run: TraceStats) -> Iterator[str]:
-    """Yield the conclusion from the table of splits."""
+    """Yield sentences on whether backup workers help the job, and whether to change their number."""
     best = recommended(advice, run)
     current = current_split(advice, run)
     no_backups = advice.divisions[0]
@@ -107,7 +111,7 @@ def _best_split(advice: Advice, run: TraceStats) -> Iterator[str]:
 
 
 def _balancing(advice: Advice, run: TraceStats) -> Iterator[str]:
-    """Yield the advice of the job's report, and compare it with the splits."""
+    """Yield any advice to give slow workers smaller batches, and how that compares with backup workers."""
     if run.balancing is None or advice.balancing is None:
         return
     yield f"\n{run.balancing.advice}."
@@ -172,7 +176,10 @@ def _chief(advice: Advice, run: TraceStats) -> Iterator[str]:
 
 
 def _failover(spec: JobSpec) -> Iterator[str]:
-    """Say what a job with shards needs in order to lose a machine without losing an iteration."""
+    """Yield advice on how a job with a sharded parameter server survives a lost machine.
+
+    It suggests standby shards where they apply, and a stable node for the aggregator.
+    """
     gets_mirrors = spec.aggregation.shards == "Auto" and spec.aggregation.mirror_shards is None
     if not (spec.has_chief or spec.has_mirrors or gets_mirrors):
         yield (
@@ -209,7 +216,11 @@ def _local_steps(advice: Advice, steps_advice: LocalStepsAdvice, run: TraceStats
 
 
 def network_hint(run: TraceStats, network: Network | None = None) -> str:
-    """Say where the plan's communication time comes from; "" if the user set it, or if it is unknown."""
+    """Return a note on how `backupsync plan` estimated the communication time, and how to override it.
+
+    `network` has the user's `--link` and `--exchange` options. Returns "" if the user gave that time with
+    `--exchange`, or if it is unknown.
+    """
     if not run.stats.working_seconds or (network is not None and network.exchange is not None):
         return ""
     if network is not None and network.gigabits is not None:
@@ -234,5 +245,9 @@ def network_hint(run: TraceStats, network: Network | None = None) -> str:
 
 
 def growth_without_steps(spec: JobSpec) -> int:  # noqa: ARG001
-    """Return 1, since a job keeps its compression at H = 1. Kept for backward compatibility."""
+    """Return 1. Unused, and kept only for backward compatibility.
+
+    The value is the factor by which a job's traffic per exchange of gradients grows if it stops using local
+    steps. There is no growth, because the job keeps its compression.
+    """
     return 1

@@ -22,20 +22,28 @@ from backupsync_client.cli.commands.plan_choice import (
 )
 
 _NAME_STEM_LENGTH: Final = 40
-"""Characters of the job's name to keep, so that a suffix fits."""
+"""How many characters of a job's name are kept in the new name that `backupsync plan` suggests, so that a
+suffix for the local steps, such as `-h8`, fits."""
 _ADAM_FIRST_BETA: Final = 0.9
 _ADAM_SECOND_BETA: Final = 0.999
-"""torch's defaults."""
+"""torch's default for Adam's beta2, which is assumed if the manifest sets no `betas`."""
 _LOCAL_STEPS_FIRST_BETA: Final = 0.5
-"""Adam's first beta with local steps, as in docs/advanced/slow-networks.md."""
+"""The beta1 for Adam that `backupsync plan` recommends with local steps (see
+docs/advanced/slow-networks.md)."""
 _LOWEST_DECAY: Final = 0.01
-"""Keeps `emaDecay` above 0, as the manifest requires, when it is raised to a high power."""
+"""The lowest `emaDecay` that `backupsync plan` suggests. With more local steps the decay is raised to a high
+power, but the manifest requires it to stay above 0."""
 _HIGHEST_DECAY: Final = 0.99999999
-"""The highest `emaDecay` that is still below 1 when it is printed with eight digits."""
+"""The highest `emaDecay` that `backupsync plan` suggests. It is still below 1 when printed with eight
+digits."""
 
 
 def set_options(advice: Advice, run: TraceStats) -> str:
-    """Return the options that apply all recommendations together, or "" if nothing should change."""
+    """Return the `--set` options that apply all advice of `backupsync plan`; "" if nothing changes.
+
+    `run` has the manifest and the measurements of the job that the advice is for. If the number of local
+    steps changes, a `--name` for the new job is added.
+    """
     spec = run.job.spec
     best = recommended(advice, run)
     current = current_split(advice, run)
@@ -61,7 +69,11 @@ def set_options(advice: Advice, run: TraceStats) -> str:
 
 
 def _shard_fields(shards: int, spec: JobSpec) -> dict[str, object]:
-    """Return the fields for this number of shards, with mirrors unless the job has turned them off."""
+    """Return the manifest fields to change so that the parameter server has this number of shards.
+
+    `mirrorShards`, a second copy of each shard, is removed (the value None) for a single shard, and turned on
+    for several if it is recommended for this job.
+    """
     fields: dict[str, object] = {}
     if shards != (spec.aggregation.shard_replicas or 1):
         fields["aggregation.shards"] = shards
@@ -73,7 +85,11 @@ def _shard_fields(shards: int, spec: JobSpec) -> dict[str, object]:
 
 
 def _instead_of_auto_shards(advice: Advice, run: TraceStats) -> dict[str, object]:
-    """Return the fields that replace `shards: Auto`, if it would not give the recommended number."""
+    """Return the manifest fields that replace `shards: Auto` with the recommended number of shards.
+
+    `run` has the manifest and the measurements of the job that the advice is for. The result is empty if Auto
+    gives that number anyway, or if there is no advice on shards.
+    """
     if advice.sharding is None and not drops_shards(advice, run):
         return {}
     if keeps_auto_shards(advice, run):
@@ -87,7 +103,11 @@ def _instead_of_auto_shards(advice: Advice, run: TraceStats) -> dict[str, object
 
 
 def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
-    """Return the fields that change with H: iteration counts, and settings tied to the outer optimizer."""
+    """Return the manifest fields to change so that the job takes `steps` local steps per synchronization.
+
+    Iteration counts are rescaled to keep the total number of steps. Optimizer settings are adapted, and
+    features that do not work with local steps are removed (the value None).
+    """
     training = spec.training
     current_steps = spec.aggregation.steps
     counts = {
@@ -159,11 +179,14 @@ def _rate(best: Split, spec: JobSpec) -> dict[str, object]:
 
 
 def _needs_adaptive_scaling(training: TrainingSpec) -> bool:
-    """Whether the learning rate has to follow N through `scaling: Adaptive`."""
+    """Whether the learning rate must follow the number of workers through `scaling: Adaptive`.
+
+    That is so if the job uses it already, or has other rates that a new `optimizer.lr` would not change.
+    """
     return training.scaling is Scaling.ADAPTIVE or _has_further_rates(training)
 
 
 def _has_further_rates(training: TrainingSpec) -> bool:
-    """Whether a parameter group or schedule sets its own rate, which `optimizer.lr` would not change."""
+    """Whether a parameter group or the schedule sets a learning rate that `optimizer.lr` does not change."""
     cycles = training.schedule is not None and "max_lr" in training.schedule.model_dump_json()
     return cycles or any("lr" in group.overrides for group in training.optimizer.groups)

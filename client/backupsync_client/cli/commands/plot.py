@@ -32,7 +32,7 @@ def plot(
     """Plot the timing and metrics of one or more runs.
 
     Shows iteration times, gradient arrival times, how many of each worker's gradients were used or dropped as
-    late, and every logged metric.
+    late, and up to 60 logged metrics.
     """
     reports = disambiguate_names(
         [_report(path, state_root(state_dir)) for path in runs], [path.stem for path in runs]
@@ -46,7 +46,10 @@ def plot(
 
 
 def disambiguate_names(reports: Sequence[Report], files: Sequence[str]) -> list[Report]:
-    """Append the file name to the names of reports that share a name."""
+    """Return the reports, with the name of its file appended to each report name that is not unique.
+
+    `files` has one name for each report, in the same order.
+    """
     names = [report.name for report in reports]
     return [
         structs.replace(report, name=f"{report.name}: {file}") if names.count(report.name) > 1 else report

@@ -246,7 +246,11 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
 
 
 def _read(source: JobSource, dry_run: bool, standalone: bool) -> BackupSyncJob:
-    """Return the validated job; with `dry_run`, print its manifest and exit."""
+    """Read and validate the job for `backupsync run`. With `dry_run`, print its manifest and exit.
+
+    Raises BackupSyncError if the job is invalid, or if `--standalone` is given for a job that does not use
+    DDP.
+    """
     if is_script(source.file) and not source.file.is_file():
         raise BackupSyncError(f"{source.file}: no such script in {Path.cwd()}")
     text = source.text()
@@ -269,7 +273,10 @@ def _read(source: JobSource, dry_run: bool, standalone: bool) -> BackupSyncJob:
 
 
 def _export(variables: dict[str, str]) -> None:
-    """Set variables for the job's processes, which inherit this one's environment and import path."""
+    """Set environment variables in this process, so that the job's processes inherit them.
+
+    The entries of a PYTHONPATH among them are added to `sys.path`, which is inherited too.
+    """
     os.environ.update(variables)
     sys.path += [
         str(Path(entry).absolute()) for entry in variables.get("PYTHONPATH", "").split(os.pathsep) if entry
@@ -333,7 +340,7 @@ def _run(prepared: PreparedJob, outputs: Outputs, options: RunOptions, quiet: bo
 
 
 def _import_spinner(quiet: bool) -> AbstractContextManager[object]:
-    """Show a spinner while torch is imported."""
+    """Return a context that shows an "importing torch" spinner on a terminal, unless `quiet` is set."""
     console = Console(stderr=True)
     return console.status("importing torch …") if console.is_terminal and not quiet else nullcontext()
 

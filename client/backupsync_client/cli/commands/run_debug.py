@@ -24,7 +24,11 @@ from backupsync_client.local.warm_start import resolve_warm_start
 
 
 def check_debug_options(name: str, resume: bool, timings: Mapping[str, Path | None]) -> None:
-    """Raise BackupSyncError for an option that a debug run cannot follow."""
+    """Raise BackupSyncError if `--debug` is combined with `--resume`, or with an option in `timings`.
+
+    `timings` maps `--inject`, `--virtual` and `--replay` to their values. `name` is the job's name, for the
+    error message.
+    """
     if resume:
         raise BackupSyncError(
             "--resume: a run with --debug always starts at iteration 0; to start from the job's latest "
@@ -48,7 +52,13 @@ def run_debug(
     log_format: str,
     quiet: bool,
 ) -> int:
-    """Train in this process, and return the exit code. Raises ProgramRaised and BackupSyncError."""
+    """Run `backupsync run --debug`: train with this process as the only worker, and return the exit code.
+
+    `own_state` is the job's usual state directory, used only to find the weights to start from; the run's
+    state is temporary. `trace` and `report` are files to write.
+
+    Raises ProgramRaised if the user's program raises an exception, and BackupSyncError for other failures.
+    """
     job = resolve_warm_start(debug_job(job), own_state)
     require_training_packages()
     require_utf8_paths(manifest)

@@ -27,12 +27,13 @@ if TYPE_CHECKING:
 # ruff: noqa: PLC0415
 
 MAX_WORKER_ITERATIONS: Final = 20_000_000
-"""Limit on worker-iterations per rule and scenario. More is probably a typo."""
+"""The limit on jobs × iterations × workers that are simulated per straggler rule and scenario. A larger
+request is probably a typo, and is refused."""
 DEFAULT_STEP_SECONDS: Final = 2.0
 
 
 class Seeds(StrEnum):
-    """The set of random seeds for simulated jobs."""
+    """Two separate sets of random seeds for simulated jobs: one to tune settings on, one to judge them on."""
 
     JUDGING = "Judging"
     TUNING = "Tuning"
@@ -162,7 +163,7 @@ class SimulationRequest(NamedTuple):
     profile: Path | None
     trace: Path | None
     sizes: tuple[int | None, int | None]
-    """N and b, if given."""
+    """The numbers of workers and of backup workers. Each is None unless an option or the manifest sets it."""
     spec: StragglerSpec
     hours: float | None
     jobs: int
@@ -258,7 +259,11 @@ def simulate(
 def _cluster_scenarios(
     request: SimulationRequest, cluster: simulate_cluster.ClusterOptions, sizing: dict[str, float | None]
 ) -> "list[ClusterScenario]":
-    """Return the scenarios on a finite cluster, if any. The built-in ones exclude the options in `sizing`."""
+    """Return the requested scenarios that simulate a cluster of limited capacity; [] if there are none.
+
+    `--nodes` gives one custom scenario. A built-in scenario fixes the job's size, so BackupSyncError is
+    raised if one is combined with an option in `sizing`, such as `--workers`.
+    """
     if cluster.nodes is not None:
         if request.scenarios:
             raise BackupSyncError(
@@ -278,7 +283,10 @@ def _cluster_scenarios(
 def _run_on_cluster(
     request: SimulationRequest, scenarios: "list[ClusterScenario]", spec: JobSpec | None, output: Output
 ) -> None:
-    """Let the planner run each scenario's jobs, and print the results."""
+    """Simulate the operator running each scenario's jobs on a cluster of limited capacity; print the results.
+
+    `spec` is the manifest from `--manifest`, if any, whose settings the jobs take.
+    """
     from backupsync_client.simulate.job_model import partial_progress
     from backupsync_client.simulate.scenarios import default_iterations
     from backupsync_client.simulate.tables import render_cluster
@@ -302,7 +310,7 @@ def _run_on_cluster(
 def _run_on_spot_machines(
     request: SimulationRequest, scenarios: "list[SpotScenario]", output: Output
 ) -> None:
-    """Let the planner run each scenario's jobs while they lose machines, and print the results."""
+    """Simulate the operator running each scenario's jobs on spot machines, and print the results."""
     from backupsync_client.simulate.tables import render_spot
 
     results = []
@@ -316,7 +324,11 @@ def _run_on_spot_machines(
 
 
 def _compare(request: SimulationRequest, patience: int, plot: Path | None, output: Output) -> None:
-    """Evaluate every rule and print the results."""
+    """Simulate the jobs under every rule for detecting stragglers, and print the comparison.
+
+    It is also plotted to `plot`, unless that is None. The baseline rules of other systems replace a worker
+    after `patience` slow measurements in a row.
+    """
     from backupsync_client.simulate import (
         FIRST_SEED,
         NEVER,
@@ -359,7 +371,7 @@ def _compare(request: SimulationRequest, patience: int, plot: Path | None, outpu
 
 
 def _sweep(request: SimulationRequest, max_backups: int, output: Output) -> None:
-    """Print the iteration time for each number of backup workers."""
+    """Simulate each number of backup workers from 0 to `max_backups`, and print the iteration times."""
     from backupsync_client.simulate.backup_sweep import sweep_backups
     from backupsync_client.simulate.job_model import partial_progress
     from backupsync_client.simulate.tables import render_sweep
@@ -417,7 +429,11 @@ def _check_size(jobs: int, iterations: int, workers: int) -> None:
 def _resolve(
     request: SimulationRequest, *, whole_windows: bool = True
 ) -> "tuple[list[NamedSetting], JobShape]":
-    """Resolve the options to the jobs to simulate. Straggler rules need `whole_windows`."""
+    """Return the scenarios that the options select, and the size and length of the jobs to simulate.
+
+    With `whole_windows`, a job that is shortened by default because its steps are short still spans several
+    of the periods over which straggler rules compare step times.
+    """
     from backupsync_client.simulate import JobShape, scenarios
 
     seeds = _seeds(request)

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 _Scenario = TypeVar("_Scenario", "ClusterScenario", "SpotScenario")
 
 MAX_SLOWDOWN: Final = 20
-"""With the longest steps, a higher slowdown could not be told from a job that makes no progress."""
+"""The highest factor by which a node in `simulate --nodes` may be slower than a healthy one. At the highest
+`--step-seconds`, a slower node could not be told from a job that makes no progress."""
 _NODES: Final = re.compile(r"(?:(?P<count>[1-9]\d{0,3})x)?(?P<slowdown>\d+(?:\.\d+)?)")
 _option: Final = partial(typer.Option, rich_help_panel="Your own cluster")
 _seconds_option: Final = partial(_option, min=0, max=36_000, metavar="SECONDS")
@@ -70,7 +71,7 @@ StartSeconds = Annotated[
 
 
 class ClusterOptions(NamedTuple):
-    """The options above. Those that were not given are None."""
+    """The options of `backupsync simulate` that describe a custom cluster. Each is None if not given."""
 
     nodes: str | None
     slots: int | None
@@ -81,7 +82,7 @@ class ClusterOptions(NamedTuple):
     start_seconds: float | None
 
     def check(self) -> None:
-        """Raise BackupSyncError for an option that would have no effect."""
+        """Raise BackupSyncError if an option that describes the cluster is given without `--nodes`."""
         for field, value in self._asdict().items():
             option = f"--{field.replace('_', '-')}"
             if value is not None and self.nodes is None:
@@ -91,21 +92,30 @@ class ClusterOptions(NamedTuple):
 
 
 def refuse_options(is_given: Mapping[str, bool], why: str) -> None:
-    """Raise BackupSyncError for the first of these options that was given."""
+    """Raise BackupSyncError for the first command-line option that `is_given` maps to True.
+
+    The message is the option's name, followed by `why`.
+    """
     for option, given in is_given.items():
         if given:
             raise BackupSyncError(f"{option} {why}")
 
 
 def named_scenarios(names: Sequence[str]) -> "list[ClusterScenario]":
-    """Return the scenarios on a finite cluster that are named. Raises BackupSyncError if others are too."""
+    """Return the built-in scenarios among `names` that simulate a cluster with limited room.
+
+    Raises BackupSyncError if `names` mixes them with scenarios of another kind.
+    """
     from backupsync_client.simulate.cluster.scenarios import BY_NAME
 
     return _named(names, BY_NAME, "on a finite cluster")
 
 
 def named_spot_scenarios(names: Sequence[str]) -> "list[SpotScenario]":
-    """Return the scenarios on spot machines that are named. Raises BackupSyncError if others are too."""
+    """Return the built-in scenarios among `names` that simulate spot machines.
+
+    Raises BackupSyncError if `names` mixes them with scenarios of another kind.
+    """
     from backupsync_client.simulate.cluster.spot_scenarios import SPOT_BY_NAME
 
     return _named(names, SPOT_BY_NAME, "on spot machines")
@@ -125,7 +135,11 @@ def _named(names: Sequence[str], by_name: Mapping[str, Sequence[_Scenario]], whe
 def own_scenario(
     options: ClusterOptions, sizes: tuple[int | None, int | None], step_seconds: float
 ) -> "ClusterScenario":
-    """Return the scenario for these options. `sizes` has N and b, if given. Raises BackupSyncError."""
+    """Build a scenario for the cluster that the user describes with `--nodes` and the related options.
+
+    `sizes` has the numbers of workers and backup workers, or None for a default. Raises BackupSyncError if
+    `--nodes` is invalid, or if the job does not fit the cluster or the quota.
+    """
     from backupsync_client.simulate.cluster.job import Job
     from backupsync_client.simulate.cluster.scenarios import ClusterScenario, steady_nodes
     from backupsync_client.simulate.cluster.scheduler import Cluster, CompetingPod
@@ -170,7 +184,11 @@ def _slowdowns(nodes: str) -> list[float]:
 
 
 def job_variants(job: "Job", spec: JobSpec | None) -> "list[Job]":
-    """Return the job with a manifest's kind and settings, or without a manifest, one job of each kind."""
+    """Return the variants of a scenario's job to simulate.
+
+    With a manifest (`spec`), there is one, which uses DDP if the manifest does, and has its straggler
+    settings and run policy. Without, there are two: a job with a parameter server, and a DDP job.
+    """
     if spec is None:
         return [job, job._replace(is_ddp=True)]
     with_settings = job._replace(

@@ -186,7 +186,10 @@ def _logs_command(submission: Submission, target: ClusterBackend, job: Job) -> s
 
 
 def _print_objects(submission: Submission, output: Output) -> None:
-    """Print the objects that would be created. They name a namespace only if the user did."""
+    """Print the Kubernetes objects that `submit --dry-run` would create.
+
+    They have a namespace only if the user named one.
+    """
     if not fits_client_side_apply(submission.program):
         print_message("note: the program's ConfigMap exceeds 256 KiB, so use `kubectl apply --server-side`")
     objects = [*submission.others]
@@ -213,7 +216,7 @@ def _follow(client: Client, job: Job, target: ClusterBackend) -> Job:
 
 
 def _flags(target: ClusterBackend, job: Job) -> str:
-    """Return the options that select the job's cluster and namespace, for use in hints."""
+    """Return the options that select the job's cluster and namespace, for commands that messages suggest."""
     if target.namespace:
         return target.flags
     other_flags = target.flags.replace("--cluster", "").strip()

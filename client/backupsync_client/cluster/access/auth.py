@@ -32,7 +32,10 @@ class Impersonation(Struct, frozen=True):
     uid: str | None = None
 
     def headers(self, configured: User) -> list[tuple[str, str]]:
-        """Return the request headers. Raises ClusterError."""
+        """Return the `Impersonate-*` HTTP headers, with the kubeconfig user's values for unset fields.
+
+        Raises ClusterError if groups, a UID or extra fields are impersonated without a user.
+        """
         headers = [("Impersonate-Group", group) for group in self.groups or configured.as_groups]
         if uid := self.uid or configured.as_uid:
             headers.append(("Impersonate-Uid", uid))
@@ -46,7 +49,7 @@ class Impersonation(Struct, frozen=True):
 
 
 class Login:
-    """The authenticated transport to one cluster, which threads can share."""
+    """Holds the authenticated connection pool to one cluster, and renews its credentials. Thread-safe."""
 
     def __init__(
         self, context: str | None, kubeconfig: str | Path | None, impersonation: Impersonation | None = None
@@ -64,16 +67,19 @@ class Login:
         self._last_renewal = -math.inf
 
     def transport(self) -> "Transport":
-        """Return the transport for the next request. Raises ClusterError."""
+        """Return the authenticated connection pool, after logging in again if the credentials have expired.
+
+        Raises ClusterError if that login fails.
+        """
         with self._lock:
             if time.time() >= self._expires:
                 self._log_in_again(self._loaded)
             return self._transport
 
     def renew(self, refused: "Transport") -> bool:
-        """Read the kubeconfig again after `refused` got a 401, and return whether a retry may succeed.
+        """Log in again after the connection pool `refused` got a 401. Returns whether a retry may succeed.
 
-        Tokens expire within hours, but a wait for a job can take days.
+        The kubeconfig is read again, because tokens expire within hours, but a wait for a job can take days.
         """
         with self._lock:
             if self._transport is refused and time.monotonic() >= self._last_renewal + _RENEWAL_SECONDS:
@@ -91,7 +97,7 @@ class Login:
             return self._transport is not refused
 
     def close(self) -> None:
-        """Close the idle connections."""
+        """Close the idle connections to the cluster's API server."""
         self._transport.close()
 
     def _log_in_again(self, context: Context) -> None:

@@ -19,7 +19,7 @@ from backupsync_client.cluster.access.kubeconfig import Cluster, Context, ExecPl
 from backupsync_client.cluster.errors import ClusterError
 
 _TOKEN_FILE_SECONDS: Final = 60.0
-"""How often a token file is read, since the kubelet rotates it."""
+"""Seconds after which a bearer token file is read again, because the kubelet rotates such tokens."""
 
 
 class Credentials(Struct, frozen=True):
@@ -43,7 +43,7 @@ class _ExecCredential(Struct, rename="camel"):
 
 
 def load_credentials(context: Context) -> Credentials:
-    """Return the credentials of a context's user. Raises ClusterError."""
+    """Return the credentials of a kubeconfig context's user; empty without TLS. Raises ClusterError."""
     user = context.user
     if not context.cluster.uses_tls:
         return Credentials()
@@ -60,7 +60,7 @@ def load_credentials(context: Context) -> Credentials:
 
 
 def certificate_authority(cluster: Cluster) -> bytes:
-    """Return the certificates that a cluster's server is verified with; empty for the system's."""
+    """Return the PEM CA certificates that verify a cluster's API server; empty if the system's CAs apply."""
     return _content(
         "certificate-authority", cluster.certificate_authority, cluster.certificate_authority_data
     )
@@ -180,7 +180,10 @@ def _oidc_authorization(context: Context) -> str:
 
 
 def _refresh_if_expired(settings: dict[str, str], context: Context) -> None:
-    """Update the tokens in `settings` and in the kubeconfig, since a refresh token may work only once."""
+    """Refresh an expired OIDC id-token, and store the new tokens in `settings` and in the kubeconfig.
+
+    The file must be updated, because a refresh token may work only once.
+    """
     from kubernetes import client, config  # noqa: PLC0415 -- slow
 
     before = dict(settings)

@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class Cluster(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True, omit_defaults=True):
-    """An entry of `clusters`."""
+    """An entry of a kubeconfig's `clusters`: an API server's address, TLS settings and proxy."""
 
     server: str
     tls_server_name: str = ""
@@ -32,7 +32,8 @@ class Cluster(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True, o
     certificate_authority_data: str = ""
     proxy_url: str = ""
     disable_compression: bool = False
-    """Always satisfied, since this client never asks for compression."""
+    """The kubeconfig's `disable-compression`. It has no effect, because this client never asks for compressed
+    responses."""
     extensions: list[dict[str, Any]] = []
 
     @property
@@ -47,7 +48,7 @@ class _Variable(Struct, frozen=True):
 
 
 class ExecPlugin(Struct, frozen=True, rename="camel", forbid_unknown_fields=True):
-    """A program that prints a user's credentials."""
+    """A kubeconfig user's `exec` entry: a program that prints the user's credentials."""
 
     command: str
     api_version: Literal["client.authentication.k8s.io/v1", "client.authentication.k8s.io/v1beta1"]
@@ -59,14 +60,14 @@ class ExecPlugin(Struct, frozen=True, rename="camel", forbid_unknown_fields=True
 
 
 class AuthProvider(Struct, frozen=True):
-    """The predecessor of exec plugins, of which kubectl still supports `oidc`."""
+    """A kubeconfig user's `auth-provider`, which predates exec plugins. Only `oidc` is supported."""
 
     name: str
     config: dict[str, str | None] | None = None
 
 
 class User(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True):
-    """An entry of `users`."""
+    """An entry of a kubeconfig's `users`: credentials, or how to obtain them, and whom to impersonate."""
 
     client_certificate: str = ""
     client_certificate_data: str = ""
@@ -86,16 +87,16 @@ class User(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True):
 
 
 class Context(Struct, frozen=True, kw_only=True):
-    """A context with its cluster and user, whose paths are absolute."""
+    """A kubeconfig context together with its cluster and user entries. Their file paths are absolute."""
 
     name: str
-    """Empty for a pod's service account."""
+    """The context's name; empty for a pod's service account."""
     namespace: str
     cluster: Cluster
     user: User
     user_name: str = ""
     user_file: Path = Path()
-    """The kubeconfig that defines the user."""
+    """The kubeconfig file whose `users` list has this context's user."""
 
 
 class _ContextEntry(Struct, frozen=True):
@@ -120,14 +121,17 @@ class _File(Struct, frozen=True, rename="kebab"):
 
 
 class _Loader(yaml.SafeLoader):
-    """Keeps a date as text, as kubectl does."""
+    """A YAML loader for kubeconfigs that keeps dates as strings, as kubectl does."""
 
 
 _Loader.add_constructor("tag:yaml.org,2002:timestamp", lambda _, node: node.value)
 
 
 class _Merged:
-    """Several kubeconfigs. The first file that sets the current context, or defines a name, wins."""
+    """The merged contents of several kubeconfig files.
+
+    As with kubectl, the first file that sets the current context, or defines a name, wins.
+    """
 
     def __init__(self, source: str, paths: Sequence[Path]) -> None:
         self.source = source
@@ -149,7 +153,10 @@ class _Merged:
         return f"available {kind}s: {names or 'none'}"
 
     def get(self, kind: str, name: str, struct: type[T]) -> tuple[T, Path]:
-        """Return an entry and its file. Entries that are not used are never validated."""
+        """Return the named cluster, user or context as a `struct`, and the kubeconfig file that defines it.
+
+        An entry is validated only here, so an invalid one that is never used does no harm.
+        """
         if (kind, name) not in self.entries:
             raise ClusterError(f"kubeconfig {self.source}: no {kind} {name!r}; {self.available(kind)}")
         path, fields = self.entries[kind, name]
@@ -160,7 +167,11 @@ class _Merged:
 
 
 def load_context(name: str | None, kubeconfig: str | Path | None) -> Context:
-    """Return the named or current context, or else the pod's service account. Raises ClusterError."""
+    """Return the named or current kubeconfig context, or else one for the pod's service account.
+
+    `kubeconfig` is a path or a list of paths, and defaults to $KUBECONFIG, then ~/.kube/config. Raises
+    ClusterError.
+    """
     source = str(kubeconfig or os.environ.get("KUBECONFIG") or _default_path())
     paths = _existing(source)
     merged = _Merged(source, paths)
@@ -191,7 +202,10 @@ def load_context(name: str | None, kubeconfig: str | Path | None) -> Context:
 
 
 def read_document(path: Path) -> Any:
-    """Parse one kubeconfig. An error never quotes the file, which holds secrets."""
+    """Return the parsed YAML or JSON of one kubeconfig, or an empty dict if the file is empty.
+
+    Raises ClusterError, which never quotes the file, because it holds secrets.
+    """
     try:
         data = path.read_bytes()
         with suppress(ValueError):  # PyYAML rejects JSON that is indented with tabs
@@ -215,14 +229,20 @@ def _convert(fields: Mapping[str, Any], struct: type[T], what: str) -> T:
 
 
 def _default_path() -> Path:
-    """Return ~/.kube/config. On Windows, kubectl tries two other home directories first."""
+    """Return the default kubeconfig, ~/.kube/config.
+
+    On Windows, an existing one in %HOME% or %HOMEDRIVE%%HOMEPATH% is preferred, as by kubectl.
+    """
     homes = [os.getenv("HOME"), os.getenv("HOMEDRIVE", "") + os.getenv("HOMEPATH", "")]
     files = [Path(home, ".kube/config") for home in homes if home and sys.platform == "win32"]
     return next(filter(os.path.exists, files), Path("~/.kube/config"))
 
 
 def _existing(source: str) -> list[Path]:
-    """Return the listed files that exist. kubectl does not expand `~`, so that is only a fallback."""
+    """Return the kubeconfig files that exist in `source`, a path or a list of paths as in $KUBECONFIG.
+
+    kubectl does not expand `~`, so that is tried only if no file is found without it.
+    """
     parts = source.split(os.pathsep)
     for names in ([source], parts, [*map(os.path.expanduser, parts)]):
         files = [Path(name).absolute() for name in dict.fromkeys(names) if name and _may_exist(name)]
@@ -232,7 +252,10 @@ def _existing(source: str) -> list[Path]:
 
 
 def _may_exist(name: str) -> bool:
-    """Skipping a file in a directory that cannot be read might select another cluster."""
+    """Whether a file exists, or might exist in a directory that the user may not read.
+
+    Such a kubeconfig must cause an error, because skipping it might select another cluster.
+    """
     try:
         Path(name).stat()
     except OSError as error:

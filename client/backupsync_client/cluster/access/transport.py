@@ -31,15 +31,16 @@ _PORTS: Final = {"http": 80, "https": 443, "socks5": 1080, "socks5h": 1080}
 _RETRIES: Final = urllib3.Retry(
     total=4, connect=0, read=1, redirect=0, other=0, allowed_methods=("GET",), raise_on_status=False
 )
-"""Retry only GETs, on Retry-After or a dead pooled connection, so that nothing is written twice. `wait` and
-`logs` handle API server outages themselves."""
+"""urllib3's retry policy for requests to the API server. Only GETs are retried, on Retry-After or a dead
+pooled connection, so that nothing is written twice. `wait` and `logs` handle longer outages themselves."""
 _TCP_OPTIONS: Final = {"TCP_NODELAY": 1, "TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 15}
-"""A followed log can be idle for hours. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS."""
+"""TCP options for connections to the API server. They include keepalives, in seconds, because a followed log
+can be idle for hours. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS."""
 
 
 class _WebSocket(websocket.WebSocket):
     def shutdown(self) -> None:
-        """Close the socket. The base class leaves one open that goes through an HTTPS proxy."""
+        """Close the socket. The base class would leave it open if it goes through an HTTPS proxy."""
         sock = self.sock
         self.sock = None
         self.connected = False
@@ -68,7 +69,11 @@ class Transport:
     def request(
         self, method: str, target: str, headers: Mapping[str, str], body: bytes | None, timeout: float | None
     ) -> Any:
-        """Send a request, and return urllib3's response before its body is read."""
+        """Send a request to the API server, and return urllib3's response before its body is read.
+
+        `target` is the URL's path and query. `timeout` is the most seconds to wait for each read; None for no
+        limit.
+        """
         fields = urllib3.HTTPHeaderDict(headers)
         for name, value in self._headers:
             fields.add(name, value.encode().decode("latin-1"))  # http.client then sends UTF-8
@@ -89,7 +94,11 @@ class Transport:
         )
 
     def open_websocket(self, target: str, protocol: str, timeout: float) -> Any:
-        """Return a `websocket.WebSocket` over a connection that is made like those of the pool."""
+        """Open a `websocket.WebSocket` to the API server, with this pool's TLS, proxy and identity.
+
+        `target` is the URL's path and query, and `protocol` is the WebSocket subprotocol. `timeout` is the
+        most seconds to wait for each read or write.
+        """
         pool: Any = self._manager.connection_from_url(self._server.url)
         peer = pool.proxy or pool
         connection = pool.ConnectionCls(
@@ -115,7 +124,10 @@ class Transport:
 
 
 def select_proxy(cluster: Cluster, environment: Mapping[str, str]) -> Url | None:
-    """Return `proxy-url`, to which NO_PROXY does not apply, or else the environment's proxy."""
+    """Return the proxy through which to reach a cluster's API server, or None to connect directly.
+
+    The kubeconfig's `proxy-url` comes first, and ignores $NO_PROXY. Otherwise the environment decides.
+    """
     if cluster.proxy_url:
         return _parse("proxy-url", cluster.proxy_url, [*_PORTS])
     name = "HTTPS_PROXY" if cluster.uses_tls else "HTTP_PROXY"

@@ -14,9 +14,9 @@ from backupsync.spec import ProgramSpec
 from backupsync.spec.pods import has_program_volume, program_mount_in, value_at
 
 MAX_BYTES: Final = 1024 * 1024
-"""The API server's size limit for a ConfigMap."""
+"""The API server's size limit for a ConfigMap, in bytes."""
 MANAGER: Final = "backupsync-cli"
-"""Value of the ConfigMap's managed-by label."""
+"""The managed-by label's value on a ConfigMap of uploaded code, which shows that `submit` created it."""
 _IMAGE_REMEDY: Final = (
     "build a custom image based on the worker image (see docs/advanced/bring-your-own-image.md)"
 )
@@ -39,8 +39,9 @@ def find_program(manifest: Path, program: ProgramSpec) -> Path | None:
 def read_files(path: Path, base: Path | None = None, modules: Sequence[Path] = ()) -> dict[str, bytes]:
     """Return a program's files, keyed by their path relative to `base` (default: the program's directory).
 
-    `modules` are added. Hidden files and caches are skipped. Raises BackupSyncError if there are no files or
-    they are too large.
+    `path` is the program's file or directory, and `modules` are further files to include. Hidden files and
+    caches in the directory are skipped. Raises BackupSyncError if there are no files, or if they are
+    unreadable or too large for a ConfigMap.
     """
     if not path.exists():
         raise BackupSyncError(f"--program {path}: no such file or directory")
@@ -56,7 +57,7 @@ def read_files(path: Path, base: Path | None = None, modules: Sequence[Path] = (
 
 
 def config_map(job: str, namespace: str, files: dict[str, bytes]) -> dict[str, Any]:
-    """Build the ConfigMap `JOB-program` from these files."""
+    """Build the ConfigMap that holds a job's uploaded code. It is named after the job, as `JOB-program`."""
     text: dict[str, str] = {}
     binary: dict[str, str] = {}
     for path, key in keys_of(files).items():
@@ -109,7 +110,10 @@ def mounts_program(template: dict[str, Any] | None) -> bool:
 def with_program(
     job: dict[str, Any], files: dict[str, bytes], executables: Container[str] = ()
 ) -> dict[str, Any]:
-    """Return a copy of the manifest with `JOB-program` mounted at /program in the workers."""
+    """Return a copy of the manifest whose workers mount the ConfigMap of uploaded code at /program.
+
+    Each of `files` gets its path there, and those in `executables` are made executable.
+    """
     name = job["metadata"]["name"]
     check_volume_name(job)
     worker = copy.deepcopy(job["spec"].get("worker") or {})
@@ -129,7 +133,7 @@ def with_program(
 
 
 def check_volume_name(job: dict[str, Any]) -> None:
-    """Raise BackupSyncError if the worker template has a volume with the name of the program's."""
+    """Raise BackupSyncError if the worker template uses the volume name reserved for uploaded code."""
     if has_program_volume(value_at(job, "spec", "worker", "template")):
         raise BackupSyncError(
             f"spec.worker.template.spec.volumes: the name {names.PROGRAM_VOLUME!r} is reserved for the "
@@ -151,7 +155,11 @@ def worker_container(template: dict[str, Any]) -> dict[str, Any]:
 
 
 def ensure_field(parent: dict[str, Any], key: str, empty: Any) -> Any:
-    """Like `setdefault`, but replace null, and copy a value, since a YAML alias may share it."""
+    """Return `parent[key]` for editing in place, after setting it to `empty` if it is missing or null.
+
+    An existing value is first replaced by a shallow copy, because a YAML alias may share it with another
+    field.
+    """
     parent[key] = copy.copy(parent.get(key) or empty)
     return parent[key]
 

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 MAX_PROJECT_BYTES: Final = 256 * 1024 * 1024
-"""The most that `submit` uploads, before compression."""
+"""The largest total size of the files that `submit` uploads for a job, before compression."""
 
 
 class ProjectFile(NamedTuple):
@@ -12,20 +12,20 @@ class ProjectFile(NamedTuple):
 
     source: Path
     path: str
-    """Its relative path in the job's working directory, with forward slashes."""
+    """The file's relative path in the job's working directory, with forward slashes."""
     size: int
     executable: bool
 
 
 class Project(NamedTuple):
-    """What the job's working directory contains at the start."""
+    """The files and empty directories that `submit` uploads as a job's working directory."""
 
     files: tuple[ProjectFile, ...]
     empty_directories: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
-    """Tells the user what was left out, and why."""
+    """Messages for the user about which files were left out of the upload, and why."""
     archives: bool = True
-    """Whether the files may be packed as an archive."""
+    """Whether the files may be uploaded as a tar.gz archive, rather than as separate keys of a ConfigMap."""
 
     @property
     def size(self) -> int:

@@ -18,17 +18,21 @@ from backupsync_client.cluster.project_upload.program_configmap import (
 from backupsync_client.cluster.project_upload.project import Project, ProjectFile
 
 _APPLY_BYTES: Final = 255 * 1024
-"""`kubectl apply` copies an object into an annotation, which holds 256 KiB."""
+"""The size of the largest object that client-side `kubectl apply` can create. It copies the object into an
+annotation, which holds 256 KiB."""
 _MAX_ITEMS: Final = 200
-"""More files go into an archive, because each item of a ConfigMap is listed in every pod."""
+"""The most files that become items of a ConfigMap, unless the project may not be packed as an archive. More
+files go into an archive, because each item of a ConfigMap is listed in every pod."""
 _PATH_LENGTH_LIMIT: Final = 248
-"""A ConfigMap key has at most 253 characters, and `keys_of` may append a number to make a key unique."""
+"""A file's path must be shorter than this to become a ConfigMap's key. A key has at most 253 characters, and
+`keys_of` may append a number to make it unique."""
 _FAST_COMPRESSION_BYTES: Final = 16 * MAX_BYTES
-"""A project of this size hardly fits into a ConfigMap at any compression level, so the fastest is used."""
+"""The size from which a project's archive is compressed at the fastest gzip level. Such a project would
+hardly fit into a ConfigMap at any level."""
 
 
 class PackedProject(NamedTuple):
-    """A job's manifest, with either the ConfigMap or the archive that it refers to."""
+    """A job's manifest, with its code either in a ConfigMap or in an archive that must be uploaded."""
 
     job: dict[str, Any]
     config_map: dict[str, Any] | None = None
@@ -36,7 +40,12 @@ class PackedProject(NamedTuple):
 
 
 def pack_project(job: dict[str, Any], project: Project) -> PackedProject:
-    """Pack a project for a job, as readable files if they fit. Raises BackupSyncError."""
+    """Pack a project's files for a job, and return them with a manifest that refers to them.
+
+    In order of preference, they become separate keys of a ConfigMap, an archive in a ConfigMap, or an archive
+    to upload to a volume. Raises BackupSyncError if a file cannot be read, or if the worker template already
+    has a volume named `program`.
+    """
     name = job["metadata"]["name"]
     namespace = job["metadata"]["namespace"]
     check_volume_name(job)
@@ -57,7 +66,10 @@ def pack_project(job: dict[str, Any], project: Project) -> PackedProject:
 
 
 def fits_manifest(project: Project) -> bool:
-    """Whether a project fits into a ConfigMap, so that `--dry-run` can print it. Raises BackupSyncError."""
+    """Whether a project fits into a ConfigMap, so that `--dry-run` can print it.
+
+    Raises BackupSyncError if a file cannot be read.
+    """
     return fits_items(project) or len(build_archive(project, MAX_BYTES)) <= MAX_BYTES
 
 
@@ -69,7 +81,10 @@ def fits_client_side_apply(document: dict[str, Any] | None) -> bool:
 
 
 def build_archive(project: Project, limit: int | None = None) -> bytes:
-    """Return a tar.gz that depends only on names, contents and executable bits; it ends early at `limit`."""
+    """Pack a project as a reproducible tar.gz, which depends only on names, contents and executable bits.
+
+    Packing stops early once the archive exceeds `limit` bytes, which is enough to tell that it is too large.
+    """
     buffer = io.BytesIO()
     level = 6 if project.size < _FAST_COMPRESSION_BYTES else 1
     with (
@@ -93,7 +108,10 @@ def build_archive(project: Project, limit: int | None = None) -> bytes:
 
 
 def fits_items(project: Project, *, any_number: bool = False) -> bool:
-    """Whether a ConfigMap volume can represent the project."""
+    """Whether a project's files can be stored as separate keys of a ConfigMap, without an archive.
+
+    With `any_number`, the limit on the number of files does not apply.
+    """
     paths = [file.path for file in project.files]
     has_valid_paths = all(
         path.isprintable() and len(path) < _PATH_LENGTH_LIMIT and not path.startswith("..") for path in paths
@@ -103,7 +121,10 @@ def fits_items(project: Project, *, any_number: bool = False) -> bool:
 
 
 def _builds_a_package(job: dict[str, Any]) -> bool:
-    """Whether pip has to write into the project, which it cannot do in a ConfigMap volume."""
+    """Whether the job's requirements name a local package other than a wheel, which pip has to build.
+
+    pip then writes into the project, which it cannot do in a ConfigMap volume.
+    """
     requirements = job["spec"]["program"].get("requirements") or ()
     return any(
         requirement.startswith(".") and not requirement.endswith(".whl") for requirement in requirements

@@ -23,19 +23,25 @@ _SETTING: Final = re.compile(r'(?im)^\s*(?:core\.)?(excludesfile|ignorecase)\b[ 
 _REDIRECTS_GIT: Final = re.compile(r"GIT_(DIR|COMMON_DIR|WORK_TREE|INDEX_FILE|\w+_PATHSPECS)")
 
 _Patterns = tuple[tuple[re.Pattern[str], bool], ...]
-"""Expressions for absolute paths, each with whether it ignores them. The last match decides."""
+"""Compiled gitignore rules: pairs of a regular expression for absolute paths, and whether a match is ignored
+(False for a `!` rule). The last matching rule decides."""
 
 
 class IgnoreRules(NamedTuple):
-    """The rules that apply to the entries of one directory."""
+    """The gitignore rules that apply to the entries of one directory."""
 
     top: Path | None
-    """The directory in which git can be asked about them; None behind a link."""
+    """The directory in which to run `git check-ignore` for these entries, usually the top of the work tree.
+    None below a symbolic link, where git does not look."""
     patterns: _Patterns = ()
     ignore_case: bool = False
 
     def inside(self, directory: Path) -> "IgnoreRules":
-        """Return the rules in a subdirectory, or in `top` itself."""
+        """Return the gitignore rules for the entries of `directory`: these, plus those of its own files.
+
+        `directory` is a direct subdirectory of the one that these rules are for, or at first `top`, the root
+        of the work tree. A submodule does not inherit these rules.
+        """
         top, patterns, ignore_case = self
         if os.path.lexists(directory / ".git"):
             top, repository_patterns, ignore_case = _repository_rules(directory)
@@ -57,14 +63,14 @@ class IgnoreRules(NamedTuple):
 
 
 def top_of(directory: Path) -> Path | None:
-    """Return the top of the git work tree that contains an absolute directory."""
+    """Return the top of the git work tree that contains an absolute directory; None if there is none."""
     return next(
         (ancestor for ancestor in (directory, *directory.parents) if os.path.lexists(ancestor / ".git")), None
     )
 
 
 def rules_in(directory: Path) -> IgnoreRules | None:
-    """Return the rules in an absolute directory, or None if those above it ignore the directory itself."""
+    """Return the gitignore rules for the entries of an absolute directory; None if it is itself ignored."""
     place = top_of(directory)
     if place is None:
         place = Path.cwd() if directory.is_relative_to(Path.cwd()) else directory
@@ -78,7 +84,10 @@ def rules_in(directory: Path) -> IgnoreRules | None:
 
 
 def ignored_by_git(top: Path, paths: Iterable[Path]) -> list[Path]:
-    """Return the paths that git ignores, as far as it answers. `top` need not be a repository."""
+    """Return those of `paths` that `git check-ignore` reports as ignored; none if git cannot be run.
+
+    git runs in the directory `top`, which need not be a repository.
+    """
     # Without `./`, git would read a leading colon as pathspec magic.
     names = {f"./{path.relative_to(top).as_posix()}": path for path in paths}
     with suppress(OSError), TemporaryDirectory() as empty:
@@ -92,13 +101,16 @@ def ignored_by_git(top: Path, paths: Iterable[Path]) -> list[Path]:
 
 
 def tracked_but_ignored(directory: Path) -> Iterable[str]:
-    """Return the files that were added with `git add --force`, to which .gitignore does not apply."""
+    """Return the files that git tracks although an ignore rule matches them, as after `git add --force`.
+
+    The paths are relative to `directory`.
+    """
     listed = _git(directory, "ls-files", "-z", "--cached", "--ignored", "--exclude-standard")
     return filter(None, listed.split("\0"))
 
 
 def _git(directory: Path, *arguments: str, names: Iterable[str] = ()) -> str:
-    """Return a command's output, or nothing if git is not installed."""
+    """Run git in `directory`, with `names` on stdin, and return its stdout; "" if git is not installed."""
     # A repository's configuration can name programs to run: a file monitor, or a partial clone's transport.
     command = ["git", "-c", "core.fsmonitor=", *arguments]
     env = {name: value for name, value in os.environ.items() if not _REDIRECTS_GIT.fullmatch(name)}
@@ -113,7 +125,7 @@ def _git(directory: Path, *arguments: str, names: Iterable[str] = ()) -> str:
 
 
 def _repository_rules(top: Path) -> IgnoreRules:
-    """Return the rules that git applies to a whole work tree: the user's own, and the clone's."""
+    """Return a work tree's ignore rules from the user's global ignore file and from .git/info/exclude."""
     git_directory = top / (_read(top / ".git").removeprefix("gitdir:").strip() or ".git")
     git_directory /= _read(git_directory / "commondir").strip()
     home = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
@@ -151,7 +163,10 @@ def _patterns(directory: Path, file: str | Path, ignore_case: bool) -> _Patterns
 
 
 def _translate(piece: str) -> str:
-    """Return the regular expression for a wildcard or a character. A malformed one matches nothing."""
+    """Translate one wildcard, bracket set or character of a gitignore pattern into a regular expression.
+
+    A malformed piece matches nothing.
+    """
     if piece.startswith("*"):
         return "(?:.*/)?" if piece.endswith("/") else "[^/]*"
     if piece == "?":

@@ -23,7 +23,7 @@ from backupsync_client.cluster.project_upload.project_ignore import (
 )
 
 MAX_FILES: Final = 50_000
-"""A scan stops beyond this number of files and directories, since a link may lead to a whole dataset."""
+"""The number of files and directories beyond which a scan stops, since a link may lead to a whole dataset."""
 _CACHES: Final = GitIgnoreSpec.from_lines([
     ".git", ".hg/", ".svn/", ".jj/", "**/.dvc/cache/", "__pycache__/", "*.pyc", ".*_cache/", ".hypothesis/",
     ".ipynb_checkpoints/", ".idea/", ".vscode/", ".DS_Store", ".backupsync*",
@@ -56,7 +56,11 @@ class Omission(StrEnum):
 
 
 class Scan:
-    """Collects files by their path in the job's working directory. Links are followed."""
+    """Walks local directories, following links, to collect the files that `submit` uploads.
+
+    `files` is keyed by the path in the job's working directory. `left_out` has the reason for each skipped
+    path.
+    """
 
     def __init__(self, exclude: Sequence[str] = ()) -> None:
         self.files: dict[str, ProjectFile] = {}
@@ -64,28 +68,35 @@ class Scan:
         self.left_out: dict[str, Omission] = {}
         self._excluded = GitIgnoreSpec.from_lines(map(_exclude_pattern, exclude))
         self._unconfirmed: dict[Path, dict[Path, str]] = {}
-        """The files that git has not been asked about yet, by the directory in which to ask."""
+        """Collected files that `git check-ignore` has yet to check, grouped by the directory in which to run
+        it. Each local path maps to the file's path in the upload."""
 
     @property
     def overflowed(self) -> bool:
-        """Whether the scan has stopped early."""
+        """Whether the scan stopped early, because it found more than `MAX_FILES` files and directories."""
         return len(self.files) + len(self.directories) > MAX_FILES
 
     def excludes(self, name: str) -> bool:
-        """Whether `--exclude` matches a path."""
+        """Whether `--exclude` matches `name`, a path in the upload that ends in "/" for a directory."""
         return self._excluded.match_file(name)
 
     def add_file(self, path: Path, name: str) -> None:
-        """Add a file unless it is excluded or may hold secrets. It may be in .gitignore."""
+        """Add a file to the upload as `name`, even if .gitignore lists it.
+
+        It is still left out if `--exclude` matches it, or if it is a cache or may hold secrets.
+        """
         self._visit(path, name, None, ())
 
     def add_package(self, path: Path, name: str) -> None:
-        """Add a directory, unless a rule leaves out the directory itself."""
+        """Add a package's directory to the upload as `name`, unless it is itself ignored or excluded."""
         self._visit(path, name, _own_rules(path.parent), (path.parent.resolve(),))
         self._ask_git()
 
     def add_directory(self, path: Path, name: str, *, gitignore: bool = True) -> None:
-        """Add what a directory contains; `name` is "." for the working directory itself."""
+        """Add the contents of a directory to the upload, below the relative path `name` ("." for the top).
+
+        If `gitignore` is false, files that git ignores are added too.
+        """
         first = len(self.directories)
         self._enter(path, name, _own_rules(path) if gitignore else None, ())
         self._ask_git()
@@ -93,7 +104,11 @@ class Scan:
             self._add_tracked(path, name, self.directories[first + 1 :])
 
     def _add_tracked(self, path: Path, name: str, subdirectories: Sequence[str]) -> None:
-        """Add the ignored files that git tracks, in the directory `path` and in the repositories below it."""
+        """Add the files that git tracks in spite of .gitignore, in `path` and in nested repositories.
+
+        `name` is the directory's path in the upload. `subdirectories`, also paths in the upload, are where to
+        look for nested repositories.
+        """
         inner = (path / PurePosixPath(subdirectory).relative_to(name) for subdirectory in subdirectories)
         repositories = [directory for directory in inner if os.path.lexists(directory / ".git")]
         for tree in (path, *repositories):
@@ -135,7 +150,10 @@ class Scan:
     def omission(
         self, path: Path, name: str, slash: str, rules: IgnoreRules | None = None
     ) -> Omission | None:
-        """Return which rule leaves a path out, if any; `slash` is "/" for a directory."""
+        """Return why a path is left out of the upload, or None if it is not.
+
+        `name` is its path in the upload, and `slash` is "/" for a directory and "" for a file.
+        """
         if _CACHES.match_file(name + slash):
             return Omission.CACHE
         if self.excludes(name + slash):
@@ -149,7 +167,7 @@ class Scan:
 
 
 def project_file(path: Path, name: str) -> ProjectFile:
-    """Describe a file. Raises OSError if it cannot be read."""
+    """Return the upload entry for the local file `path`, named `name`. Raises OSError if it is unreadable."""
     with path.open("rb") as file:
         status = os.fstat(file.fileno())
         # Windows has no executable bit.
@@ -163,12 +181,18 @@ def absolute(path: Path) -> Path:
 
 
 def work_tree_of(directory: Path) -> Path | None:
-    """Return the top of the git work tree that contains an absolute directory and does not ignore it."""
+    """Return the top of the git work tree that contains an absolute directory.
+
+    Returns None if there is no such work tree, or if it ignores the directory.
+    """
     return top_of(directory) if rules_in(directory) else None
 
 
 def _own_rules(directory: Path) -> IgnoreRules:
-    """Return the rules in a directory. In one that is ignored itself, only its own ignore files apply."""
+    """Return the gitignore rules for a directory's entries.
+
+    If the directory is itself ignored, only its own ignore files apply.
+    """
     return rules_in(directory) or IgnoreRules(directory).inside(directory)
 
 
@@ -180,7 +204,10 @@ def _is_pattern(line: str) -> bool:
 
 
 def _exclude_pattern(given: str) -> str:
-    """Accept a path as a shell completes it, too."""
+    """Convert a value of `--exclude` to a gitignore pattern. Raises BackupSyncError if it is invalid.
+
+    Paths from shell completion are accepted too: `./data`, or an absolute path in the current directory.
+    """
     pattern = given.replace(os.sep, "/")
     if not pattern.strip() or not _is_pattern(pattern):
         raise BackupSyncError(f"--exclude {given!r}: is not a .gitignore pattern, such as data/ or '*.pt'")
@@ -196,7 +223,11 @@ def _is_environment(path: Path) -> bool:
 
 
 def _obstacle(path: Path, name: str, above: tuple[Path, ...]) -> Omission | None:
-    """Return why a path cannot be uploaded, given the directories that led to it. Raises OSError."""
+    """Return why a path cannot be uploaded, such as a link cycle, or None if it can. Raises OSError.
+
+    `name` is its path in the upload, and `above` has the resolved directories through which the scan reached
+    it.
+    """
     if name != name.encode(errors="replace").decode():
         return Omission.BAD_NAME
     mode = path.stat().st_mode

@@ -29,9 +29,10 @@ from backupsync_client.cluster.project_upload.project_scan import (
 from backupsync_client.formatting import size
 
 _SMALL_FILE_BYTES: Final = 64_000
-"""If the data files in a program's packages are too large together, only those up to this size are kept."""
+"""When a program's packages hold too much data to upload, only data files up to this size are kept."""
 _APPLY_ARCHIVE_BYTES: Final = 190_000
-"""In base64, this fits into the annotation of 256 KiB in which `kubectl apply` keeps a copy."""
+"""The largest archive of code that client-side `kubectl apply` accepts in a ConfigMap. In base64, it must fit
+into the 256 KiB annotation in which kubectl keeps a copy of the object."""
 _LISTED: Final = 8
 _REMEDIES: Final = (
     "leave files out with --exclude PATTERN or .gitignore, put data on a volume and pass --mount "
@@ -48,23 +49,24 @@ class Selection(NamedTuple):
     include: Sequence[Path] = ()
     exclude: Sequence[str] = ()
     script_root: Path | None = None
-    """For a script without a manifest, the directory that its path is relative to."""
+    """For a script without a manifest, the local directory that the script's path is relative to. It becomes
+    the job's working directory. None if there is a manifest, or if an option names the directory."""
     dry_run: bool = False
     work_tree: bool = True
-    """Whether a git work tree is uploaded although no option asks for it."""
+    """Whether to upload the git work tree around the program by default, without `--project`."""
     archives: bool = True
     """Whether the cluster accepts an archive. Otherwise the files must fit into a ConfigMap as they are."""
 
     @property
     def root(self) -> Path | None:
-        """The directory that becomes the working directory, unless that is the manifest's."""
+        """The local directory that becomes the job's working directory; None for the manifest's directory."""
         if self.program is not None:
             return self.program if self.program.is_dir() else self.program.parent
         return self.project or self.script_root
 
     @property
     def option(self) -> str:
-        """The option that asks for an upload, for messages; empty if there is none."""
+        """The first given of `--project`, `--program` and `--include`, with its path, for messages; or ""."""
         given = [
             ("--project", self.project),
             ("--program", self.program),
@@ -83,7 +85,11 @@ class Selection(NamedTuple):
 
 
 def root_of_script(script: Path, argv: Sequence[str], *, includes: bool) -> Path:
-    """Return the current directory if more than a script's code is uploaded, and otherwise the script's."""
+    """Return the local directory that becomes the job's working directory when a script is submitted.
+
+    That is the script's directory if only its code is uploaded. If more is (a git work tree, `--include`
+    paths, or files that `argv` names), it is the current directory, provided that the script is inside it.
+    """
     folder = absolute(script).parent
     more = includes or work_tree_of(folder) or any(is_local(p) and p.is_file() for p in named_paths(argv))
     return Path.cwd() if more and folder.is_relative_to(Path.cwd()) else folder
@@ -100,7 +106,10 @@ def brings_its_program(job: BackupSyncJob) -> bool:
 
 
 def select_project(manifest: Path, job: BackupSyncJob, selection: Selection) -> Project | None:
-    """Return the files to upload, or None if the pods must bring the program. Raises BackupSyncError."""
+    """Return the files that `submit` uploads for a job. Raises BackupSyncError.
+
+    Returns None if nothing is uploaded, because the code is expected in the image, a volume or a ConfigMap.
+    """
     selection.check()
     program = job.spec.program
     main = selection.program
@@ -133,7 +142,11 @@ def select_project(manifest: Path, job: BackupSyncJob, selection: Selection) -> 
 
 
 class _Selector:
-    """Tries ever smaller sets of files, until one is within the limit."""
+    """Chooses the files of one upload, by trying ever smaller sets until one is within the size limit.
+
+    This module creates one for each upload, and calls `select` once. It only reads the project. Every set
+    that it tries includes the program's own files.
+    """
 
     def __init__(self, root: Path, manifest: Path, program: ProgramSpec, selection: Selection) -> None:
         self._manifest = manifest
@@ -146,7 +159,7 @@ class _Selector:
             self._include(path)
 
     def select(self, main: Path | None) -> Project:
-        """Select the files, given the file or directory that is the program."""
+        """Choose the files to upload. `main` is the program's own file or directory, if it is known."""
         selection = self._selection
         own = self._own_files(main)
         required_files = own | self._included.files
@@ -175,7 +188,12 @@ class _Selector:
     def _essentials(
         self, required_files: _Files, code: _Files, packages: Iterable[Path], problem: str
     ) -> Project:
-        """Select the code, the data in its packages and the files that arguments name."""
+        """Choose a minimal upload: the code, the data in its packages, and the files that its arguments name.
+
+        If that is too large, it is reduced as far as `required_files`; BackupSyncError is raised if even
+        those are too large. `problem` says why the whole project cannot be uploaded, and is empty if that was
+        not tried.
+        """
         scan = self._scan(None, packages)
         small = {name: file for name, file in scan.files.items() if file.size <= _SMALL_FILE_BYTES}
         files = code | required_files | scan.files
@@ -199,7 +217,11 @@ class _Selector:
         return self._project(files, scan, *notes)
 
     def _own_files(self, main: Path | None) -> _Files:
-        """Return all visible files of a program that fits into a ConfigMap. Only --exclude removes any."""
+        """Return the file `main`, or the files in the directory `main` that are neither hidden nor excluded.
+
+        `main` is the user's program. The result is empty if it is None, or is a directory that is too large
+        for a ConfigMap.
+        """
         if main is None:
             return {}
         if main.is_file():
@@ -229,7 +251,10 @@ class _Selector:
             self._included.files[name] = project_file(path, name)
 
     def _whole_project(self) -> Path | None:
-        """Return the project's directory; None if only the program is uploaded."""
+        """Return the directory to upload as a whole: the one that an option names, or the git work tree.
+
+        Returns None if only the program's own files are uploaded.
+        """
         if self._selection.project or self._selection.program:
             return self._root
         if not self._selection.work_tree:
@@ -263,7 +288,11 @@ class _Selector:
         return scan
 
     def _size_problem(self, files: _Files, scan: Scan, *, required: bool = False) -> str:
-        """Say why these files cannot be uploaded, with the remedies; empty if they can."""
+        """Return why these files are too large or too many to upload, with the remedies; "" if they are not.
+
+        `scan` is the directory walk that found them, whose empty directories count too. `required` says that
+        there is no smaller set to fall back to, which relaxes some limits.
+        """
         project = Project(tuple(files.values()), self._empty_directories(files, scan))
         remedies = _REMEDIES
         can_be_printed = fits_manifest if required else _fits_kubectl_apply
@@ -308,7 +337,11 @@ class _Selector:
         return Project(tuple(files.values()), empty, notes, self._selection.archives)
 
     def _rest(self, files: _Files, scan: Scan) -> Iterator[str]:
-        """Yield the visible neighbors of the uploaded files that no other note names."""
+        """Yield the paths that are next to the uploaded `files` but not uploaded, for a note to the user.
+
+        It skips the manifest, hidden entries, and those that the directory walk `scan` leaves out by a rule
+        such as `--exclude`.
+        """
         parents = _parents(files)
         mentioned = {*files, *parents, *scan.directories, *(name.rstrip("/") for name in scan.left_out)}
         for parent in sorted(parents):
@@ -341,7 +374,11 @@ def _fits_kubectl_apply(project: Project) -> bool:
 
 
 def _omission_notes(left_out: Mapping[str, Omission], files: _Files) -> Iterator[str]:
-    """Yield a line for each reason, and one for the files that are uploaded in spite of it."""
+    """Yield notes that list the files left out of an upload, one note per reason, such as .gitignore.
+
+    Caches get no note. Further notes list those of the uploaded `files` that are included in spite of a
+    reason, because they are part of the program.
+    """
     for reason in Omission:
         if reason is Omission.CACHE:
             continue

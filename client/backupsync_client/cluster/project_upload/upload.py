@@ -18,12 +18,15 @@ from backupsync_client.cluster.watch import find_job
 from backupsync_client.job_types import Job
 
 UploadProgress = Callable[[int, str], None]
-"""Receives the number of bytes sent, and what the upload is waiting for, if anything."""
+"""A callback for the progress of a project's upload. It gets the number of bytes sent, and a message about
+what the upload is waiting for, or ""."""
 
 BINDING_SECONDS: Final = 20.0
-"""A claim without a StorageClass is bound within this time, if a matching volume exists."""
+"""How long to wait for the upload's PersistentVolumeClaim to be bound before failing if it has no
+StorageClass. Such a claim is bound within this time if a matching volume exists."""
 RETRY_SECONDS: Final = 10.0
-"""The pod exits when it has the archive, which can look like a failure until its status says so."""
+"""How long to wait after a failed upload of a project's archive before sending it again. The receiving pod
+exits once it has the archive, which can look like a failure until its status is updated."""
 _TRIES: Final = 3
 _CHUNK: Final = 1 << 18
 
@@ -33,7 +36,10 @@ class UploadFailed(ClusterError):  # noqa: N818 -- the condition's reason
 
 
 def check_permissions(connection: Connection, namespace: str, name: str) -> None:
-    """Raise UploadFailed if the user may not upload an archive, or delete the job after a failure."""
+    """Raise UploadFailed if the user may not upload the project's archive for the job `name`.
+
+    The user must also be allowed to delete the job, in case the upload fails.
+    """
     job = {"group": names.GROUP, "resource": names.PLURAL, "name": name}
     pod = {"resource": "pods", "name": names.upload_name(name)}
     needed = {
@@ -71,7 +77,11 @@ def _is_denied(connection: Connection, attributes: Object) -> bool:
 def upload(
     connection: Connection, job: Object, archive: bytes, progress: UploadProgress | None, timeout: float
 ) -> Object:
-    """Upload the archive of a new job, and return the job. If that fails, the job is deleted."""
+    """Send a project's archive to the pod that receives it for a new job, and return the updated job.
+
+    `progress` gets the number of bytes sent and what the upload is waiting for. `timeout` limits, in seconds,
+    each wait for the pod or the operator. If the upload fails or is interrupted, the job is deleted.
+    """
     created = job_of(job)
     connection = connection.within(created.namespace)
     try:
@@ -128,7 +138,10 @@ def _read_again(connection: Connection, meta: Object) -> Object:
 
 
 def _waiting_for(job: Object) -> str:
-    """Return why the upload is not complete, or an empty string. Raises ClusterError if it has failed."""
+    """Return what the upload of a new job's project is waiting for, or "" once it is complete.
+
+    Raises ClusterError if the upload has failed.
+    """
     parsed = job_of(job)
     accepted = parsed.condition("Accepted")
     if parsed.images:  # the operator has planned the job
@@ -141,7 +154,7 @@ def _waiting_for(job: Object) -> str:
 
 
 def _check_claim(connection: Connection, job: Object) -> None:
-    """Raise ClusterError if nothing will provision a volume for the archive's own claim."""
+    """Raise ClusterError if the upload's PersistentVolumeClaim has neither a StorageClass nor a volume."""
     name = names.upload_name(job["metadata"]["name"])
     with suppress(Forbidden):
         claim = find_object(connection, connection.namespace, "PersistentVolumeClaim", name)
@@ -180,7 +193,7 @@ def _send(connection: Connection, job: Object, pod: Object, archive: bytes, prog
 
 
 def _delete(connection: Connection, job: Job) -> bool:
-    """Delete the job, and return whether that succeeded."""
+    """Delete a job whose project upload has failed or was interrupted; return whether that worked."""
     with suppress(ClusterError):
         request_deletion(connection, job)
         return True

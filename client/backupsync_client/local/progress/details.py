@@ -23,7 +23,10 @@ from backupsync_client.local.state_directory import JobDirectory
 
 
 def details_of(snapshot: Snapshot, verdicts: tuple[WorkerHealth, ...] = ()) -> JobDetails:
-    """Return the details of a job after one reconcile."""
+    """Convert a local job's snapshot to `JobDetails`, which status views show for local and cluster jobs.
+
+    `verdicts` are straggler detection's findings about each worker.
+    """
     local = LocalRun(phase=phase_of(snapshot), aggregator=snapshot.aggregator, waiting_for=snapshot.starting)
     return JobDetails(
         job=_as_job(snapshot.job, snapshot.status, verdicts),
@@ -40,7 +43,12 @@ def stored_details(
     manifest: str,
     verdicts: tuple[WorkerHealth, ...] = (),
 ) -> JobDetails:
-    """Return the details of a stored job. `pid` is that of its `backupsync run`, if that is running."""
+    """Build the `JobDetails` for `status` and `explain` from a local job's saved manifest and status.
+
+    `pid` is that of its `backupsync run` process, or None. An active job without one is shown as interrupted,
+    with a hint to resume with `backupsync run <manifest>`. `verdicts` are straggler detection's findings
+    about each worker.
+    """
     aggregator = status.progress.for_display() if status.progress else None
     details = details_of(Snapshot(job=job, status=status, replicas=(), aggregator=aggregator), verdicts)
     if pid is not None or not status.active:
@@ -54,7 +62,11 @@ def stored_details(
 
 
 def read_details(directory: JobDirectory, events: Iterable[Event], flags: str = "") -> JobDetails:
-    """Return the details of the job in a state directory, with its events and the latest decisions."""
+    """Return what `status` and `explain` show for the local job whose state is in `directory`.
+
+    That includes its `events` and what its latest reconcile decided. `flags` are the command-line options
+    that the commands suggested to the user need to find the job.
+    """
     details = stored_details(
         directory.read_job(),
         directory.read_status(),
@@ -74,7 +86,7 @@ def read_details(directory: JobDirectory, events: Iterable[Event], flags: str = 
 
 
 def phase_of(snapshot: Snapshot) -> str:
-    """Return the phase to display."""
+    """Return the phase that a local job's progress display shows, such as Training, Finishing or Stopping."""
     if snapshot.stopping:
         return "Stopping"
     if snapshot.status.scripts is not None:

@@ -9,11 +9,12 @@ from typing import Final
 from backupsync.runtime.output_records import OutputRecord
 
 QUIET_SECONDS: Final = 10.0
-"""After this long without output, the job's progress may interrupt a progress bar of the program."""
+"""How long the user's program must print nothing before the job's own progress may interrupt the program's
+progress bar."""
 
 
 class OutputPrinter:
-    """Writes output as it is, and remembers whether its last line is unfinished."""
+    """Prints a program's output unchanged, and tracks whether its last line is still unfinished."""
 
     def __init__(self) -> None:
         self._is_line_open = False
@@ -21,11 +22,11 @@ class OutputPrinter:
 
     @property
     def is_drawing(self) -> bool:
-        """Whether the program is in the middle of a line, as it is while it draws a progress bar."""
+        """Whether the program has recently left a line unfinished, as a progress bar does."""
         return self._is_line_open and time.monotonic() - self._printed_at < QUIET_SECONDS
 
     def write(self, records: Iterable[OutputRecord]) -> None:
-        """Write each record to this process's stream of the same name, and warnings to stderr."""
+        """Print the program's output: its stdout to stdout, and its stderr and warnings to stderr."""
         for record in records:
             if record.kind == "warning":
                 self.end_line()
@@ -41,7 +42,7 @@ class OutputPrinter:
                 self._printed_at = time.monotonic()
 
     def end_line(self) -> None:
-        """Start a new line if the program has left one unfinished."""
+        """Print a newline if the user's program has left a line of its output unfinished."""
         if self._is_line_open:
             self._is_line_open = False
             sys.stderr.write("\n")

@@ -63,13 +63,16 @@ class TracebackDeduplicator:
 
 
 class _CauseDeduplicator:
-    """Shows a cause and its remedy only once when several workers crash with it within a short time."""
+    """Shortens warnings that repeat a recent one's cause and advice, as when several workers crash alike."""
 
     def __init__(self) -> None:
         self._last_whole_by_reason: dict[str, Event] = {}
 
     def shorten(self, event: Event) -> Event:
-        """Return the event, without the end of its message if a recent warning of its kind had it too."""
+        """Return the event, with "as above" in place of an ending that repeats a recent warning's.
+
+        Only warnings with the same reason are compared.
+        """
         if event.kind != "Warning":
             return event
         earlier = self._last_whole_by_reason.get(event.reason)
@@ -82,7 +85,7 @@ class _CauseDeduplicator:
 
 
 class _Reporter(Display):
-    """Makes a display an observer of a local job."""
+    """A mixin that feeds a local job's snapshots, events and program output to a `Display`."""
 
     @cached_property
     def _tracebacks(self) -> TracebackDeduplicator:
@@ -97,7 +100,10 @@ class _Reporter(Display):
         return OutputPrinter()
 
     def show(self, snapshot: Snapshot) -> None:
-        """Show the program's new output, and the job's latest state unless that would cut a line in two."""
+        """Show the program's new output and the job's latest state.
+
+        The state is left out while the program is in the middle of a line, unless the job is stopping.
+        """
         self._output.write(snapshot.output)
         if self._output.is_drawing and not snapshot.stopping:
             return
@@ -107,7 +113,7 @@ class _Reporter(Display):
         self.update(phase, line, lambda height: render_live(snapshot, max(3, height - _OTHER_LINES)))
 
     def show_event(self, event: Event) -> None:
-        """Show an event, unless it is routine or a worker's exit with a known error."""
+        """Show an event, unless it is routine, or is a worker's exit with an error that was already shown."""
         if is_routine(event):
             return
         shortened = self._tracebacks.shorten(event)
@@ -117,10 +123,10 @@ class _Reporter(Display):
 
 
 class LiveProgress(LiveDisplay, _Reporter):
-    """An observer that redraws the job's status in place."""
+    """Shows a local job's progress on a terminal, by redrawing its status in place."""
 
     def show(self, snapshot: Snapshot) -> None:
-        """Erase the status while the program's output is written, and draw it again below that."""
+        """Print the program's new output, and redraw the job's status below it."""
         if snapshot.output:
             self._live.stop()
         super().show(snapshot)
@@ -128,22 +134,25 @@ class LiveProgress(LiveDisplay, _Reporter):
             self._start_drawing()
 
     def add_event(self, line: str, *, warning: bool) -> None:
-        """Show an event. Only a warning is printed, and needs a line of its own."""
+        """Show an event.
+
+        A warning is printed permanently, so the program's unfinished line is ended first.
+        """
         if warning:
             self._output.end_line()
         super().add_event(line, warning=warning)
 
     def close(self) -> None:
-        """Erase the status, and end the program's last line."""
+        """Erase the job's status from the terminal, and print a newline if the program's output lacks one."""
         super().close()
         self._output.end_line()
 
 
 class PlainProgress(PlainDisplay, _Reporter):
-    """An observer that prints progress and events as plain lines."""
+    """Prints a local job's progress and events as plain lines, for output that is not redrawn in place."""
 
     def show(self, snapshot: Snapshot) -> None:
-        """Print a job that is starting less often than one that trains, because little changes."""
+        """Print the program's new output, and a progress line if one is due (less often during startup)."""
         self._min_interval = _STARTING_SECONDS if snapshot.starting else EVERY_SECONDS
         super().show(snapshot)
 
@@ -159,7 +168,11 @@ class PlainProgress(PlainDisplay, _Reporter):
 
 
 class ChiefProgress(PlainProgress):
-    """An observer for a job whose chief or rank 0 writes to the same terminal, often a progress bar."""
+    """Prints a local job's progress as plain lines, for a script that writes to the same terminal.
+
+    That is rank 0 of a DDP job, or the chief (the process that runs a script's own optimizer). It often draws
+    its own progress bar, so lines appear mainly while it is quiet.
+    """
 
     def __init__(self, directory: JobDirectory, stream: IO[str] | None = None) -> None:
         super().__init__(stream)
@@ -174,7 +187,10 @@ class ChiefProgress(PlainProgress):
             super().show(snapshot)
 
     def show_event(self, event: Event) -> None:
-        """Print an event, without the chief's error output, which is on the terminal already."""
+        """Print an event. If the script's main process (the chief) has exited, omit its error output.
+
+        That output is on the terminal already.
+        """
         repeats = event.reason == reasons.EXITED and event.role == "chief"
         super().show_event(msgspec.structs.replace(event, detail="") if repeats else event)
 
@@ -253,12 +269,12 @@ def progress_line(snapshot: Snapshot) -> str:
 
 
 def is_routine(event: Event) -> bool:
-    """Whether the event is shown only by `backupsync events`."""
+    """Whether an event is too ordinary for the progress display, such as a process's normal start."""
     return event.kind == "Normal" and event.reason in _ROUTINE
 
 
 def event_line(event: Event) -> str:
-    """Format an event as a line, followed by the process's error output."""
+    """Format an event as a line, followed by any error output of the process that the event is about."""
     timestamp = time.strftime("%H:%M:%S", time.localtime(event.at))
     mark = "warning: " if event.kind == "Warning" else ""
     detail = "".join(f"\n    {line}" for line in event.detail.splitlines())

@@ -29,7 +29,11 @@ def startup_message(
     seconds: float,
     last_line: Callable[[int, int], str],
 ) -> str:
-    """Describe what a starting job is waiting for, with the last output line of a missing worker."""
+    """Say what a starting job is waiting for, or return "" if it is not waiting.
+
+    `seconds` is how long it has waited. If workers have not joined, the text quotes the last output of one of
+    them, which `last_line` returns for a rank and its attempt (the worker's generation).
+    """
     if not status.active or (aggregator is not None and aggregator.phase != "Joining"):
         return ""
     since = f"for {clock(seconds)}"
@@ -62,12 +66,19 @@ def startup_message(
 
 
 def render(snapshot: Snapshot, rows: int = MAX_ROWS, width: int | None = None) -> RenderableType:
-    """Render a job's progress, with `rows` lines of workers and shards, in `width` or the terminal's."""
+    """Render a local job's progress, with up to about `rows` lines of workers and parameter server shards.
+
+    `width` is in characters, and defaults to the terminal's.
+    """
     return render_progress(details_of(snapshot), rows, width)
 
 
 def render_live(snapshot: Snapshot, rows: int) -> RenderableType:
-    """Render a job for `backupsync run`, which shows no conditions, but says what missing workers cost."""
+    """Render the live view of `backupsync run`, with up to about `rows` lines of workers and server shards.
+
+    It shows none of the status's conditions, except a warning while the remaining workers compute the
+    mini-batches of missing ones.
+    """
     missing = [
         Text(condition.message, "yellow")
         for condition in snapshot.status.conditions
@@ -79,7 +90,11 @@ def render_live(snapshot: Snapshot, rows: int) -> RenderableType:
 def render_status(
     job: BackupSyncJob, status: JobStatus, pid: int | None, manifest: str = "MANIFEST"
 ) -> RenderableType:
-    """Render a job for `backupsync status`. `pid` is that of its `backupsync run` process."""
+    """Render a local job for `backupsync status`.
+
+    `pid` is that of its `backupsync run` process, or None if there is none. `manifest` goes into the
+    suggested command that resumes an interrupted job.
+    """
     details = stored_details(job, status, pid, manifest)
     where = "no `backupsync run` process is running this job"
     if pid is not None:

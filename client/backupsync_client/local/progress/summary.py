@@ -30,7 +30,7 @@ from backupsync_client.relevance import current_breakdown, without_minor_remedie
 from backupsync_client.status_view import WrappedFields, device_line, heading, render_job_time
 
 _ROWS = 40
-"""Maximum number of workers listed."""
+"""The most workers that the table in a run's final summary lists."""
 _STOPPED_SCRIPT = (
     "stopping the job also ends the script's training loop, so the code after the loop runs with an "
     "unfinished model and may be killed; put code that saves a result under `if session.succeeded:`"
@@ -50,11 +50,12 @@ class RunSummary(Struct, frozen=True, kw_only=True):
     go_on: str
     """Tells the user how to resume a job that was stopped."""
     place: str = "--local"
-    """The option with which other commands find the job."""
+    """The command-line options with which suggested commands find the job: `--local`, and maybe
+    `--state-dir`."""
 
 
 def render_summary(summary: RunSummary) -> RenderableType:
-    """Render the summary."""
+    """Render what `backupsync run` prints at its end: the outcome, metrics, workers and output files."""
     parts: list[RenderableType] = [_headline(summary)]
     details = stored_details(summary.job, summary.status, pid=None, manifest="")
     job = details.job
@@ -116,7 +117,11 @@ def _headline(summary: RunSummary) -> Text:
 
 
 def _resume_point(summary: RunSummary, iterations: int) -> Text:
-    """Say where a stopped job will resume if that loses some of its `iterations`, and why."""
+    """Return a warning if a stopped job's last checkpoint is older than the `iterations` that it completed.
+
+    It says where the job will resume, and why. The text is empty if nothing is lost, or if the script saves
+    its own checkpoints.
+    """
     progress = summary.status.progress
     if summary.job.spec.script_owns_state:  # the line `checkpoint` says what is known
         return Text()
@@ -135,7 +140,7 @@ def _resume_point(summary: RunSummary, iterations: int) -> Text:
 
 
 def _remarks(summary: RunSummary) -> Sequence[Remark]:
-    """Return the run's warnings, from the trace if there is one."""
+    """Return the run's warnings from its report, and from its status if no iteration is reported."""
     last = summary.status.progress.remarks if summary.status.progress is not None else ()
     if summary.report is not None and summary.report.iterations:
         remarks = summary.report.remarks
@@ -207,14 +212,17 @@ def _worker_cells(worker: WorkerReport, *, refused: bool, skipped: bool) -> dict
 
 
 def _idle_workers(report: Report, total: int) -> Iterator[Text]:
-    """Name the workers that are missing from the table, such as one that was still starting at the end."""
+    """Yield a line that names the workers that never sent a gradient, such as one that was still starting.
+
+    `total` is the job's number of workers, including backup workers.
+    """
     if idle := set(range(total)) - {worker.rank for worker in report.workers}:
         who = name_workers(idle)
         yield Text(f"{who} sent no gradient before the run ended", style="dim")
 
 
 def _missing_workers(report: Report) -> Iterator[Text]:
-    """Say for how long the job has trained with fewer than N workers, and what that has cost."""
+    """Yield a line on how many iterations ran while workers were missing, and how long those took."""
     if not (redistribution := report.redistribution):
         return
     usual_seconds = redistribution.usual_mean_seconds
@@ -228,7 +236,10 @@ def _missing_workers(report: Report) -> Iterator[Text]:
 
 
 def _data_shards(report: Report) -> Iterator[Text]:
-    """Say how often the data shards of a stream have moved, and how evenly they were trained on."""
+    """Yield a summary line if the shards of a streamed dataset were handed from one worker to another.
+
+    It counts the handovers, and gives the smallest and the largest shard's fraction of the examples.
+    """
     if not (shards := report.data_shards) or not shards.handovers:
         return
     inexact = f" ({count(shards.inexact_handovers)} inexact)" if shards.inexact_handovers else ""
@@ -261,7 +272,10 @@ def _labelled(name: str, message: str, style: str = "") -> Text:
 
 
 def _cluster_memory(summary: RunSummary) -> list[Text]:
-    """Give the memory to request on a cluster, unless the model is tiny or the manifest requests it."""
+    """Return lines that advise how much memory to request for the job's pods on a cluster.
+
+    There are none if the model is tiny, or if the manifest already requests enough.
+    """
     needs = summary.status.memory_needs
     if needs is None or needs.is_tiny:
         return []

@@ -22,15 +22,20 @@ from backupsync_client.simulate.cluster.scheduler import Cluster, Pod, Scheduler
 from backupsync_client.simulate.cluster.training import ParameterServerTraining
 
 SCRAPE_SECONDS: Final = 15.0
-"""The chart's interval between scrapes, and between queries to Prometheus."""
+"""The simulated interval between Prometheus scrapes, and between the operator's queries, as in the Helm
+chart."""
 _RETRY_SECONDS: Final = 60.0
 """The operator's longest pause before it creates a rejected pod again."""
 _RECONCILES_AT_ONCE: Final = 4
-"""A plan changes what the next one observes. This many follow each other before time passes."""
+"""The most reconciles that run in a row before simulated time advances. Several are needed, because each
+one's actions change what the next observes."""
 
 
 class Backend:
-    """Keeps one job running on its own cluster. The planner is told nothing about the nodes' speed."""
+    """Simulates the operator for one job on its own cluster, with the operator's real planner.
+
+    The planner, which decides which pods start and stop, is told nothing about the nodes' speed.
+    """
 
     def __init__(self, job: Job, cluster: Cluster) -> None:
         self.scheduler = Scheduler(cluster)
@@ -39,7 +44,8 @@ class Backend:
         self.status = JobStatus()
         self.events: list[tuple[float, EmitEvent]] = []
         self.withdrawals = 0
-        """The pods that were deleted before they had trained."""
+        """The number of worker pods that were deleted before they had trained, such as cancelled
+        replacements."""
         self._manifest = job.manifest()
         self._rejections: tuple[Rejection, ...] = ()
         self._reconciled_state: object = None
@@ -47,13 +53,17 @@ class Backend:
 
     @property
     def failure(self) -> str | None:
-        """The reason for which the job has failed, if it has."""
+        """The reason for which the simulated job has failed; None if it has not."""
         if self.status.phase != "Failed":
             return None
         return next(entry.reason for entry in self.status.conditions if entry.type == "Failed")
 
     def advance(self, now: float, samples: Samples) -> None:
-        """Let the cluster and the job's processes act, and reconcile after a change or when that is due."""
+        """Bring the simulated cluster and job up to the time `now`, and run the operator's reconcile.
+
+        It reconciles only if something has changed, or a requeue is due. `samples` are the job's latest
+        metrics from Prometheus.
+        """
         for _ in range(_RECONCILES_AT_ONCE):
             self.training.advance(now)
             self.scheduler.advance(now)
@@ -106,7 +116,10 @@ class Backend:
             self.withdrawals += not pod.has_trained
 
     def _start(self, replicas: Sequence[ReplicaId], now: float) -> None:
-        """Create the candidates last, and nothing after the first rejection, as the operator does."""
+        """Create the simulated pods in `replicas` that do not exist yet, as the operator does.
+
+        Replacements come last, and no more are created once the API server has rejected one.
+        """
         candidates = {worker.id for worker in self.status.workers if worker.candidate}
         missing = [replica for replica in replicas if replica not in self.scheduler.pods]
         self._rejections = ()

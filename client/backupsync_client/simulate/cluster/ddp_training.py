@@ -30,7 +30,7 @@ class _Supervisor:
 
 
 class DdpTraining(Training):
-    """Training needs all workers. If one is told to stop, all end their step, save and exit.
+    """A simulated DDP job. It needs all workers: if one must stop, all end their step, save and exit.
 
     A script that does not save then, or is killed first, repeats the steps since its last checkpoint.
     """
@@ -42,9 +42,11 @@ class DdpTraining(Training):
         self._saved_steps = 0
         self._stops_after_step = False
         self._exit_at = math.inf
-        """When the ranks that are stopping will have saved."""
+        """The time at which the ranks that are stopping will have saved their checkpoint and exited; infinity
+        if that is not scheduled yet."""
         self._kill_at = math.inf
-        """The end of their grace period."""
+        """The time at which the ranks that are stopping are killed, because their grace period ends; infinity
+        if none is running out."""
 
     @override
     def apply(self, desired: Desired) -> None:

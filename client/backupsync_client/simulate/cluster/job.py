@@ -7,7 +7,7 @@ from backupsync.spec.job import API_VERSION, KIND
 
 
 class Job(NamedTuple):
-    """A job's size, timing and settings."""
+    """The size, timing and settings of a job to run on a simulated cluster."""
 
     workers: int = 4
     backups: int = 0
@@ -23,29 +23,33 @@ class Job(NamedTuple):
     is_ddp: bool = False
     resumes: bool = True
     saves_on_sigterm: bool = True
-    """This and `resumes` describe a DDP script, like the fields of `spec.program`."""
+    """Whether the DDP script saves a checkpoint when it is stopped, as in `spec.program.savesOnSigterm`."""
     below_quorum: BelowQuorum = BelowQuorum.WAIT
-    """Wait or Redistribute. Only a job on spot machines is timed with fewer than N workers."""
+    """What the job does with fewer than N workers: Wait, or Redistribute their work. Only the simulation of
+    spot machines models the step time with fewer than N."""
     stragglers: StragglerSpec = StragglerSpec()
     run_policy: RunPolicy = RunPolicy()
 
     @property
     def iterations(self) -> int:
-        """The steps that it trains for."""
+        """The number of steps that the job trains for."""
         return max(1, round(self.hours * 3600 / self.step_seconds))
 
     @property
     def pods(self) -> int:
-        """N + b."""
+        """The number of worker pods, including the backup workers: N + b."""
         return self.workers + self.backups
 
     @property
     def quorum_deadline_seconds(self) -> float:
-        """`belowQuorum.deadlineSeconds`. With the default alone, a long start would fail the job."""
+        """How long the job may have too few workers before it fails (`belowQuorum.deadlineSeconds`).
+
+        It is the default plus a worker's start time, since a long start would otherwise fail the job.
+        """
         return QuorumSpec().deadline_seconds + self.start_seconds
 
     def manifest(self) -> BackupSyncJob:
-        """Return the manifest for the planner, in mode Enforce."""
+        """Return the BackupSyncJob that describes this job, with `stragglers.mode: Enforce`."""
         spec: dict[str, Any] = {
             "aggregation": {"workers": self.workers, "backupWorkers": self.backups},
             "checkpoint": {"path": "checkpoints"},

@@ -13,11 +13,11 @@ from backupsync_client.simulate.job_model import ProgressCallback, ignore_progre
 from backupsync_client.simulate.scenarios import JITTER, UNEVEN
 
 CLUSTER: Final = "cluster"
-"""The name that selects all of CLUSTER_SCENARIOS."""
+"""The scenario name that selects all of `CLUSTER_SCENARIOS`, which run on a cluster with limited nodes."""
 
 
 class ScenarioResult(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The jobs of one kind in one scenario."""
+    """The results of one cluster scenario's simulated jobs, either in DDP mode or with a parameter server."""
 
     scenario: str
     description: str
@@ -30,13 +30,14 @@ class ScenarioResult(Struct, frozen=True, kw_only=True, rename="camel"):
     cluster: Cluster
     first_seed: int
     time_ratio: float | None
-    """The time of the jobs that finished, over their time on healthy machines; None if all failed."""
+    """The training time of the simulated jobs that finished, divided by their time on healthy machines; None
+    if all failed."""
     time_over_never_acting: float | None
     jobs: tuple[JobResult, ...]
 
 
 class ClusterScenario(NamedTuple):
-    """A job on a cluster."""
+    """A named scenario to simulate: a job, and a cluster with given nodes, speeds and quota."""
 
     name: str
     what: str
@@ -45,7 +46,10 @@ class ClusterScenario(NamedTuple):
     has_uneven_batches: bool = False
 
     def simulate(self, seeds: range, progress: ProgressCallback = ignore_progress) -> ScenarioResult:
-        """Run one job for each seed. The result is deterministic."""
+        """Simulate one job for each random seed, and return their results, which are deterministic.
+
+        `progress` is called periodically with the fraction of the work that is done.
+        """
         rules = UNEVEN if self.has_uneven_batches else JITTER
         profiles = [Profile.model_validate({"seed": seed, "rules": rules}) for seed in seeds]
         jobs = simulate_jobs(self.job, self.cluster, profiles, progress)
@@ -71,7 +75,7 @@ class ClusterScenario(NamedTuple):
 
 
 def steady_nodes(*slowdowns: float) -> tuple[Node, ...]:
-    """Return nodes whose speed never changes."""
+    """Return one simulated node for each factor in `slowdowns`, which always multiplies its step times."""
     return tuple(Node(float(slowdown)) for slowdown in slowdowns)
 
 

@@ -28,43 +28,48 @@ from backupsync_client.simulate.step_times import BLOCK, StepTimes
 from backupsync_client.simulate.straggler_rules import EPOCH, START_TIME, window_samples
 
 TICK_SECONDS: Final = 5.0
-"""The cluster and the operator act at this interval, which stands for their latency."""
+"""The interval in simulated seconds at which the cluster and the operator act, which stands for their
+latency."""
 NO_PROGRESS: Final = "NoProgress"
-"""The failure of a job that the planner keeps running, but that has reached no new step for a day."""
+"""The failure reason of a simulated job that the operator keeps running, but that has reached no new step for
+a day."""
 _NO_PROGRESS_SECONDS: Final = 86_400.0
 
 
 class Event(Struct, frozen=True):
-    """An event of a job."""
+    """A Kubernetes event that the simulated operator has emitted for a job."""
 
     seconds: float
-    """Since training began."""
+    """When the event was emitted, in seconds since the job began to train."""
     reason: str
     message: str
 
 
 class JobResult(Struct, frozen=True, kw_only=True, rename="camel"):
-    """What became of one job. Its times count from the first iteration."""
+    """The outcome of one job on a simulated cluster. Its times count from the first iteration."""
 
     seconds: float
-    """Until it finished or failed."""
+    """The time from the start of training until the job finished or failed."""
     seconds_healthy: float
     seconds_without: float
-    """Its time if no worker is ever replaced."""
+    """The training time that the same job would take if no worker were ever replaced."""
     replacements: int
-    """The new pods that have trained."""
+    """The number of replacement pods that took part in training."""
     withdrawals: int
-    """The new pods that were deleted before that."""
+    """The number of replacement pods that were deleted before they had trained."""
     repeated_steps: int
     failure: str | None
-    """The reason for which it failed."""
+    """The reason for which the job failed; None if it finished."""
     events: tuple[Event, ...]
 
 
 def simulate_jobs(
     job: Job, cluster: Cluster, profiles: Sequence[Profile], progress: ProgressCallback = ignore_progress
 ) -> list[JobResult]:
-    """Run the job once with the step times of each profile. It must fit on the cluster's nodes."""
+    """Simulate the job on the cluster once for each of `profiles`, which describe its workers' step times.
+
+    The job must fit on the cluster's nodes.
+    """
     count = len(profiles)
     window = job.stragglers.window
     shape = JobShape(job.workers, job.backups, job.iterations, window.iterations, window.seconds)
@@ -100,7 +105,7 @@ def _iterate(world: JobSimulator, runs: Sequence["_Run"]) -> None:
 
 
 class _Run:
-    """Connects one row of a `JobSimulator` with the backend of that job."""
+    """Couples one job's simulated iterations (a row of `JobSimulator`) with its simulated operator."""
 
     def __init__(self, job: Job, cluster: Cluster, world: JobSimulator, row: int) -> None:
         self._job = job
@@ -126,7 +131,7 @@ class _Run:
         return self._failure is None and self._training.steps < self._job.iterations
 
     def begin_iteration(self) -> None:
-        """Wait until the job can train, and set the row's workers and their speed."""
+        """Run the cluster until the job can train, then give `JobSimulator` the live workers' slowdowns."""
         self._wait_for_workers()
         if not self.is_running:
             return
@@ -143,7 +148,10 @@ class _Run:
         self._training.is_in_step = True
 
     def end_iteration(self, window: Window | None) -> None:
-        """Run the backend until the end of the row's iteration, and then measure that."""
+        """Run the cluster and operator up to the end of the job's iteration, and update its metrics.
+
+        `window` is the measurement window that this iteration has closed, if any.
+        """
         end = self._began + float(self._world.now[self._row])
         while self.is_running and self._next_tick < end:
             self._tick()

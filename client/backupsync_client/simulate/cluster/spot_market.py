@@ -13,26 +13,31 @@ from msgspec import Struct
 
 
 class MachineChange(NamedTuple):
-    """The machines that a job gains and loses at one moment. No name is used twice."""
+    """The names of the spot machines that a job gains and loses at one moment. No name is ever reused."""
 
     seconds: float
-    """Since the job had all of its machines."""
+    """When the change happens, in seconds since the job's start, at which it has all of its machines."""
     added: tuple[str, ...] = ()
     lost: tuple[str, ...] = ()
 
 
 class SpotMarket(Struct, frozen=True, kw_only=True, rename="camel"):
-    """Machines are lost and replaced in bursts, which come at random times."""
+    """The rates at which spot machines are lost and replaced, in bursts that come at random times."""
 
     losses_per_hour: float
     lost_share: float
-    """The mean share of the running machines that such a burst takes."""
+    """The mean fraction of the job's running spot machines that are lost together in one burst of
+    preemptions."""
     arrivals_per_hour: float
     replaced_share: float
-    """The mean share of the missing machines that such a burst replaces."""
+    """The mean fraction of the job's missing spot machines that are replaced together when new machines
+    arrive."""
 
     def draw(self, machines: int, seconds: float, choose: random.Random) -> Iterator[MachineChange]:
-        """Yield the changes for a job that asks for so many machines. The first one adds them all."""
+        """Yield random losses and arrivals of machines over `seconds`, for a job that wants `machines`.
+
+        The first change adds all of them.
+        """
         names = (f"spot-{number}" for number in count())
         running = [next(names) for _ in range(machines)]
         yield MachineChange(0.0, added=tuple(running))
@@ -51,12 +56,16 @@ class SpotMarket(Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 def _burst_size(machines: int, mean_share: float, choose: random.Random) -> int:
-    """Draw how many machines a burst affects. A uniform share varies as much as the traces' losses do."""
+    """Draw how many of `machines` one burst of losses or arrivals affects, `mean_share` of them on average.
+
+    The fraction is drawn uniformly between 0 and twice that mean. It then varies about as much as the
+    preemptions in the traces of AWS spot machines that the Bamboo paper has published.
+    """
     share = choose.uniform(0.0, 2 * mean_share)
     return sum(choose.random() < share for _ in range(machines))
 
 
 P3: Final = SpotMarket(losses_per_hour=7.2, lost_share=0.088, arrivals_per_hour=6.8, replaced_share=0.242)
-"""From the trace of 32 p3 machines, of which 75 % run on average."""
+"""The spot market's rates in Bamboo's public trace of 32 AWS p3 machines, of which 75 % run on average."""
 G4DN: Final = SpotMarket(losses_per_hour=4.6, lost_share=0.121, arrivals_per_hour=4.4, replaced_share=0.106)
-"""From the trace of 24 g4dn machines, of which 53 % run on average."""
+"""The spot market's rates in Bamboo's public trace of 24 AWS g4dn machines, of which 53 % run on average."""

@@ -27,7 +27,10 @@ REDISTRIBUTING_JOB: Final = _JOB._replace(workers=8, below_quorum=BelowQuorum.RE
 
 
 class SpotResult(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The jobs with one policy in one scenario."""
+    """The results of one spot scenario's simulated jobs, under one policy for missing workers.
+
+    With too few workers, a job either waits, or redistributes their mini-batches among the others.
+    """
 
     scenario: str
     description: str
@@ -38,7 +41,8 @@ class SpotResult(Struct, frozen=True, kw_only=True, rename="camel"):
     market: SpotMarket
     first_seed: int
     trained_share: float
-    """The share of the paid machine time that trains, if a pass takes a time proportional to its examples."""
+    """The fraction of the paid machine time that went into training steps that were kept. It assumes that a
+    forward and backward pass takes a time proportional to its batch size."""
     trained_share_fixed_pass: float
     jobs: tuple[SpotJobResult, ...]
 
@@ -52,7 +56,7 @@ class SpotScenario(NamedTuple):
     job: Job
 
     def simulate(self, seeds: range) -> SpotResult:
-        """Run one job for each seed. Jobs of the same size and seed get the same machines."""
+        """Simulate one job for each seed. Jobs of the same size and seed gain and lose the same machines."""
         jobs = []
         for seed in seeds:
             choose = random.Random(seed)

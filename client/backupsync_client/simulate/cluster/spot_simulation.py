@@ -23,39 +23,52 @@ from backupsync_client.simulate.cluster.spot_market import MachineChange
 from backupsync_client.simulate.straggler_rules import EPOCH, START_TIME
 
 COPY_SECONDS: Final = 60.0
-"""The time to replace a lost shard and fill its copies. Losses within it count as simultaneous."""
+"""The time to replace a lost parameter server shard, and to copy its state from the surviving replica.
+Machines that are lost within this time count as lost together."""
 _SILENT_SECONDS: Final = 2 * WireSpec().heartbeat_seconds
-"""The others take over the share of a worker that has missed two heartbeats."""
+"""How long a job waits for a worker on a lost machine before the other workers take over its examples: two
+heartbeats."""
 
 
 class SpotJobResult(Struct, frozen=True, kw_only=True, rename="camel"):
-    """What became of one job. Machine time is in seconds, summed over the machines."""
+    """The outcome of one simulated job on spot machines.
+
+    Machine time is in seconds, summed over the machines.
+    """
 
     paid_seconds: float
     trained_seconds: float
-    """The machine time of the steps that were kept, if a pass takes a time proportional to its examples."""
+    """The machine time that went into training steps, without those that a return to a checkpoint undid. It
+    assumes that a forward and backward pass takes a time proportional to its batch size."""
     trained_seconds_fixed_pass: float
-    """The machine time that those steps need with N workers, if every pass takes as long as a whole one."""
+    """The machine time that the training steps would need with all N workers, without steps that a return to
+    a checkpoint undid. While workers are missing, the others split their examples into extra, smaller
+    batches. This estimate assumes that such a batch takes as long as a full one."""
     lost_machines: int
     returns_to_checkpoint: int
     longest_standstill_seconds: float
     failure: str | None
-    """The reason for which it failed."""
+    """The reason for which the job failed; None if it did not."""
 
 
 def simulate_spot_job(
     job: Job, changes: Iterable[MachineChange], pull_seconds: float, choose: random.Random
 ) -> SpotJobResult:
-    """Run the job for `job.hours` from its creation, or until it fails."""
+    """Simulate a job on spot machines for `job.hours` from its creation, or until it fails.
+
+    `changes` says when it gains and loses machines, and `pull_seconds` is the time to pull the image.
+    `choose` draws the machines on which the parameter server's shards are placed.
+    """
     return _SpotRun(job, pull_seconds, choose).run(deque(changes))
 
 
 def takes_both_copies(
     lost: Collection[str], machines: Sequence[str], shards: int, choose: random.Random
 ) -> bool:
-    """Draw whether both copies of a part were on the `lost` ones of these machines.
+    """Draw whether losing the `lost` machines destroys both replicas of some part of the parameters.
 
-    The shards are divided evenly among the machines.
+    The parameter server has `shards` processes, and two of them hold each part. They are spread evenly over
+    `machines`, in an order that is drawn from `choose`.
     """
     order = choose.sample(machines, len(machines))
     nodes = choose.sample([order[index % len(order)] for index in range(shards)], shards)
@@ -73,9 +86,11 @@ class _SpotRun:
         self._training = self._backend.training
         self._now = START_TIME
         self._pause_seconds = 0.0
-        """What is left of the pauses for losses and checkpoints. It passes only while the job could train."""
+        """How long training must still pause, because of lost machines and checkpoints. It counts down only
+        while the job has enough workers to train."""
         self._lost_at: dict[str, float] = {}
-        """The lost machines that had a live worker, and therefore shards."""
+        """By machine name, the simulated time in seconds at which it was lost. This covers only machines that
+        ran a worker, and therefore parameter server shards."""
         self._lost_machines = 0
         self._returns_to_checkpoint = 0
         self._paid_seconds = 0.0
@@ -118,7 +133,11 @@ class _SpotRun:
         scheduler.nodes |= dict.fromkeys(change.added, Node(1.0))
 
     def _charge_loss(self, lost: list[str], in_use: list[str]) -> None:
-        """Charge the iteration that these machines do not finish, or the return to the checkpoint."""
+        """Account for the time that losing the machines `lost`, out of those `in_use`, costs the job.
+
+        That is at most a pause to redo the current iteration, unless both replicas of some parameters are
+        lost. The job then returns to its last checkpoint.
+        """
         job = self._job
         recent = [node for node, at in self._lost_at.items() if self._now - at <= COPY_SECONDS]
         self._lost_at |= dict.fromkeys(lost, self._now)

@@ -28,50 +28,57 @@ class Member:
 
 
 class Training(ABC):
-    """The aggregator and the workers of one job."""
+    """Simulates what runs in one job's pods: the aggregator, and the workers that join it and train."""
 
     def __init__(self, job: Job, pods: dict[ReplicaId, Pod]) -> None:
-        """A terminating pod is removed from `pods` once its processes have exited."""
+        """Simulate `job` on `pods`.
+
+        A terminating pod is removed from `pods` once its processes have exited.
+        """
         self.desired = Desired(term=0, generation=-1, members=(), workers=0, backup_workers=0)
         self.iteration = 0
-        """The completed iterations, including those that have to be repeated."""
+        """The number of iterations that the simulated job has completed, including those that were lost in a
+        restart and must be repeated."""
         self.repeated_steps = 0
         self.is_in_step = False
         self._job = job
         self._pods = pods
         self._members: dict[tuple[int, int], Member] = {}
-        """By rank and attempt."""
+        """The workers that have joined the simulated aggregator, by rank and attempt, a number that tells a
+        worker from its replacement."""
         self._is_candidate: dict[tuple[int, int], bool] = {}
-        """Has an entry for each desired member."""
+        """For each worker that the operator wants in the job, whether it is a replacement that has yet to
+        take over. The key is its rank and attempt, a number that each replacement raises."""
         self._failure = reasons.NONE
         self._fewest_workers = 0
-        """The live workers that are enough while the policy Redistribute applies."""
+        """How many live workers are enough to train while the policy Redistribute divides the work of missing
+        workers among them; 0 while the job needs all N."""
 
     @property
     def steps(self) -> int:
-        """The steps that the model has been trained for."""
+        """The number of steps that the model has been trained for, without those lost in restarts."""
         return self.iteration - self.repeated_steps
 
     @abstractmethod
     def advance(self, now: float) -> None:
-        """Let the processes do all that is due."""
+        """Bring the job's processes up to the time `now`: let workers start, join the job and exit."""
 
     @abstractmethod
     def can_train(self) -> bool:
-        """Whether an iteration can begin."""
+        """Whether enough workers are running for the simulated job to begin an iteration."""
 
     @abstractmethod
     def _after_step(self, now: float) -> None:
-        """Do what waits for the end of a step."""
+        """Do what must wait for the end of a training step, such as stopping or swapping workers."""
 
     def apply(self, desired: Desired) -> None:
-        """Take the planner's desired state."""
+        """Adopt the operator's desired state, which lists the workers that belong to the job."""
         self.desired = desired
         self._is_candidate = {(member.rank, member.attempt): member.candidate for member in desired.members}
         self._members = {key: member for key, member in self._members.items() if key in self._is_candidate}
 
     def live(self) -> dict[int, Member]:
-        """Return the worker that trains for each rank that has one."""
+        """Return the workers that currently train, by rank. A rank without one is left out."""
         return {rank: member for (rank, _), member in self._members.items() if member.state == "Live"}
 
     def end_step(self, now: float) -> None:
@@ -81,13 +88,16 @@ class Training(ABC):
         self._after_step(now)
 
     def version(self) -> object:
-        """Return what changes when the planner has something new to decide. Iterations are not new."""
+        """Return a value that changes whenever the operator has reason to reconcile the job.
+
+        Further iterations alone do not change it.
+        """
         states = [(key, member.state) for key, member in self._members.items()]
         progress = (self.iteration > 0, self._fewest_workers, self._failure)
         return self.desired.order, progress, states, self._supervisor_statuses()
 
     def status(self) -> AggregatorStatus:
-        """Return the aggregator's answer to the operator."""
+        """Return the status that the job's aggregator would report when the operator polls it."""
         members = (
             MemberStatus(
                 rank=rank,
@@ -143,7 +153,10 @@ class Training(ABC):
 
 
 class ParameterServerTraining(Training):
-    """A job that trains while enough workers are live. The aggregator has the model, so no step repeats."""
+    """A simulated job with a parameter server, which trains while enough workers are live.
+
+    The aggregator has the model, so no step is ever repeated.
+    """
 
     _below_quorum_since = math.inf
     _started_at = math.inf
@@ -188,7 +201,7 @@ class ParameterServerTraining(Training):
 
     @override
     def _after_step(self, now: float) -> None:
-        """Promote the candidates that have computed their first gradient."""
+        """Let each replacement worker that has computed its first gradient take over from the old one."""
         for (rank, _), member in self._members.items():
             if member.state == "Candidate" and self.iteration > member.first_iteration:
                 if predecessor := self.live().get(rank):
