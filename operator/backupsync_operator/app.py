@@ -43,11 +43,12 @@ DRAIN_SECONDS: Final = 10.0
 """How long running reconciles may take to finish at shutdown."""
 
 KOPF_SECONDS: Final = 3.0
-"""How long kopf may take to close its connections."""
+"""How long kopf may take to close its connections when the operator shuts down."""
 _FLUSH_SECONDS: Final = 2.0
 """How long the queued Kubernetes events may take to be written at shutdown."""
 KEY_TRIES: Final = 3
-"""Attempts to read the operator's key. The Lease is not renewed meanwhile, so they must end in time."""
+"""How often a new leader tries to read the Secret with the operator's key before it exits. Its Lease is not
+renewed meanwhile, so the tries must be few."""
 CRD_SECONDS: Final = 2.0
 """Interval between checks while the CRD is not installed."""
 
@@ -59,7 +60,12 @@ class ComponentStopped(BackupSyncError):  # noqa: N818 -- a state
 
 
 class Operator:
-    """One operator process."""
+    """One operator process, which starts, watches and stops all of the operator's components.
+
+    `__main__.py` creates it and awaits `run`, and all components are tasks of that asyncio loop. It
+    reconciles jobs only while it holds the Lease. If the Lease is lost or a component stops, `run` raises and
+    the process exits: all state that matters is in the jobs' `status`, so a restart loses nothing.
+    """
 
     def __init__(
         self,
@@ -204,7 +210,10 @@ class Operator:
             await asyncio.sleep(CRD_SECONDS)
 
     async def _read_operator_key(self, api: Api) -> bytes:
-        """Read the operator's key, with as many retries as fit before the Lease must be renewed."""
+        """Read the operator's secret key from its Secret, which is created if it is missing.
+
+        It makes only as many tries as fit before the Lease must be renewed.
+        """
         seconds = self.settings.lease_seconds * REQUEST_FRACTION
         tries = 0
         while True:
@@ -231,7 +240,7 @@ class Operator:
             raise ComponentStopped(f"the component {component.get_name()} stopped unexpectedly")
 
     async def _until_stopped(self, work: Coroutine[Any, Any, Any], name: str) -> bool:
-        """Await `work`; return False if a shutdown was requested first."""
+        """Run `work` as a task called `name`, and return True; cancel it and return False on a shutdown."""
         task = asyncio.create_task(work, name=name)
         stopped = asyncio.create_task(self._stop.wait(), name="stop")
         try:

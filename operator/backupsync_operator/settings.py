@@ -18,7 +18,8 @@ PREFIX = "BACKUPSYNC_"
 RESERVED_NAMES: Final = frozenset({"query", "time", "timeout", "authorization"})
 """The parameters and headers of a Prometheus query that the operator sets itself."""
 MAX_SUSPICION_SECONDS: Final = 365 * 86_400.0
-"""A year: a suspicion must expire."""
+"""The upper limit of the setting for how long a node that was found slow is avoided: a year, because that
+must expire."""
 
 
 def _comma_list(value: object) -> object:
@@ -42,16 +43,18 @@ _Pods = Annotated[PodDefaults, BeforeValidator(_mapping)]
 
 
 class Settings(BaseModel):
-    """The settings; each is read from `BACKUPSYNC_` followed by its name in upper case."""
+    """The operator's settings; each is read from the variable `BACKUPSYNC_` plus its name in upper case."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     namespaces: Annotated[tuple[str, ...], BeforeValidator(_comma_list)] = ()
     """Namespaces to watch; empty for the whole cluster."""
     worker_image: str = Field(min_length=1)
-    """Default image for workers whose template specifies none, and for their chief."""
+    """Default image for workers whose template specifies none, and for their chief, the pod that runs the
+    script's optimizer."""
     aggregator_image: str = Field(min_length=1)
-    """Default image for aggregators whose template specifies none, and for their shards."""
+    """Default image for aggregators whose template specifies none, and for their shards, the pods that each
+    hold a part of the parameters."""
     installer_image: str = Field(default=f"localhost/backupsync-operator:{__version__}", min_length=1)
     """The operator's own image, which also serves as the init container that brings BackupSync into a pod."""
     kueue: bool = False
@@ -63,39 +66,42 @@ class Settings(BaseModel):
     aggregator_pods: _Pods = PodDefaults()
     """Defaults for aggregator pods, as a JSON object."""
     shard_pods: _Pods = PodDefaults()
-    """Defaults for shard pods, as a JSON object."""
+    """Defaults for shard pods, which each hold a part of the parameters, as a JSON object."""
     chief_pods: _Pods = PodDefaults()
-    """Defaults for chief pods, as a JSON object."""
+    """Defaults for chief pods, which run a script's own optimizer, as a JSON object."""
     annotate_nodes: bool = False
-    """Annotate suspected nodes for jobs that request it; requires watching the whole cluster."""
+    """Annotate the nodes that jobs find slow, for jobs that request it; requires watching the whole
+    cluster."""
     suspicion_seconds: float = Field(default=86_400.0, ge=0.0, le=MAX_SUSPICION_SECONDS)
-    """How long a node stays suspected. A day covers the next run of a nightly job, and a working day in which
-    someone can look at the node.
-    """
+    """How long new pods avoid a node that a job has found slow. A day covers the next run of a nightly job,
+    and a working day in which someone can look at the node."""
     notices: bool = True
-    """Replace workers early when their node has a termination notice; requires watching the whole cluster."""
+    """Replace workers early when a taint announces their node's removal; requires watching the whole
+    cluster."""
     notice_cordon: bool = True
-    """Treat a cordon as a termination notice."""
+    """Treat a cordoned node as one that is about to be removed, so that its workers are replaced early."""
     notice_taints: Annotated[tuple[str, ...], BeforeValidator(_comma_list)] = ()
-    """Taint keys that count as termination notices, in addition to the well-known ones."""
+    """Taint keys that announce a node's removal, in addition to the well-known ones."""
     image_pull_policy: Literal["Always", "IfNotPresent", "Never"] = "IfNotPresent"
-    """Pull policy of the default images."""
+    """Pull policy of the default images, which are used if a job's pod template specifies none."""
     lease_name: str = "backupsync-operator"
     """Name of the Lease for leader election."""
     lease_namespace: str = Field(min_length=1)
-    """The operator's own namespace, which holds the Lease and the key Secret."""
+    """The operator's own namespace, which holds the leader election's Lease and the Secret from which the
+    jobs' keys are derived."""
     lease_seconds: float = Field(default=15.0, ge=2.0)
-    """Seconds without a renewal after which a standby takes over."""
+    """Seconds without a renewal of the leader's Lease after which another operator replica takes over."""
     identity: str = Field(default_factory=socket.gethostname, min_length=1)
     """This operator's identity in the Lease, normally its pod name."""
     key_secret: str = "backupsync-operator-key"  # noqa: S105 -- a name, not a secret
-    """Name of the Secret with the operator's key, which is created if it is missing."""
+    """Name of the Secret with the operator's key, from which the jobs' authentication keys are derived. The
+    Secret is created if it is missing."""
     workers: int = Field(default=2, ge=1, le=64)
     """Maximum number of concurrent reconciles."""
     status_writes_per_second: float = Field(default=5.0, gt=0)
-    """Rate limit for progress updates across all jobs."""
+    """Rate limit for writing the training progress into the jobs' statuses, across all jobs."""
     progress_seconds: float = Field(default=10.0, gt=0)
-    """Minimum interval between progress updates of one job."""
+    """Minimum interval between two writes of a job's training progress into its status."""
     log_format: Literal["text", "json"] = "text"
     """Format of the log on stderr."""
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = "INFO"
@@ -105,19 +111,20 @@ class Settings(BaseModel):
     prometheus_url: str = Field(default="", pattern=r"^(https?://[^\s?#@]+)?$")
     """Base URL (without /api/v1/query) of the Prometheus that provides step times; empty disables queries."""
     prometheus_interval_seconds: float = Field(default=15.0, ge=1.0, le=600.0)
-    """Interval between queries for one job."""
+    """Interval between the Prometheus queries for one job's step times."""
     prometheus_timeout_seconds: float = Field(default=10.0, gt=0.0, le=120.0)
-    """Total timeout of one query."""
+    """Total timeout of one Prometheus query."""
     prometheus_params: _ExtraValues = {}
-    """Additional parameters for every query, for example for Thanos, as a JSON object."""
+    """Additional parameters for every Prometheus query, for example for Thanos, as a JSON object."""
     prometheus_headers: _ExtraValues = {}
-    """Additional headers for every query, for example for Mimir, as a JSON object."""
+    """Additional HTTP headers for every Prometheus query, for example for Mimir, as a JSON object."""
     prometheus_credentials: str = ""
-    """Directory with the file `token`, or with `username` and `password`; empty for no authentication."""
+    """Directory with the credentials for Prometheus: the file `token`, or the files `username` and
+    `password`. Empty for no authentication."""
     prometheus_ca: str = ""
-    """CA certificate file for verifying the server; empty for the system's CAs."""
+    """CA certificate file for verifying the Prometheus server; empty for the system's CAs."""
     prometheus_skip_verify: bool = False
-    """Skip the verification of the server's certificate."""
+    """Skip the verification of the Prometheus server's certificate."""
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] = os.environ) -> Self:
@@ -147,12 +154,15 @@ class Settings(BaseModel):
 
     @property
     def notes_nodes(self) -> bool:
-        """Whether this operator may annotate suspected nodes."""
+        """Whether this operator may annotate the nodes that jobs suspect of being slow."""
         return self.annotate_nodes and self.cluster_wide
 
     @property
     def notice_keys(self) -> tuple[str, ...]:
-        """The taint keys that count as termination notices. The cordon is the least specific, and is last."""
+        """The taint keys that announce a node's removal, so that its pods are replaced early.
+
+        The cordon's taint is the least specific, and comes last.
+        """
         cordon = (CORDON,) if self.notice_cordon else ()
         return (*TERMINATION_TAINTS, *self.notice_taints, *cordon) if self.notices else ()
 

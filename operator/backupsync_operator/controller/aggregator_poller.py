@@ -23,12 +23,13 @@ from backupsync_operator.k8s.kinds import Key
 POLL_SECONDS: Final = 1.0
 REQUEST_SECONDS: Final = 3.0
 MAX_FAILED_POLLS: Final = 3
-"""The latest status is kept until this many polls in a row have failed, so one lost request is harmless."""
+"""How many polls of an aggregator must fail in a row before its latest status is discarded, so that one lost
+request is harmless."""
 MAX_RESPONSE_BYTES: Final = 8 * 1024 * 1024
 _DELIVERED: Final = (HTTPStatus.OK, HTTPStatus.CONFLICT)
-"""The responses after which a desired state is not sent again.
-
-With a conflict, a newer desired state applies, which the status will show."""
+"""The HTTP status codes after which the operator does not send the aggregator a desired state (its worker
+list and settings) again. A conflict means that a newer one applies, which the aggregator's status will
+show."""
 
 _log = logging.getLogger(__name__)
 _decoder = msgspec.json.Decoder(AggregatorStatus)
@@ -43,11 +44,12 @@ class PollTarget(NamedTuple):
     host: str
     token: str
     overdue_seconds: float = math.inf
-    """How long requests may go unanswered before that is reported."""
+    """How long the aggregator may leave status requests unanswered before the operator considers it overdue,
+    when deciding which pods to start and stop."""
 
 
 class AggregatorPollers:
-    """One poller per job with a running aggregator."""
+    """Polls each aggregator's HTTP status in its own task, and sends it its worker list and settings."""
 
     def __init__(
         self, wake: Callable[[Key], None], port: int = HTTP_PORT, *, poll_seconds: float = POLL_SECONDS
@@ -56,13 +58,14 @@ class AggregatorPollers:
         self._port = port
         self._poll_seconds = poll_seconds
         self.silenced: Callable[[], None] = lambda: None
-        """Called when an aggregator becomes unresponsive: the deletion of its pod may have been missed."""
+        """A callback for when an aggregator stops responding. The operator then relists its objects, because
+        it may have missed the deletion of that pod."""
         self._pollers: dict[Key, _Poller] = {}
         self._session: aiohttp.ClientSession | None = None
         self._closed = False
 
     def watch(self, key: Key, target: PollTarget) -> None:
-        """Poll `target` for this job from now on."""
+        """Poll the status of the aggregator `target` from now on, instead of any earlier one of this job."""
         poller = self._pollers.get(key)
         if self._closed or (poller is not None and poller.target == target):
             return
@@ -81,32 +84,41 @@ class AggregatorPollers:
             poller.task.cancel()
 
     def latest(self, key: Key) -> AggregatorStatus | None:
-        """Return the latest status; None before the first response, and while there are no responses."""
+        """Return the latest status of a job's aggregator.
+
+        Returns None before its first response, and after several polls in a row have failed.
+        """
         poller = self._pollers.get(key)
         return None if poller is None else poller.latest
 
     def last_answer(self, key: Key) -> AggregatorStatus | None:
-        """Return the latest status, however old it is; None before the first response."""
+        """Return the last status that a job's aggregator sent, however old; None if it has sent none."""
         poller = self._pollers.get(key)
         return None if poller is None else poller.last_answer
 
     def is_new(self, key: Key) -> bool:
-        """Whether the polling has begun, and has had neither a response nor enough failures to tell."""
+        """Whether polling of this job's aggregator has just begun.
+
+        That is so until its first response, or until `MAX_FAILED_POLLS` polls have failed.
+        """
         poller = self._pollers.get(key)
         return poller is not None and poller.is_new
 
     def overdue(self, key: Key) -> bool:
-        """Whether requests have gone unanswered for the target's `overdue_seconds`."""
+        """Whether a job's aggregator has left requests unanswered for its `PollTarget.overdue_seconds`."""
         poller = self._pollers.get(key)
         return poller is not None and poller.overdue
 
     def token_accepted(self, key: Key) -> bool | None:
-        """Whether the aggregator accepted the token of the latest desired state; None before the first."""
+        """Whether the aggregator accepted the operator's bearer token when it was last sent a desired state.
+
+        Returns None before the first such response.
+        """
         poller = self._pollers.get(key)
         return None if poller is None else poller.token_accepted
 
     def send(self, key: Key, desired: Desired) -> None:
-        """Send the desired state, retrying until it is applied."""
+        """Send a job's aggregator its worker list and settings, in the background, until it has them."""
         poller = self._pollers.get(key)
         if poller is not None:
             poller.send(desired)
@@ -149,7 +161,8 @@ class _Poller:
         self.overdue = False
         self.token_accepted: bool | None = None
         self._timer: asyncio.TimerHandle | None = None
-        """Runs from the first request after the latest response."""
+        """The timer that marks the aggregator as overdue after `target.overdue_seconds` without a response.
+        It starts with the first request after the latest response, and the next response cancels it."""
         self._wakeup = asyncio.Event()
         self.task = asyncio.create_task(self._run(), name=f"poll {target.uid} epoch {target.epoch}")
         self.task.add_done_callback(lambda _: self._cancel_timer())
@@ -182,7 +195,10 @@ class _Poller:
                     await self._wakeup.wait()
 
     async def _exchange(self) -> AggregatorStatus | None:
-        """Send the desired state if it is new, and fetch the status; return None without a valid response."""
+        """Send the aggregator its desired worker list and settings if they are new, and fetch its status.
+
+        Returns None without a valid response.
+        """
         code = None
         try:
             desired = self._desired
@@ -207,7 +223,7 @@ class _Poller:
         return status
 
     async def _control(self, desired: Desired) -> int:
-        """Send the desired state, and return the response's status code."""
+        """Send the aggregator its desired worker list and settings, and return the HTTP status code."""
         headers = {"Authorization": f"Bearer {self.target.token}", "Content-Type": "application/json"}
         body = msgspec.json.encode(desired)
         async with self._session.post(
@@ -266,7 +282,11 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
 
 
 def relevant_fields(status: AggregatorStatus | None) -> tuple[Any, ...] | None:
-    """Return the fields that the planner depends on, which exclude training progress."""
+    """Return the fields of an aggregator's status whose change triggers a reconcile.
+
+    These are the ones from which the operator decides which pods to start and stop. They exclude training
+    progress.
+    """
     if status is None:
         return None
     members = tuple(

@@ -26,14 +26,17 @@ Object = Mapping[str, Any]
 
 
 class ClaimProblem(NamedTuple):
-    """Why a claim is unusable."""
+    """Why a job cannot use an existing checkpoint PVC."""
 
     reason: reasons.Reason
     message: str
 
 
 def deletion_message(existing: Object, uid: str) -> str:
-    """Return a message if the claim is being deleted or will be garbage collected, else an empty string."""
+    """Return a message if a PVC is being deleted, or will be garbage collected with an earlier job.
+
+    `uid` is that of the current job. The result is empty if the PVC stays.
+    """
     meta = existing["metadata"]
     name = meta["name"]
     namespace_option = f"-n {meta['namespace']}"
@@ -54,7 +57,11 @@ def deletion_message(existing: Object, uid: str) -> str:
 def claim_problem(
     existing: Object, wanted: Object, uid: str, *, resumes: bool = False
 ) -> ClaimProblem | None:
-    """Return why the job with this `uid`, which requests `wanted`, cannot start on the existing claim."""
+    """Return why the job with this `uid`, which requests the PVC `wanted`, cannot start on `existing`.
+
+    Returns None if it can. `resumes` means that the job resumes from a checkpoint on that PVC, so the message
+    warns against deleting it.
+    """
     if text := deletion_message(existing, uid):
         return ClaimProblem(ENDING, f"{text}; the job starts when the PVC is gone")
     if (existing["metadata"].get("labels") or {}).get(names.UID_LABEL) == uid:
@@ -64,17 +71,17 @@ def claim_problem(
 
 
 def needs_expansion(existing: Object, wanted: Object, uid: str) -> bool:
-    """Whether the claim is too small for the job with this `uid`, which could otherwise use it."""
+    """Whether an existing PVC is smaller than `wanted`, but otherwise usable by the job with this `uid`."""
     differences = dict(_differences(existing, wanted))
     is_own = (existing["metadata"].get("labels") or {}).get(names.UID_LABEL) == uid
     return "storage" in differences and (is_own or len(differences) == 1)
 
 
 def tracking_labels(existing: Object) -> list[str]:
-    """Return the labels, set by earlier operator versions, that would make Argo CD prune an unowned claim.
+    """Return the labels that would make Argo CD prune a checkpoint PVC that should outlive its job.
 
-    A claim is left alone if another tool set its instance label, or if Argo CD tracks it because it is in
-    Git.
+    Earlier operator versions set them. The result is empty if the PVC has an owner, if another tool set its
+    instance label, or if Argo CD tracks it because it is in Git.
     """
     meta = existing["metadata"]
     labels = meta.get("labels") or {}
@@ -88,7 +95,10 @@ def tracking_labels(existing: Object) -> list[str]:
 
 
 def _differences(existing: Object, wanted: Object) -> Iterator[tuple[str, str]]:
-    """Yield the field and a description of each mismatch; exceeding the request is not a mismatch."""
+    """Yield the field and a description of each way in which an existing PVC falls short of `wanted`.
+
+    A larger size or more access modes than requested are no mismatch.
+    """
     actual = existing["spec"]
     requested = wanted["spec"]
     for field in ("storageClassName", "volumeName", "volumeMode"):
@@ -133,14 +143,18 @@ def _is_unbound(existing: Object) -> bool:
 
 
 def _requested_class(existing: Object) -> str:
-    """Return the storage class from the claim's template; the spec may hold a default of the API server."""
+    """Return the StorageClass that a PVC's template named, from its annotation; empty if it named none.
+
+    The PVC's spec does not show that, because the API server fills in the default class.
+    """
     return str((existing["metadata"].get("annotations") or {}).get(names.CLASS_ANNOTATION) or "")
 
 
 async def has_shared_storage(api: Api, record: JobRecord, job: BackupSyncJob) -> bool:
     """Whether the running aggregator's files are known to be reachable from other nodes.
 
-    A PVC of the user's is read once for each aggregator, because a mounted claim cannot change.
+    For a PVC that the user has supplied, that means ReadWriteMany. The PVC is fetched only once per
+    aggregator pod, because a mounted claim cannot change.
     """
     progress = record.memory.progress
     if progress is None or not record.memory.active:
@@ -161,7 +175,7 @@ async def has_shared_storage(api: Api, record: JobRecord, job: BackupSyncJob) ->
 
 
 class WarmStartSourceMissing(Invalid):
-    """The source of a warm start does not exist."""
+    """The PVC with a job's starting weights (`checkpoint.from`) does not exist, or is being deleted."""
 
     REASON = reasons.NOTHING_TO_BEGIN_WITH
 
@@ -170,13 +184,16 @@ class WarmStartSourceMissing(Invalid):
 
 
 class WarmStartSourceRunning(WarmStartSourceMissing):
-    """The source job of a warm start is still running."""
+    """The job whose checkpoint gives this job's starting weights (`checkpoint.from`) is still running."""
 
     REASON = reasons.EARLIER_JOB_TRAINS
 
 
 async def check_warm_start(api: Api, context: JobContext) -> None:
-    """Check that the source claim of a warm start exists and its job has ended. Raises ApiError."""
+    """Check that the PVC with a job's starting weights exists, and that its job no longer runs.
+
+    Raises WarmStartSourceMissing or WarmStartSourceRunning if not, or another ApiError.
+    """
     warm_start = context.beginning
     source = context.job.spec.checkpoint.from_
     if source is None or warm_start is None or warm_start.claim is None or warm_start.mounted:

@@ -24,11 +24,14 @@ from backupsync_operator.status.builder import merge_patch
 from backupsync_operator.status.writer import JobRecord
 
 SECRET_SECONDS: Final = 600.0
-"""Interval at which the key Secret is created again: the operator may not read it to check that it exists."""
+"""The interval at which the operator tries again to create the Secret with a job's authentication key, in
+case it was deleted. The operator may not read the Secret to check that it exists."""
 STARTING_SECONDS: Final = 60.0
-"""The same interval while pods are pending without a reason, which is the symptom of a missing Secret."""
+"""The interval at which the operator tries again to create the Secret with a job's authentication key while
+pods are pending without a reason, which is the symptom of a missing Secret."""
 MAX_REJECTION_LENGTH: Final = 4096
-"""Maximum length of a rejection message in the job's status; the message may quote a whole template."""
+"""How many characters a job's status keeps of the API server's reason for refusing to create an object. That
+message may quote a whole template."""
 MAX_CONCURRENT_PODS: Final = 8
 
 
@@ -39,17 +42,20 @@ class NameTaken(Invalid):
 
 
 class AwaitingGarbageCollection(NameTaken):
-    """The name is taken by a child of an earlier job of the same name, which awaits garbage collection."""
+    """An object cannot be created yet, because one with its name still awaits garbage collection.
+
+    That one belongs to an earlier job of the same name.
+    """
 
     REASON = reasons.STILL_THERE
 
 
 class UnusableClaim(Invalid):
-    """The existing claim differs from the one that the job requests, or is being deleted."""
+    """The existing checkpoint PVC differs from the one that the job requests, or is being deleted."""
 
 
 class ChildObjects:
-    """Creates, changes and deletes the children of jobs."""
+    """Creates, changes and deletes the objects that belong to jobs, such as pods, Services and PVCs."""
 
     def __init__(self, api: Api, store: InformerCache, operator_key: bytes) -> None:
         self._api = api
@@ -57,7 +63,11 @@ class ChildObjects:
         self._key = operator_key
 
     async def prepare(self, record: JobRecord, context: render.JobContext, memory: JobStatus) -> None:
-        """Create or update the Services, claim and budgets of a running job. Raises ApiError."""
+        """Create or update a running job's Services, checkpoint PVC and PodDisruptionBudgets.
+
+        `memory` is the job's status; once it shows that the job has begun, a missing PVC is not created
+        again. Budgets that are no longer needed are deleted. Raises ApiError.
+        """
         await check_warm_start(self._api, context)
         await check_claim_exists(self._api, context)
         check_only_writer(self._store, context)
@@ -73,7 +83,7 @@ class ChildObjects:
                 raise failure
 
     def check_claim(self, record: JobRecord, context: render.JobContext) -> None:
-        """Check that an aggregator or a chief may start on the existing claim. Raises UnusableClaim.
+        """Raise UnusableClaim if the job's existing checkpoint PVC does not suit it, or is being deleted.
 
         A job that has already started keeps its claim unless the claim is being deleted.
         """
@@ -101,9 +111,10 @@ class ChildObjects:
         replicas: Iterable[ReplicaId],
         at_once: int = MAX_CONCURRENT_PODS,
     ) -> tuple[Rejection, ...]:
-        """Create pods in order until the API server rejects one, and return the rejections.
+        """Create the pods of `replicas` in order until the API server rejects one; return the rejections.
 
-        A rejected worker does not hold back the shards. Raises a transient ApiError.
+        At most `at_once` requests run concurrently. A rejected worker does not hold back the shards. Raises
+        ApiError for a transient failure, unless a pod was also rejected.
         """
         concurrency = asyncio.Semaphore(at_once)
         rejections: list[Rejection] = []
@@ -125,7 +136,10 @@ class ChildObjects:
     async def ensure_secret(
         self, record: JobRecord, context: render.JobContext, *, pending: bool = False
     ) -> None:
-        """Ensure that the key Secret exists, more often if `pending` pods may need it. Raises ApiError."""
+        """Create the job's Secret with its authentication key, unless recently tried. Raises ApiError.
+
+        With `pending`, which says that pods may be waiting for it, it is tried again sooner.
+        """
         if context.status.key.id not in ("", job_key_id(self._key, record.uid)):
             return  # its name stands for a key that this operator does not have
         trust_seconds = STARTING_SECONDS if pending else SECRET_SECONDS
@@ -135,7 +149,10 @@ class ChildObjects:
             record.secret_at = now
 
     async def delete(self, kind: Kind, existing: Object, grace_seconds: float | None = None) -> None:
-        """Delete a cached object; one that is already gone is not an error. Raises ApiError."""
+        """Delete one of a job's Kubernetes objects, and update the operator's cache.
+
+        An object that is already gone is not an error. Raises ApiError.
+        """
         meta = existing["metadata"]
         try:
             response = await self._api.delete(
@@ -157,7 +174,11 @@ class ChildObjects:
             self._store.remove(kind, existing)
 
     async def ensure(self, record: JobRecord, body: Object) -> None:
-        """Create an object, or update the fields that the operator manages. Raises ApiError."""
+        """Create a job's Kubernetes object from its manifest, `body`, or update it if it exists.
+
+        Only a Service's selector and ports, and a PodDisruptionBudget's selector and limits, are updated.
+        Raises ApiError.
+        """
         kind = kind_of(body)
         name = body["metadata"]["name"]
         existing = self._store.children(kind, record.key).get(name)
@@ -210,30 +231,38 @@ class ChildObjects:
 
 
 def rejection(error: Invalid, replica: ReplicaId | None = None) -> Rejection:
-    """Convert a rejected creation into the planner's `Rejection`."""
+    """Convert the API server's refusal to create an object into a `Rejection`, to be reported to the user.
+
+    `replica` identifies the object if it is the pod of one of the job's processes, and is otherwise None.
+    """
     has_reason = error.code in (403, 409, 500) and error.reason
     reason = reasons.Reason(error.reason) if has_reason else reasons.INVALID
     return Rejection(replica=replica, reason=reason, message=str(error)[:MAX_REJECTION_LENGTH])
 
 
 def only_workers(rejections: Iterable[Rejection]) -> bool:
-    """Whether all rejected objects are worker pods."""
+    """Whether all the objects that the API server has refused to create are worker pods."""
     return all(rejected.replica is not None and rejected.replica.role == "worker" for rejected in rejections)
 
 
 def _workers_before_shards(context: render.JobContext) -> int:
-    """Return N, or 0 once pods lack room in a job that needs all shards, but only some of its workers."""
+    """Return how many worker pods are created before a job's shard pods.
+
+    That is N, the number that an update needs. It is 0 once the cluster lacks room for the pods of a job that
+    can train with fewer workers, because that job still needs all of its shards.
+    """
     aggregation = context.job.spec.aggregation
     lacks_room = context.status.pending_since is not None
     return 0 if aggregation.redistributes and lacks_room else aggregation.workers
 
 
 def _stages(replicas: list[ReplicaId], needed: int) -> tuple[list[ReplicaId], ...]:
-    """Group pods in the order of their creation, so that backup workers get only the rest of a quota.
+    """Split the pods to create into batches: chief, aggregator, `needed` workers, shards, other workers.
 
-    The scheduler places pods in this order too. A chief may need a GPU and its volume, so it precedes the
-    aggregator, which can follow it anywhere. In the same way, the `needed` workers precede the shards.
-    Shards that wait for their workers' nodes come in a later plan; see the planner's `shard_room.py`.
+    Backup workers thus get only the rest of a quota, and the scheduler places pods in this order too. A
+    chief, which runs the script's optimizer, may need a GPU and its volume, so it precedes the aggregator,
+    which can follow it anywhere. In the same way, the `needed` workers precede the shards. Shards that wait
+    for their workers' nodes come in a later reconcile; see `shard_room.py`.
     """
     chiefs, aggregators, shards, workers = (
         [replica for replica in replicas if replica.role == role]
@@ -244,7 +273,7 @@ def _stages(replicas: list[ReplicaId], needed: int) -> tuple[list[ReplicaId], ..
 
 
 def _managed_fields(spec: Object) -> Object:
-    """Return the fields of a Service's or budget's spec that the operator keeps up to date.
+    """Return the fields of a Service's or PodDisruptionBudget's spec that the operator keeps up to date.
 
     The operator never sets `maxUnavailable`, but must remove it: the API rejects it next to `minAvailable`.
     """
@@ -260,7 +289,7 @@ def _belongs_to_job(kind: Kind, existing: Object, record: JobRecord) -> bool:
 
 
 def _is_orphaned(kind: Kind, existing: Object, record: JobRecord) -> bool:
-    """Whether an earlier job of this name orphaned the object.
+    """Whether `existing` is a Service or PodDisruptionBudget orphaned by an earlier job of the same name.
 
     `kubectl delete --cascade=orphan` and some backup tools cause this. Orphaned pods are deleted, not
     adopted.

@@ -20,18 +20,20 @@ from backupsync_operator.k8s.claim_observer import ABOUT_BINDING, PendingClaim
 from backupsync_operator.k8s.nodes import seconds_of
 
 _NO_SUCH_CLASS: Final = re.compile(r'storageclass\S* "(?P<name>[^"]+)" not found')
-"""The volume controller's message in the event ProvisioningFailed."""
+"""Matches the message of a PVC's ProvisioningFailed event that says that its StorageClass does not exist."""
 _NO_CLASS_SET: Final = "no storage class is set"
-"""Part of its message in the event FailedBinding."""
+"""The words in a PVC's FailedBinding event that say that it has no StorageClass."""
 _WAITING_FOR_POD: Final = ("WaitForFirstConsumer", "WaitForPodScheduled")
-"""Its events before provisioning begins."""
+"""The reasons of the PVC events that say that no volume is provisioned until a pod is scheduled."""
 _WAITING_FOR_DRIVER: Final = "ExternalProvisioning"
-"""The event that it repeats until there is a volume, whatever the driver reports."""
+"""The reason of the PVC event that says that a CSI driver has been asked for a volume. The volume controller
+repeats it until there is one, whatever the driver reports."""
 _PROVISIONER: Final = re.compile(r"external provisioner ['\"](?P<name>[^'\"]+)")
 _MODE_REFUSED: Final = re.compile(r"multi.?(node|writer)|access.?mode|capabilit|ReadWrite", re.IGNORECASE)
-"""Each driver has its own words for an access mode that it does not support."""
+"""Matches the words with which storage drivers refuse an access mode that they do not support."""
 _STILL_CREATING: Final = re.compile(r"code = (DeadlineExceeded|Aborted)")
-"""Warnings of a driver that needs longer for a volume than one request may take, as for a file server."""
+"""Matches a CSI driver's warnings that only mean that creating the volume takes longer than one request may,
+as for a file server."""
 _TEMPLATE: Final = "spec.checkpoint.volumeClaimTemplate"
 _STORAGE: Final = "spec.checkpoint.storage"
 _ANY_CLASS: Final = "a class from `kubectl get storageclass`"
@@ -41,23 +43,28 @@ _SHARED_CLASS: Final = (
 
 
 class Diagnosis(NamedTuple):
-    """Why a claim is pending."""
+    """Why a PVC has no volume yet."""
 
     message: str
     is_stuck: bool
-    """False while a healthy claim could have the same events."""
+    """Whether the PVC's events show that it cannot be bound; False while a healthy PVC could have the same
+    events."""
 
 
 def diagnose(claims: Iterable[PendingClaim], job: Object, now: float) -> Diagnosis | None:
-    """Return why one of a pod's claims is pending, preferably a stuck one; None if no event says so."""
+    """Return why one of a pod's PVCs has no volume, preferring a PVC that cannot get one.
+
+    Returns None if no event gives a cause.
+    """
     diagnoses = filter(None, (_diagnose(claim, events, job, now) for claim, events in claims))
     return max(diagnoses, key=lambda diagnosis: diagnosis.is_stuck, default=None)
 
 
 def explained(replica: Replica, diagnosis: Diagnosis | None) -> Replica:
-    """Return a replica with the diagnosis of its claims.
+    """Return a pending pod's `Replica` with the diagnosis of its unbound PVCs in its reason and message.
 
-    The reason Unschedulable is neither added nor removed, because the planner makes room for such pods.
+    The reason Unschedulable is neither added nor removed, because the operator stops other pods to make room
+    for one with that reason.
     """
     if diagnosis is None or replica.phase != "Pending":
         return replica
@@ -91,7 +98,11 @@ def _diagnose(claim: Object, events: list[Object], job: Object, now: float) -> D
 
 
 def _significance(event: Object) -> tuple[bool, bool]:
-    """Rank a result above the routine events of the next try, and a driver's above the wait for it."""
+    """Return a sort key that is highest for the event that best explains why a PVC is pending.
+
+    A warning or a success ranks above the routine events of the next try, and any event ranks above the one
+    that only says that the CSI driver has been asked.
+    """
     is_result = event.get("type") == "Warning" or event.get("reason") == "ProvisioningSucceeded"
     return is_result, event.get("reason") != _WAITING_FOR_DRIVER
 
@@ -153,7 +164,10 @@ def _continue_or_change_class(claim: Object, job: Object) -> str:
 
 
 def _change_class(claim: Object, job: Object, new_class: str) -> str:
-    """Say how to give a claim another class, which Kubernetes does not allow in place."""
+    """Return the instructions for giving a PVC another StorageClass, which cannot be done in place.
+
+    `new_class` is a phrase that tells the user which class to choose.
+    """
     job_name = job["metadata"]["name"]
     owners = claim["metadata"].get("ownerReferences") or ()
     if any(owner.get("kind") == "Pod" for owner in owners):

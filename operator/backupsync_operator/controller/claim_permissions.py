@@ -11,7 +11,10 @@ from backupsync_operator.settings import Settings
 
 
 async def claim_warnings(api: Api, settings: Settings, namespace: str, job: BackupSyncJob) -> list[Remark]:
-    """Return the warnings about the permissions of a job's claims."""
+    """Return warnings about the user's PVCs whose file permissions the job's pods could change.
+
+    The kubelet does that to apply the pods' default `fsGroup`. This reads the PVCs from the API server.
+    """
     if settings.openshift:  # the pods get no default fsGroup
         return []
     claims: dict[str, Object] = {}

@@ -19,13 +19,14 @@ from backupsync_operator.k8s.kinds import CLAIMS
 from backupsync_operator.status.writer import JobRecord
 
 RETRY_SECONDS: Final = 60.0
-"""The pause after a failed update. An administrator may allow expansion or raise a quota at any time."""
+"""How long the operator waits after it has failed to expand or annotate a checkpoint PVC. It keeps trying,
+because an administrator may allow expansion or raise a quota at any time."""
 
 _log = logging.getLogger(__name__)
 
 
 class ClaimUpdater:
-    """Patches the checkpoint claims of jobs."""
+    """Expands the checkpoint PVCs of jobs, and annotates them with how to resume from them."""
 
     def __init__(self, api: Api, cache: InformerCache, events: EventRecorder) -> None:
         self._api = api
@@ -33,7 +34,10 @@ class ClaimUpdater:
         self._events = events
 
     async def update(self, record: JobRecord, context: render.JobContext) -> float | None:
-        """Update the job's claim, if it has one. After a failure, return the seconds until the next try."""
+        """Annotate the job's checkpoint PVC, and expand it if the job requests more.
+
+        After a failure, this returns the seconds until the next try, and otherwise None.
+        """
         wanted = render.claim(context)
         existing = self._cache.children(CLAIMS, record.key).get(names.claim_name(context.name))
         if wanted is None or existing is None or "deletionTimestamp" in existing["metadata"]:
@@ -50,7 +54,11 @@ class ClaimUpdater:
         return None
 
     async def _annotate(self, record: JobRecord, existing: Object, context: render.JobContext) -> None:
-        """Record how to resume the job where that outlives it. A job without an iteration hides no other."""
+        """Annotate the checkpoint PVC, which may outlive the job, with the values needed to resume from it.
+
+        This waits until the job has begun to train, so that a job that never does leaves an earlier job's
+        annotations in place.
+        """
         wanted = {
             names.RESUME_ANNOTATION: context.resume_uid,
             names.RUN_DIRECTORY_ANNOTATION: context.job.spec.checkpoint.run_directory,
@@ -70,7 +78,10 @@ class ClaimUpdater:
     async def _expand(
         self, record: JobRecord, existing: Object, wanted: Object, context: render.JobContext
     ) -> None:
-        """Request the manifest's size for a smaller claim. Kubernetes expands only bound claims."""
+        """Expand the job's `existing` checkpoint PVC if the rendered PVC, `wanted`, requests more storage.
+
+        This happens only if the PVC is bound and the job has not ended.
+        """
         size = requested_size(wanted)
         has_ended = context.status.phase in ("Succeeded", "Failed")
         is_bound = existing["status"].get("phase") == "Bound"

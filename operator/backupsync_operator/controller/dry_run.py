@@ -26,7 +26,8 @@ _UNKNOWN: Final = re.compile(r'unknown field "((?:[^"\\]|\\.)*)"')
 _INDEX: Final = re.compile(r"\[(\d+)\]")
 _CLAIM: Final = "spec.checkpoint.volumeClaimTemplate"
 _NO_DRY_RUN: Final = "does not support dry run"
-"""The error for an admission webhook with side effects; all fields have been validated by then."""
+"""The words in the API server's error when an admission webhook with side effects refuses a dry run. It
+counts as a pass, because all fields have been validated by then."""
 
 _log = logging.getLogger(__name__)
 
@@ -37,9 +38,11 @@ def unknown_fields(message: str) -> list[str]:
 
 
 def template_path(path: str, body: Any, template: Any) -> list[Step] | None:
-    """Translate a `path` in the rendered `body` into a path in `template`; None if the operator added it.
+    """Find a field of a pod or PVC, `body`, in the user's `template` from which it was rendered.
 
-    List items are matched by content, because the operator inserts its own items among the user's.
+    `path` is such as `spec.containers[0].name`. Returns the keys and list indices that lead to the field in
+    the template, or None if the operator added it. List items are matched by content, because the operator
+    inserts its own items among the user's.
     """
     steps: list[Step] = []
     for rendered, item_value in _walk(path, body):
@@ -56,7 +59,11 @@ def template_path(path: str, body: Any, template: Any) -> list[Step] | None:
 
 
 def describe_unknown_field(template_field: str, steps: Sequence[Step], kind: str) -> str:
-    """Describe an unknown field and suggest a correction; `kind` is the type of the template's `spec`."""
+    """Describe a template's field that the API server does not know, and suggest a correction.
+
+    `template_field` is the template's path in the manifest, `steps` are the keys and list indices from there
+    to the field, and `kind` is the type of the template's `spec`, such as PodSpec.
+    """
     path = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in steps)
     part, *below = [step for step in steps if isinstance(step, str)]
     suggestion = suggest_field_at(below, "ObjectMeta" if part == "metadata" else kind) if below else ""
@@ -65,7 +72,10 @@ def describe_unknown_field(template_field: str, steps: Sequence[Step], kind: str
 
 
 def _walk(path: str, body: Any) -> Iterator[tuple[Step, Any]]:
-    """Walk `path` through `body` and yield each step with its value. Keys may contain dots."""
+    """Follow a `path` such as `spec.containers[0]` through `body`; yield each key or index with its value.
+
+    Keys may contain dots.
+    """
     while path:
         if index := _INDEX.match(path):
             step: Step = int(index[1])
@@ -83,7 +93,11 @@ def _walk(path: str, body: Any) -> Iterator[tuple[Step, Any]]:
 
 
 def _template_index(items: list[Any], item_value: Any, index: int) -> int | None:
-    """Return the index in the template's `items` of an item of the rendered list."""
+    """Return the index in a template's list `items` of the item that was rendered at `index`.
+
+    It is matched by its value, else by its name if it has one, else by its index. Returns None if the
+    operator has added it.
+    """
     if item_value in items:
         return items.index(item_value)
     if isinstance(item_value, Mapping) and "name" in item_value:
@@ -93,20 +107,23 @@ def _template_index(items: list[Any], item_value: Any, index: int) -> int | None
 
 
 class DryRunValidator:
-    """Validates the templates of jobs with dry runs."""
+    """Validates a job's pod and PVC templates with server-side dry runs, before its objects are created."""
 
     def __init__(self, api: Api, store: InformerCache) -> None:
         self._api = api
         self._store = store
 
     def due(self, record: JobRecord, memory: JobStatus) -> bool:
-        """Whether the job has no pods yet; a running job was validated before, or predates this check."""
+        """Whether a job's templates should be checked with a dry run: it is Pending and has no pods yet.
+
+        `memory` is the job's status. A running job was validated before, or predates this check.
+        """
         return memory.phase == "Pending" and not self._store.owned(PODS, record.key, record.uid)
 
     async def refused(
         self, record: JobRecord, context: render.JobContext, replicas: Iterable[ReplicaId]
     ) -> tuple[Rejection, ...]:
-        """Return the API server's rejections of the claim and of one pod per role. Raises ApiError.
+        """Dry-run the checkpoint PVC and one pod per role, and return the rejections. Raises ApiError.
 
         A template that has passed is not checked again until the job is edited.
         """
@@ -157,7 +174,11 @@ class DryRunValidator:
 def _user_field_errors(
     context: render.JobContext, replica: ReplicaId | None, body: Object, unknown: Iterable[str]
 ) -> Iterator[str]:
-    """Describe the unknown fields that the user wrote; an older cluster may drop the operator's own."""
+    """Yield a message for each field that the API server does not know, if the user's template has it.
+
+    `unknown` has the fields' paths in `body`, which is the pod of `replica`, or the PVC if that is None.
+    Unknown fields that the operator has added are no error, because an older cluster may drop them.
+    """
     template: Mapping[str, Any]
     if replica is None:
         template_field = _CLAIM

@@ -13,7 +13,11 @@ _log = logging.getLogger(__name__)
 
 
 async def protect_workers(api: Api, store: InformerCache, record: JobRecord, context: JobContext) -> None:
-    """Add the default annotations that the workers were created without. Raises a transient ApiError."""
+    """Add Karpenter's do-not-disrupt annotation to the running workers of a DDP job, if they now need it.
+
+    They were created without it because the script was declared to save on SIGTERM, which it has turned out
+    not to do. Raises a transient ApiError.
+    """
     defaults = context.kind.worker_annotations(context.status)
     if not (defaults and context.job.spec.program.saves_on_sigterm and context.status.active):
         return

@@ -41,9 +41,12 @@ from backupsync_operator.status.writer import CreationBackoff, JobRecord
 MAX_BACKOFF_SECONDS: Final = 60.0
 """Maximum backoff after the API server rejected a pod; a quota or policy may change at any time."""
 SHORT_BACKOFF_SECONDS: Final = 5.0
-"""Maximum backoff while an earlier job's objects await deletion, or a quota blocks training."""
+"""The longest pause before the operator tries again to create a job's rejected objects, in two cases. Either
+an earlier job's objects are still being deleted, and will soon be gone, or a full ResourceQuota holds up
+training."""
 TURN_BACKOFF_SECONDS: Final = 1.0
-"""Maximum backoff of a job whose turn it is to try a full quota. Only one job per namespace has the turn."""
+"""The longest pause between pod creations of the job that is next in line for a full ResourceQuota. It can be
+short, because the waiting jobs of a namespace take turns, and only one tries at a time."""
 _SHORTEST_GRACE_SECONDS: Final = 1.0
 """The shortest grace period with which the API server waits for the kubelet; 0 would force the deletion."""
 
@@ -51,7 +54,7 @@ _log = logging.getLogger(__name__)
 
 
 class Executor:
-    """Executes the plans of all jobs."""
+    """Carries out the actions that a job's reconcile decides on, such as creating and deleting pods."""
 
     def __init__(
         self,
@@ -69,9 +72,10 @@ class Executor:
         self._dry_run = DryRunValidator(api, store)
 
     async def execute(self, record: JobRecord, plan: Plan, context: JobContext) -> float | None:
-        """Execute a plan; if something was rejected, return the seconds until it should be retried.
+        """Carry out a plan's actions, and return the seconds until rejected creations should be retried.
 
-        Raises the first ApiError after all actions were tried, but creates no pod after an error.
+        Returns None if no retry is needed. Raises the first ApiError that is not a rejection, after all other
+        actions were tried, but creates no pod after an error.
         """
         failures: list[ApiError] = []
         if plan.status.awaits_turn:
@@ -110,7 +114,11 @@ class Executor:
         return min((pause for pause in (retry_after, surge_retry_after) if pause is not None), default=None)
 
     async def _surge(self, record: JobRecord, context: JobContext, starts: list[Start]) -> float | None:
-        """Start surge replicas next to the pods they replace; their backoff delays no other pod."""
+        """Create the replacement pods that start beside their predecessors; return the seconds until a retry.
+
+        The result is None if no retry is needed. These pods have a backoff of their own, so that their
+        rejection delays no other pod.
+        """
         backoff_seconds = record.surges.until - loop_time()
         if starts and backoff_seconds > 0:
             return backoff_seconds
@@ -142,7 +150,7 @@ class Executor:
                 await self._children.delete(PODS, pod, grace_seconds)
 
     async def _end_pod(self, record: JobRecord, name: str) -> bool:
-        """Give a pod a deadline that has passed, so that the kubelet ends it. Return whether that worked."""
+        """Stop a pod but keep it for its log, with `activeDeadlineSeconds: 1`; return whether that worked."""
         body = {"spec": {"activeDeadlineSeconds": 1}}
         try:
             self._store.put_patched(PODS, await self._api.patch(PODS, record.key.namespace, name, body))
@@ -179,9 +187,11 @@ class Executor:
     def _record_rejections(
         self, record: JobRecord, backoff: CreationBackoff, rejections: tuple[Rejection, ...], *, tried: bool
     ) -> float | None:
-        """Record the rejections, and return the seconds until the next attempt; None if none is needed.
+        """Record which creations the API server has rejected, and return the seconds until the next try.
 
-        The result is 0 if the rejections have changed, so that the planner reports them at once.
+        `tried` says whether this reconcile had pods to create. The result is None if no further try is
+        needed. It is 0 if the rejections have changed, or on the job's first try, so that another reconcile
+        reports the outcome at once.
         """
         is_first_result = record.untried and (tried or bool(rejections))
         changed = rejections != backoff.rejections or is_first_result
@@ -209,12 +219,12 @@ class Executor:
 
 
 def rejection_backoff(rejected: int) -> float:
-    """Return the backoff in seconds after `rejected` consecutive rejections."""
+    """Return the seconds to pause after the API server has rejected pods `rejected` times in a row."""
     return min(MAX_BACKOFF_SECONDS, 2.0**rejected)
 
 
 def _split_starts(plan: Plan) -> tuple[list[Start], list[Start]]:
-    """Return a plan's regular starts, and those of surge replicas, which run beside the pods they replace."""
+    """Split a plan's pod creations into regular ones, and replacements that start beside an old pod."""
     surging = {member.id for member in plan.status.workers if member.candidate}
     surging |= {shard.id for shard in plan.status.shards if shard.candidate}
     starts = [action for action in plan.actions if isinstance(action, Start)]
@@ -236,7 +246,10 @@ def _grace_seconds(action: Stop, context: JobContext) -> float | None:
 
 
 def _remaining_backoff(backoff: CreationBackoff, starts: list[Start]) -> float:
-    """Return the remaining backoff in seconds; rejected workers never delay the pods of other roles."""
+    """Return the seconds until these pods may be created, after the API server has rejected earlier ones.
+
+    The result is 0 or less if they may be now. Rejected workers never delay the pods of other roles.
+    """
     if any(start.replica.role != "worker" for start in starts) and only_workers(backoff.rejections):
         return 0.0
     return backoff.until - loop_time()

@@ -23,19 +23,21 @@ from backupsync_operator.k8s.kinds import CHILDREN, CLAIMS, JOBS, NODES, PODS, W
 
 SELECTOR: Final = f"{names.MANAGED_BY_LABEL}={names.MANAGED_BY}"
 LIST_SECONDS: Final = 300.0
-"""Interval between full relists."""
+"""The interval at which all watched objects are listed again, to find deletions that the watches have
+missed."""
 MIN_BACKOFF_SECONDS: Final = 0.5
-"""The backoff after the first failed relist, which doubles with each further one."""
+"""The delay before the watched objects are listed again after a failed attempt. It doubles with each further
+failure, up to `LIST_SECONDS`."""
 SWEEP_SECONDS: Final = 10.0
 """Interval between searches of the cache for the pods of deleted jobs."""
 LOST_SECONDS: Final = 30.0
-"""How long the node of an orphaned pod must be unreachable before the pod is force-deleted."""
+"""How long the node of a deleted job's pod must be unreachable before the pod is force-deleted."""
 
 _log = logging.getLogger(__name__)
 
 
 class GarbageCollector:
-    """Resyncs the cache and deletes orphaned pods."""
+    """Periodically resyncs the operator's informer cache, and deletes the pods of deleted jobs."""
 
     def __init__(
         self,
@@ -67,7 +69,10 @@ class GarbageCollector:
         self._resync_requested.set()
 
     async def run(self) -> None:
-        """Run until cancelled; a failed step is retried in the next pass."""
+        """Keep resyncing the informer cache and deleting orphaned pods, until cancelled.
+
+        Whatever fails is logged, and tried again later.
+        """
         loop = asyncio.get_running_loop()
         due = dict.fromkeys(self._namespaces, loop.time() + LIST_SECONDS)
         while True:
@@ -92,9 +97,9 @@ class GarbageCollector:
                 )
 
     async def prune(self, namespace: str | None) -> float:
-        """Remove deleted objects from the cache, and enqueue their jobs.
+        """Relist a namespace (None: all), drop deleted objects from the cache, and enqueue their jobs.
 
-        Returns the seconds until the next relist.
+        Returns the seconds until the next relist, which are fewer after a failure.
         """
         errors: list[ApiError] = []
         kinds = [JOBS, *CHILDREN]
@@ -148,7 +153,10 @@ class GarbageCollector:
                     await self._children.delete(PODS, pod)
 
     async def remove_tracking_labels(self) -> None:
-        """Remove Argo CD's tracking labels from claims that earlier versions created. Raises ApiError."""
+        """Remove Argo CD's tracking labels from the checkpoint PVCs that earlier operator versions created.
+
+        Argo CD would otherwise prune them. Raises ApiError.
+        """
         for claim in list(self._store.objects(CLAIMS)):
             meta = claim["metadata"]
             labels = checkpoint_claims.tracking_labels(claim)
@@ -187,7 +195,10 @@ class GarbageCollector:
 
 @contextlib.contextmanager
 def _ignore_rejection() -> Iterator[None]:
-    """Log and ignore a rejection, so that a missing Role in one namespace does not block the others."""
+    """Log and ignore an API request that is rejected, as for lack of a Role in one namespace.
+
+    That must not block the work in other namespaces.
+    """
     try:
         yield
     except Invalid as error:

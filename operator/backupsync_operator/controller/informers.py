@@ -25,7 +25,8 @@ from backupsync_operator.k8s.kinds import CHILDREN, JOBS, NODES, WORKLOADS, Key,
 from backupsync_operator.telemetry.metrics import OperatorMetrics
 
 OUTAGE_END_SECONDS: Final = 60.0
-"""An outage is over after this long without a failure; all retry backoffs are shorter."""
+"""How long the watches must go without a failure for an API outage to count as over, so that the next failure
+is logged again. All retry backoffs are shorter."""
 LOGGERS: Final = (
     "asyncio",
     "kopf._cogs.clients.watching",
@@ -38,23 +39,26 @@ LOGGERS: Final = (
 _ATTEMPT: Final = "Request attempt"
 _GIVES_UP: Final = "escalating"
 _LOGIN_ERROR: Final = "LoginError"
-"""The exception that kopf raises after its credentials were rejected."""
+"""The name of the exception that kopf raises after the API server has rejected its credentials."""
 _WATCHER_FAILED: Final = re.compile(
     r"(Watcher for|Multidimensional multitasker).* has failed|name='watcher for "
 )
 _NAMESPACE_FORBIDDEN: Final = re.compile(r"/namespaces/([^/]+)/.* -> APIForbiddenError")
 """Matches kopf's message for a request that is forbidden in one namespace."""
 HEALTHY_WATCH_SECONDS: Final = 60.0
-"""A watch that has run this long was healthy, so its next failure resets the backoff."""
+"""How long a watch must have run to count as healthy, so that its next failure resets the backoff."""
 PREFIX: Final = names.GROUP
 SERVER_SECONDS: Final = 300
 """Server-side timeout of a watch, which then resumes from its last resourceVersion."""
 BACKOFFS: Final = (0.1, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0)
-"""Seconds between retries of a request, and then between restarts of all watches; then the operator exits."""
+"""The pauses in seconds between retries of a watch's request, and also between restarts of all watches. Once
+they are used up, a cluster-wide operator exits, and a namespaced one keeps repeating the last."""
 FIRST_LIST_SECONDS: Final = 30.0
-"""How long objects of the initial list may keep arriving."""
+"""For how long after the informers have synced a listed object still counts as part of the initial list. A
+later one shows that a watch has relisted, and may have missed deletions."""
 Login = Callable[[], Awaitable[dict[str, Any]]]
-"""Returns the arguments of a kopf.ConnectionInfo."""
+"""An async callback that returns the credentials for the API server, as arguments of
+`kopf.ConnectionInfo`."""
 
 _log = logging.getLogger(__name__)
 
@@ -70,10 +74,11 @@ class OutageLogFilter(logging.Filter):
         super().__init__()
         self._clock = clock
         self._failed_at: dict[str, float] = {}
-        """Time of the last failure by namespace; the empty key stands for the API server."""
+        """By namespace, the time at which a watch last failed there. The empty key stands for an outage of
+        the whole API server."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether to log `record`; the first record of an outage is rewritten."""
+        """Whether to log `record`. Of an outage's errors only the first is logged, rewritten as a warning."""
         text = record.getMessage()
         error = record.exc_info[1] if record.exc_info else None
         watcher_failed = _WATCHER_FAILED.search(text) is not None
@@ -102,7 +107,7 @@ class OutageLogFilter(logging.Filter):
 
 
 def install_outage_filter() -> None:
-    """Install the outage filter on kopf's loggers; idempotent."""
+    """Make kopf's loggers log one warning per API outage, and not an error per retry. Idempotent."""
     shared = OutageLogFilter()
     for name in LOGGERS:
         logger = logging.getLogger(name)
@@ -175,14 +180,16 @@ class Informers:
         self._login = login
         self._kinds = kinds
         self._scopes: tuple[str | None, ...] = tuple(dict.fromkeys(namespaces)) or (None,)
-        """Namespaces, or None for the whole cluster."""
+        """The namespaces that are watched; a single None stands for the whole cluster."""
         self._stop = asyncio.Event()
         self._synced: dict[str | None, float] = {}
-        """Loop time at which each scope was first synced; minus infinity after its watches restarted."""
+        """For each watched namespace (None: the whole cluster), the event loop's time at which its initial
+        list was complete; minus infinity after its watches restarted."""
         self.started: Callable[[], None] = lambda: None
         """Called after kopf has started, to take back the signal handlers that it installs."""
         self.relisted: Callable[[], None] = lambda: None
-        """Called after a relist, because deletions may have been missed."""
+        """A callback for when a watch has listed its objects again, and may therefore have missed
+        deletions."""
 
     async def run(self) -> None:
         """Watch until stopped. Raises if a watch cannot recover."""
@@ -212,7 +219,7 @@ class Informers:
 
     @property
     def synced(self) -> bool:
-        """Whether every kind has been listed once."""
+        """Whether the initial list of every watched kind of object is complete, in all watched namespaces."""
         return len(self._synced) == len(self._scopes)
 
     def stop(self) -> None:

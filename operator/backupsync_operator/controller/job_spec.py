@@ -90,9 +90,10 @@ def _cluster_problems(job: BackupSyncJob) -> Iterator[str]:
 
 
 def resolve_shards(job: BackupSyncJob, record: JobRecord) -> BackupSyncJob:
-    """Replace `shards: Auto` by a number: a new one at a start or resume, and otherwise that of the status.
+    """Return the job with `shards: Auto` replaced by a number of shards.
 
-    The plan that starts a job also lists its shards, and is stored before any pod is created.
+    The number is computed when the job starts or resumes, and is otherwise taken from its status. That is
+    safe, because the operator lists the shards in the status before it creates any pod.
     """
     aggregation = job.spec.aggregation
     if aggregation.shards != "Auto":
@@ -104,12 +105,12 @@ def resolve_shards(job: BackupSyncJob, record: JobRecord) -> BackupSyncJob:
 
 
 def _is_starting(memory: JobStatus) -> bool:
-    """Whether the job has yet to start or resume."""
+    """Whether the job whose status is `memory` has yet to start or resume."""
     return memory.start_time is None or memory.phase == "Suspended"
 
 
 def job_context(settings: Settings, record: JobRecord, job: BackupSyncJob, memory: JobStatus) -> JobContext:
-    """Return the inputs for rendering the objects of a job whose planner's state is `memory`."""
+    """Return the inputs for rendering a job's Kubernetes objects; `memory` is the job's status."""
     defaults = Images(
         worker=settings.worker_image,
         aggregator=settings.aggregator_image,
@@ -134,7 +135,8 @@ def pinned_images(
 ) -> Images:
     """Return a job's images: from its templates, else `recorded` in status.images, else the `defaults`.
 
-    Recorded images apply only while the job runs, so that an operator upgrade never mixes versions in a job.
+    Recorded images apply only while the job runs according to `memory`, its status, so that an operator
+    upgrade never mixes versions in a job.
     """
     pinned = {} if _is_starting(memory) or recorded is None else recorded
     worker = container_of(job, "worker").get("image") or pinned.get("worker") or defaults.worker

@@ -19,12 +19,15 @@ from backupsync_operator.k8s.informer_cache import Object
 _NO_CONFIG_MAP: Final = re.compile(
     r'for volume "(?P<volume>[^"]+)" : .*configmap "(?P<name>[^"]+)" not found'
 )
-"""The kubelet's message in the event FailedMount of a pod."""
+"""Matches the kubelet's message in a pod's FailedMount event if a volume's ConfigMap does not exist."""
 _INHERITS_FROM: Final[dict[Role, Role]] = {"chief": "worker", "shard": "aggregator"}
 
 
 def explain_config_map(replica: Replica, spec: Object, namespace: str) -> Replica:
-    """Add the field and the remedy to the message of a replica whose ConfigMap does not exist."""
+    """Return `replica` with a fuller message if its pod waits for a ConfigMap that does not exist.
+
+    The message names the field of the job's spec that needs it, and the command that creates it.
+    """
     missing = _NO_CONFIG_MAP.search(replica.message) if replica.reason == reasons.FAILED_MOUNT else None
     if missing is None:
         return replica
@@ -40,7 +43,10 @@ def explain_config_map(replica: Replica, spec: Object, namespace: str) -> Replic
 
 
 def _config_map_field(spec: Object, role: Role, volume: str, config_map: str) -> str:
-    """Return the field that gives a role's pods this volume of a ConfigMap; empty if there is none."""
+    """Return where in a job's `spec` the user gave a role's pods this ConfigMap volume, for a message.
+
+    The result is empty if the operator has added the volume.
+    """
     if value_at(spec, "program", "configMap") == config_map:
         return "spec.program.configMap"
     for source in (role, _INHERITS_FROM.get(role, role)):

@@ -18,11 +18,13 @@ from backupsync_operator.status.builder import memory_of
 @dataclass
 class _Namespace:
     freed_at: float
-    """At first, the time of the operator's start: any amount of quota may have been freed before it."""
+    """When quota was last freed in the namespace. At first, the time at which this record was created: any
+    amount of quota may have been freed before it."""
     pod_ended_at: float = 0.0
     jobs: dict[str, NamespaceJob] = field(default_factory=dict)
     shares: dict[str, int] = field(default_factory=dict)
-    """The result of `share_of` for each job."""
+    """By job name, the number of pods that the job has or is about to replace; 0 while it waits for quota.
+    When it falls, some of the namespace's ResourceQuota has been freed."""
 
 
 def share_of(job: NamespaceJob, memory: JobStatus | None) -> int:
@@ -30,7 +32,7 @@ def share_of(job: NamespaceJob, memory: JobStatus | None) -> int:
 
     It does not fall while a pod is being replaced, so that no waiting job is woken to take that pod's quota.
     The pods with which a waiting job tests the quota do not count, or two waiting jobs would wake each other
-    forever.
+    forever. `memory` is the state that the operator keeps for the job, if any.
     """
     if job.wait is not None or not job.pods:
         return 0
@@ -43,18 +45,27 @@ def share_of(job: NamespaceJob, memory: JobStatus | None) -> int:
 
 
 def _is_interrupted(memory: JobStatus) -> bool:
-    """Whether a job that has trained now waits for pods that the API server has forbidden."""
+    """Whether a job has trained, and now waits for pods that the API server has forbidden.
+
+    `memory` is the state that the operator keeps for the job.
+    """
     return memory.begun and memory.pending_since is not None and reasons.FORBIDDEN in memory.pending_told
 
 
 def _is_restarting(memory: JobStatus) -> bool:
-    """Whether a job that has trained is replacing workers whose pods have not appeared yet."""
+    """Whether a job has trained, and is replacing workers whose pods have not appeared yet.
+
+    It is False if the API server has forbidden the pods. `memory` is the operator's state for the job.
+    """
     lacks_pods = any(not (member.seen or member.candidate) for member in memory.members)
     return memory.begun and memory.active and lacks_pods and not _is_interrupted(memory)
 
 
 class NamespaceTracker:
-    """Follows the pods of each namespace's jobs, and wakes the waiting jobs when something changes."""
+    """Tracks the pods of each namespace's jobs, which may compete for a ResourceQuota.
+
+    It enqueues the jobs that wait for quota when another job changes.
+    """
 
     def __init__(self, store: InformerCache, clock: Callable[[], float], wake: Callable[[Key], None]) -> None:
         self._store = store
@@ -63,7 +74,7 @@ class NamespaceTracker:
         self._namespaces: dict[str, _Namespace] = {}
 
     def observe(self, key: Key) -> NamespaceJobs:
-        """Return the namespace as the job `key` sees it."""
+        """Return the other jobs in this job's namespace, and when quota was last freed there."""
         namespace = self._namespace(key.namespace)
         return NamespaceJobs(
             created=self._created(key),
@@ -73,7 +84,12 @@ class NamespaceTracker:
         )
 
     def update(self, key: Key, memory: JobStatus | None) -> None:
-        """Record a job after a reconcile. `memory` is None if the operator does not plan for it."""
+        """Record a job's pods after its reconcile, and notify the namespace's jobs that wait for quota.
+
+        Those are enqueued for a reconcile if this job has freed quota, or if its record, such as its number
+        of pods, has changed. `memory` is the state that the operator keeps for the job, or None if it does
+        not run the job.
+        """
         namespace = self._namespace(key.namespace)
         old = namespace.jobs.get(key.name)
         old_share = namespace.shares.get(key.name, 0)
@@ -94,7 +110,10 @@ class NamespaceTracker:
             del self._namespaces[key.namespace]
 
     def _namespace(self, name: str) -> _Namespace:
-        """Return a namespace. It begins with the stored states, so that a new operator keeps the order."""
+        """Return the record of a namespace's jobs, creating it from their stored statuses on first use.
+
+        A restarted operator thus keeps the order in which they wait for quota.
+        """
         if name not in self._namespaces:
             namespace = _Namespace(freed_at=self._clock())
             for key in self._store.jobs:

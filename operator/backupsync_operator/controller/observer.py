@@ -49,11 +49,15 @@ class Observation(NamedTuple):
     grant: Grant
     observed: Observed
     needs_pod_events: bool
-    """Whether a pod is pending for a reason that only events give. No watch reports those."""
+    """Whether a pod is pending for a reason that only Kubernetes events give. The operator does not watch
+    those, so the job must be requeued to read them."""
 
 
 class JobObserver:
-    """Observes jobs, and points the pollers at each job's current aggregator."""
+    """Collects what a job's reconcile decides from: its pods, their nodes, its aggregator and its metrics.
+
+    It also points the background pollers of status and metrics at the job's current aggregator.
+    """
 
     def __init__(
         self,
@@ -83,7 +87,11 @@ class JobObserver:
         self._clock = clock
 
     async def observe(self, record: JobRecord, job: BackupSyncJob, grant: Grant) -> Observation:
-        """Observe a job, to which Kueue has given `grant`."""
+        """Collect the inputs of a job's reconcile: its pods, their nodes, its aggregator and its metrics.
+
+        `record` is what the operator keeps about the job between reconciles, and is updated. `grant` is the
+        job's admission by Kueue.
+        """
         observed = self._from_caches(record, job, grant)
         needs_pod_events = any(map(pod_observer.is_pending_without_reason, observed.replicas))
         written_spec = (self._cache.job(record.key) or {}).get("spec", {})
@@ -100,7 +108,7 @@ class JobObserver:
         return suspects(self._suspicions.current(), self._cache.nodes)
 
     def aggregator_pod(self, record: JobRecord, memory: JobStatus) -> Object | None:
-        """Return the pod of the aggregator that is current in `memory`, if it exists."""
+        """Return the pod of the job's current aggregator, as its stored state `memory` names it, or None."""
         name = names.pod_name(record.key.name, ReplicaId("aggregator", 0, memory.aggregator.attempt))
         return self._cache.owned(PODS, record.key, record.uid).get(name)
 
@@ -175,7 +183,7 @@ class JobObserver:
         return structs.replace(observed, replicas=replicas)
 
     def _checkpoint_loss(self, record: JobRecord, place: CheckpointLocation) -> str:
-        """Return why the job's checkpoints will be or were deleted with its claim, or an empty string."""
+        """Return a message if the job's checkpoint PVC was deleted or is about to be; otherwise empty."""
         if place.kind != "Claim" or not record.memory.begun:
             return ""
         name = names.claim_name(record.key.name)
@@ -189,7 +197,10 @@ class JobObserver:
         return f"PVC {name} was deleted" if claim is None else deletion_message(claim, record.uid)
 
     def _aggregator_status(self, record: JobRecord, job: BackupSyncJob) -> AggregatorStatus | None:
-        """Poll the current aggregator while its pod runs, and return its latest status."""
+        """Keep polling the current aggregator while its pod runs, and return its latest status.
+
+        Returns None if it does not run, or does not respond.
+        """
         epoch = record.memory.aggregator.attempt
         pod = self.aggregator_pod(record, record.memory)
         status = {} if pod is None else pod["status"]
@@ -204,7 +215,10 @@ class JobObserver:
         return reported if reported is not None and reported.epoch == epoch else None
 
     def _samples(self, record: JobRecord, job: BackupSyncJob) -> Samples | None:
-        """Poll Prometheus while the current aggregator's pod runs, and return the latest samples."""
+        """Keep polling Prometheus while the job's aggregator runs, and return the workers' latest metrics.
+
+        Returns None if it does not run, or no Prometheus is configured.
+        """
         if self._sample_poller is None:
             return None
         pod = self.aggregator_pod(record, record.memory)

@@ -18,16 +18,18 @@ from backupsync_operator.render.placeholders import placeholder_pod
 from backupsync_operator.status.writer import JobRecord
 
 PRECEDENCE_SECONDS: Final = 120.0
-"""How long a move that has stopped its replicas keeps unschedulable placeholders from taking their room. It
-is twice the default grace period, and limits how long one job can delay the moves of others."""
+"""After a job has stopped pods to move them, unschedulable placeholder pods (which reserve room for other
+moves) are withdrawn for at most this long, so that they do not take the room that its new pods need. It is
+twice the default grace period, and limits how long one job can delay the moves of others."""
 RECHECK_SECONDS: Final = 2.0
-"""How soon to try again after a placeholder was withdrawn, or a request for one has failed."""
+"""How soon a job is reconciled again after one of its placeholder pods, which reserve room for a move, was
+deleted in favour of another move, or a request for one has failed."""
 
 _log = logging.getLogger(__name__)
 
 
 class Placeholders:
-    """Creates, observes and deletes the placeholder pods of all jobs."""
+    """Manages all jobs' placeholders: idle pods that reserve room on another node before a pod moves."""
 
     def __init__(
         self,
@@ -42,7 +44,10 @@ class Placeholders:
         self._wake = wake
 
     def observe(self, record: JobRecord, now: float) -> tuple[Placeholder, ...]:
-        """Return the job's placeholders, including those that the API server has rejected."""
+        """Return the state of the job's placeholder pods, which reserve room for pods that are to move.
+
+        Those that the API server has rejected are included.
+        """
         existing = (self._state_of(number, pod, now) for number, pod in self._pods(record).items())
         return (*existing, *record.rejected_placeholders.values())
 
@@ -55,9 +60,14 @@ class Placeholders:
         *,
         may_create: bool,
     ) -> float | None:
-        """Apply the stored plan, and return the seconds after which to requeue the job, if any.
+        """Create and delete a job's placeholder pods, until it has exactly those that its status lists.
 
-        Call this right before the plan's pods are created, so that they get the room of their placeholders.
+        A placeholder is an idle pod that reserves room on another node for a pod that is to move. None is
+        created unless `may_create`. `jobs` are all of the operator's jobs: their unschedulable placeholders
+        are deleted if this job has just stopped pods to move them.
+
+        Returns the seconds after which to requeue the job, if any. Call this right before the job's new pods
+        are created, so that they get the room of their placeholders.
         """
         if not (context.status.relocations or self._pods(record)):
             record.rejected_placeholders.clear()
@@ -86,7 +96,10 @@ class Placeholders:
                 await self._children.delete(PODS, pod, 0.0)
 
     async def _create_missing(self, record: JobRecord, context: JobContext) -> bool:
-        """Create the placeholders that moves are waiting for. Return False if one is rejected."""
+        """Create the missing placeholder pods that reserve room for moves.
+
+        Returns False if the API server rejects one.
+        """
         skipped = {*self._pods(record), *record.rejected_placeholders, *record.withdrawn_placeholders}
         missing: list[tuple[Relocation, int]] = []
         for relocation in context.status.relocations:
@@ -108,7 +121,10 @@ class Placeholders:
         return True
 
     async def _withdraw_unschedulable(self, job: JobRecord) -> None:
-        """Delete a job's placeholders that wait for room, because they would get any that becomes free."""
+        """Delete a job's unschedulable placeholder pods, so that they do not take room from another move.
+
+        As pending pods, they would get any room that becomes free.
+        """
         for number, pod in self._pods(job).items():
             if pod_status.condition(pod["status"], "PodScheduled").get("reason") != reasons.UNSCHEDULABLE:
                 continue
@@ -150,7 +166,10 @@ class Placeholders:
 
 
 def _has_precedence(status: JobStatus, now: float) -> bool:
-    """Whether a job has recently stopped replicas for a move, and their successors have no nodes yet."""
+    """Whether a job has just stopped pods to move them, and so has first claim to free room on nodes.
+
+    That lasts until their successors have nodes, but at most `PRECEDENCE_SECONDS`.
+    """
     return any(
         relocation.stage in ("Stopping", "Starting") and now < relocation.since + PRECEDENCE_SECONDS
         for relocation in status.relocations

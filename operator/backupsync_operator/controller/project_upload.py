@@ -27,7 +27,7 @@ from backupsync_operator.status.writer import JobRecord
 
 
 class IncompleteUpload(NamedTuple):
-    """Why a job's project is not on its volume."""
+    """Why a new job cannot start yet: the files from `backupsync submit` have not reached its volume."""
 
     reason: reasons.Reason
     message: str
@@ -36,7 +36,7 @@ class IncompleteUpload(NamedTuple):
 
 
 class ProjectUploads:
-    """Creates, watches and deletes the upload pods of jobs."""
+    """Creates, watches and deletes the pods that receive the project files from `backupsync submit`."""
 
     def __init__(self, api: Api, store: InformerCache, children: ChildObjects, claims: ClaimUpdater) -> None:
         self._api = api
@@ -45,7 +45,10 @@ class ProjectUploads:
         self._claims = claims
 
     async def reconcile(self, record: JobRecord, context: render.JobContext) -> IncompleteUpload | None:
-        """Return None if the job may start. Raises a transient ApiError."""
+        """Manage the pod that receives a new job's uploaded project, and return why the job must wait.
+
+        Returns None if the upload is complete, or the job needs none. Raises a transient ApiError.
+        """
         was_planned = bool(record.memory.conditions)
         if was_planned or project.archive_file(context) is None:
             return None
@@ -63,7 +66,11 @@ class ProjectUploads:
     async def _with_claim_events(
         self, record: JobRecord, pod: Object, pending: IncompleteUpload
     ) -> IncompleteUpload:
-        """Say why the claim of the upload pod is not bound, if the pod waits for that."""
+        """Return `pending`, why the job waits for its upload, updated if the upload `pod` waits for a PVC.
+
+        Its message then says why the PVC is not bound, if that is known, and it requeues the job in time to
+        read the PVC's events again.
+        """
         now = time.time()
         await record.pending_claims.refresh(self._api, [pod], self._store.children(CLAIMS, record.key), now)
         job = self._store.job(record.key)
@@ -75,7 +82,10 @@ class ProjectUploads:
         return IncompleteUpload(pending.reason, message, pod_observer.EVENT_READ_SECONDS)
 
     async def _start(self, record: JobRecord, context: render.JobContext) -> IncompleteUpload | None:
-        """Create the claims and the pod, or return what prevents that."""
+        """Create the PVCs and the pod that receive the uploaded project.
+
+        Returns what prevents that, or None if they were created.
+        """
         aggregator = render.pod(context, ReplicaId("aggregator", 0, 1))
         # The checkpoint claim comes first, so that the archive's claim cannot use up its quota.
         claims = filter(None, (render.claim(context), project.archive_claim(context)))

@@ -71,33 +71,44 @@ from backupsync_operator.telemetry.metrics import OperatorMetrics
 RESYNC_SECONDS: Final = 300.0
 """How often an active job is reconciled if nothing changes."""
 FAST_RESYNC_SECONDS: Final = 3.0
-"""Resync period while a pod is terminating or its node is not ready, when a timeout may expire."""
+"""How often a job is reconciled while one of its pods is terminating or on a node that is not ready, because
+a timeout may then expire without any event."""
 MIN_REQUEUE_SECONDS: Final = 0.02
 """The shortest delay that a reconcile returns, so that a job cannot keep the event loop busy."""
 _RELOAD_REQUEUE_SECONDS: Final = 0.1
-"""How soon a job is reconciled again after a conflict made the operator read it from the API server."""
+"""How soon a job is reconciled again after a conflicting status write made the operator read it from the API
+server."""
 
 _log = logging.getLogger(__name__)
 
 
 class _Blocked(NamedTuple):
-    """The job cannot be planned, and its status says why."""
+    """The result for a job whose reconcile stops early, for a reason that its status already gives.
+
+    Either its spec is invalid, or the client has not finished uploading the project's files.
+    """
 
     requeue_after: float | None
 
 
 class _Decision(NamedTuple):
-    """A plan, and what is needed to execute it."""
+    """What a reconcile has decided: the job's next status and actions, and the inputs to execute them."""
 
     plan: Plan
     context: JobContext
-    """The inputs for rendering the objects that the plan creates."""
+    """The inputs for rendering the pods and other Kubernetes objects that this reconcile creates."""
     affects_workload: bool
-    """Whether the plan changes the job in a way that its Kueue Workload must reflect."""
+    """Whether this reconcile changes the job in a way that its Kueue Workload must reflect."""
 
 
 class Reconciler:
-    """Reconciles jobs; the workqueue ensures that no job is reconciled concurrently."""
+    """Brings each job's pods in line with its plan, which says which of them to start and stop.
+
+    `Operator` creates one, and its workqueue calls `reconcile` on the asyncio loop: for several jobs at once,
+    but never twice at once for the same job. A plan's status must be stored before any of its actions is
+    executed. What the reconciler remembers about a job is only a cache, which a new leader rebuilds from that
+    status.
+    """
 
     def __init__(
         self,
@@ -183,7 +194,11 @@ class Reconciler:
         return await self._execute(record, observation, decision)
 
     async def _observe(self, record: JobRecord, resource: Object) -> Observation | _Blocked:
-        """Parse the job, update its upload and its Kueue Workload, and collect the planner's inputs."""
+        """Parse the job, reconcile its project upload and its Kueue Workload, and collect its observed state.
+
+        Returns `_Blocked` if its spec is invalid, or the client has not finished uploading the project's
+        files.
+        """
         generation = generation_of(resource)
         try:
             job = record.job(resource, job_of)
@@ -206,7 +221,10 @@ class Reconciler:
         return await self._observer.observe(record, job, grant)
 
     def _plan(self, record: JobRecord, observation: Observation) -> _Decision:
-        """Call the planner, and choose where the pods that it starts may run. This sends no request."""
+        """Decide the job's next status, which pods to start and stop, and where new ones may run.
+
+        This sends no request.
+        """
         job = observation.job
         planned = plan(job, observation.observed, record.memory, self._clock())
         planned = observation.grant.limit(planned)
@@ -217,7 +235,7 @@ class Reconciler:
         return _Decision(planned, context, affects_workload(record.memory, planned.status))
 
     async def _store(self, record: JobRecord, observation: Observation, decision: _Decision) -> None:
-        """Write the planned state into the job's status, and publish it as metrics and events."""
+        """Write the state that this reconcile has decided into the job's status, metrics and events."""
         observed = observation.observed
         planned = decision.plan
         await self._write_status(record, observed, decision)
@@ -230,7 +248,10 @@ class Reconciler:
     async def _execute(
         self, record: JobRecord, observation: Observation, decision: _Decision
     ) -> float | None:
-        """Execute the stored plan, and return the seconds after which to requeue the job, if any."""
+        """Carry out the actions that this reconcile has decided, such as creating and deleting pods.
+
+        Returns the seconds after which to requeue the job, if any.
+        """
         planned = decision.plan
         context = decision.context
         placeholders_after = await self._placeholders.sync(
@@ -267,7 +288,10 @@ class Reconciler:
         self._metrics.each_job.refused(record.key)
 
     async def _note_edit(self, record: JobRecord, job: BackupSyncJob, generation: int) -> None:
-        """Begin with a generation of the job that this process has not seen, and warn about its spec."""
+        """Handle a new or edited spec: reset the job's backoffs, and emit warning events about the spec.
+
+        This runs once for each `metadata.generation` that this process sees.
+        """
         record.set_generation(generation)  # after an edit, rejected objects may be accepted
         if record.base.get("observedGeneration") != generation:  # not again at every start of the operator
             about_claims = await claim_warnings(self._api, self._settings, record.key.namespace, job)
@@ -279,7 +303,10 @@ class Reconciler:
             )
 
     def _adopt_restored(self, record: JobRecord, job: BackupSyncJob, earlier_uid: str) -> None:
-        """Let a job that was restored from a backup resume from the checkpoints of `earlier_uid`."""
+        """Let a job that was restored from a backup resume from the checkpoints of the original job.
+
+        `earlier_uid` is the original's uid. If that job still exists on the same storage, it keeps them.
+        """
         origin = record.memory.origin or earlier_uid
         message = f"this job's status was restored from a backup or copy of the job with uid {earlier_uid}"
         other_jobs = (other for other in self._cache.objects(JOBS) if other["metadata"]["uid"] != record.uid)
@@ -300,15 +327,16 @@ class Reconciler:
         return await self._kueue.admit(record, resource, self._context(record, job))
 
     def _context(self, record: JobRecord, job: BackupSyncJob) -> JobContext:
-        """Return the inputs for rendering a job's objects before it is planned."""
+        """Return the inputs for rendering a job's Kubernetes objects from its state before this reconcile."""
         return job_context(self._settings, record, resolve_shards(job, record), record.memory)
 
     # The parts of step 2, plan.
 
     def _pod_context(self, record: JobRecord, observation: Observation, planned: Plan) -> JobContext:
-        """Return the inputs for rendering the plan's pods, with the nodes that they must use or avoid.
+        """Return the inputs for rendering the job's new pods, with the nodes that they must use or avoid.
 
-        Only pods get the suspected nodes. A Kueue Workload must not change with them.
+        Only pods are told to avoid the nodes that are suspected of being slow or faulty. A Kueue Workload
+        must not change with those.
         """
         context = replace(
             job_context(self._settings, record, observation.job, planned.status),
@@ -333,7 +361,10 @@ class Reconciler:
     # The parts of step 3, store.
 
     async def _write_status(self, record: JobRecord, observed: Observed, decision: _Decision) -> None:
-        """Write the status if the plan changed anything important. The rest waits for a progress update."""
+        """Write the job's status if this reconcile has changed anything important.
+
+        Other changes wait for the next periodic update of the training progress.
+        """
         memory = decision.plan.status
         view = self._status_inputs(record, observed, decision)
         if memory.key != record.memory.key:
@@ -377,7 +408,7 @@ class Reconciler:
             self.progress.follow(record.key, loop_time())
 
     def _report_refusals(self, record: JobRecord, reported: AggregatorStatus | None) -> None:
-        """Emit events about the peers that the aggregator has refused."""
+        """Emit events about the connections that the job's aggregator has rejected, as for a wrong key."""
         refusals = reported.refusals if reported is not None else ()
         messages, record.refusals = event_recorder.refusal_events(refusals, record.refusals, self._clock())
         for message in messages:
@@ -386,7 +417,10 @@ class Reconciler:
     # The parts of step 4, execute.
 
     def _resync_seconds(self, memory: JobStatus, observed: Observed) -> float | None:
-        """Return the seconds after which to reconcile the job even if nothing changes; None for never."""
+        """Return the seconds after which to reconcile the job even if nothing changes; None for never.
+
+        `memory` is the job's state as this reconcile has decided it.
+        """
         if any(replica.stopping or self._node_not_ready(replica.node) for replica in observed.replicas):
             return FAST_RESYNC_SECONDS
         if is_idle(memory, observed):
@@ -420,7 +454,10 @@ class Reconciler:
         self._metrics.each_job.forget(key)
 
     async def _reload(self, key: Key, conflict: Exception) -> float | None:
-        """Discard the outdated record, read the job from the API server, and requeue it."""
+        """After a conflicting status write, drop the job's record and read the job from the API server.
+
+        Returns the seconds after which to requeue the job, or None if it no longer exists.
+        """
         _log.info("job %s: its status changed on the server, reading it again: %s", key, conflict)
         self._records.pop(key, None)
         cached = self._cache.job(key)

@@ -26,7 +26,8 @@ ANNOTATION: Final = f"{names.GROUP}/suspected"
 ANNOTATE_SECONDS: Final = 15.0
 MAX_LISTED_JOBS: Final = 3
 REASON: Final = reasons.NODES_NOT_ANNOTATED
-"""Event reason for a job that requests annotations from an operator that may not write them."""
+"""The reason of the event for a job that asks for its slow nodes to be annotated, if the operator may not do
+that."""
 NOT_ALLOWED: Final = (
     "spec.stragglers.annotateNodes: this operator may not annotate nodes; install it cluster-wide with the "
     "chart value stragglers.annotateNodes enabled"
@@ -36,10 +37,12 @@ _log = logging.getLogger(__name__)
 
 
 def suspects(suspicions: Sequence[StoredSuspicion], nodes: Nodes) -> tuple[str, ...]:
-    """Return the nodes that new pods avoid: first those that most jobs suspect, and then the latest.
+    """Return the nodes that new pods avoid because jobs have found them slow, at most `MAX_NODES`.
 
-    `nodes` is empty for an operator that may not read them. With Karpenter, no node is avoided: many of its
-    versions provision nothing for a pod that names a node, even as a preference.
+    Those that the most jobs suspect come first, and then the most recently suspected.
+
+    `nodes` has the cluster's nodes, and is empty if the operator may not read nodes. With Karpenter, no node
+    is avoided: many of its versions provision nothing for a pod that names a node, even as a preference.
     """
     if not suspicions or has_karpenter(nodes):
         return ()
@@ -49,7 +52,7 @@ def suspects(suspicions: Sequence[StoredSuspicion], nodes: Nodes) -> tuple[str, 
 
 
 def desired_annotations(suspicions: Iterable[StoredSuspicion]) -> dict[str, str]:
-    """Return the desired annotation of each node that is suspected by a job that opts in."""
+    """Return by node the annotation that marks it as slow, for jobs that set `annotateNodes`."""
     by_node: dict[str, list[StoredSuspicion]] = {}
     for suspicion in suspicions:
         if suspicion.annotates_node:
@@ -66,7 +69,7 @@ def _annotation_value(suspicions: Sequence[StoredSuspicion]) -> str:
 
 
 class NodeAnnotator:
-    """Keeps the node annotations up to date."""
+    """Annotates the nodes that jobs suspect of being slow, and removes the annotations that have expired."""
 
     def __init__(
         self,
@@ -75,7 +78,10 @@ class NodeAnnotator:
         suspicions: Callable[[], Iterable[StoredSuspicion]],
         listed: Callable[[], bool],
     ) -> None:
-        """`listed` returns whether the cache is synced; until then, no annotation may be removed."""
+        """Annotate the nodes that `suspicions` returns as slow.
+
+        `listed` returns whether the informer cache has synced. Until then, `run` changes no annotation.
+        """
         self._api = api
         self._store = store
         self._suspicions = suspicions

@@ -35,10 +35,16 @@ _log = logging.getLogger(__name__)
 
 
 class SuspicionStore:
-    """The suspicions of all jobs, past and present."""
+    """Remembers which nodes jobs have found slow, even after those jobs were deleted.
+
+    The records are kept in an annotation of the leader election Lease, so they survive a restart.
+    """
 
     def __init__(self, lease: LeaderElector, seconds: float, clock: Callable[[], float] = time.time) -> None:
-        """Load the suspicions from a `lease` that is held. Each lasts for `seconds` after its evidence."""
+        """Load the records of slow nodes from `lease`, which this process must hold.
+
+        Each record expires `seconds` after its node was last found slow.
+        """
         self._lease = lease
         self._suspicion_seconds = seconds
         self._clock = clock
@@ -47,11 +53,15 @@ class SuspicionStore:
         lease.own_annotations = self._annotations
 
     def current(self) -> tuple[StoredSuspicion, ...]:
-        """Return the suspicions that have neither expired nor been cleared."""
+        """Return the records of slow nodes that have neither expired nor been cleared by a user."""
         return self._in_force(self._suspicions)
 
     def update(self, key: Key, uid: str, memory: JobStatus, *, annotates_nodes: bool) -> None:
-        """Replace a job's suspicions with those in its history, which may have fewer than before."""
+        """Replace a job's stored records of slow nodes with those in its status, `memory`.
+
+        `key` is the job's namespace and name, and `uid` is its UID. A node that the job no longer suspects is
+        removed. `annotates_nodes` is the job's `stragglers.annotateNodes`.
+        """
         uid = memory.origin or uid
         reported = (
             self._stored(node_suspicion, key, uid, annotates_nodes)
@@ -64,7 +74,7 @@ class SuspicionStore:
             self._lease.renew_now()
 
     def without_void(self, key: Key, uid: str, memory: JobStatus) -> JobStatus:
-        """Return a job's state without the suspicions that have expired or were cleared."""
+        """Return a job's status, `memory`, without the records of slow nodes that expired or were cleared."""
         history = memory.stragglers
         kept = tuple(
             node_suspicion
@@ -119,7 +129,10 @@ class SuspicionStore:
 
 
 def _bounded(suspicions: Iterable[StoredSuspicion]) -> tuple[StoredSuspicion, ...]:
-    """Keep the latest suspicions, but one of every node before a second one of any."""
+    """Return at most `MAX_SUSPICIONS` of these records of slow nodes, preferring the latest.
+
+    Every node keeps one record before any node keeps a second.
+    """
     latest_first = sorted(suspicions, key=lambda stored: (-stored.found_at, stored.node, stored.uid))
     count_by_node: Counter[str] = Counter()
     position_in_node = {}

@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 class WorkQueue:
-    """A deduplicating queue of keys with delays and backoff. Not thread-safe."""
+    """A deduplicating queue of the jobs to reconcile, with delays and backoff. Not thread-safe."""
 
     def __init__(
         self,
@@ -101,18 +101,18 @@ class WorkQueue:
         return pause
 
     def close(self) -> None:
-        """Cancel every timer."""
+        """Cancel the timers of all jobs that were to be enqueued after a delay."""
         for key in list(self._timers):
             self._cancel(key)
 
     @property
     def depth(self) -> int:
-        """The number of keys that are due."""
+        """The number of jobs that are due and wait to be reconciled."""
         return len(self._ready)
 
     @property
     def processing(self) -> int:
-        """The number of keys being processed."""
+        """The number of jobs that are being reconciled."""
         return len(self._processing)
 
     @property
@@ -155,7 +155,7 @@ class ReconcileWorkers:
         self._draining = False
 
     async def run(self) -> None:
-        """Process keys until drained or cancelled. Raises the exception of a task that died."""
+        """Reconcile queued jobs until drained or cancelled. Raises the exception of a task that died."""
         self._tasks = [
             asyncio.create_task(self._work(), name=f"worker {number}") for number in range(self._count)
         ]
@@ -165,7 +165,10 @@ class ReconcileWorkers:
             await cancel_all(self._tasks)
 
     async def drain(self, seconds: float) -> None:
-        """Stop taking keys, and wait up to `seconds` for the running reconciles."""
+        """Make each task stop after its reconcile, and wait up to `seconds` for the running reconciles.
+
+        A task that is already waiting for a key can still take one.
+        """
         self._draining = True
         try:
             async with asyncio.timeout(seconds):
@@ -176,7 +179,7 @@ class ReconcileWorkers:
 
     @property
     def problem(self) -> str:
-        """A message for the liveness check if tasks have died, else an empty string."""
+        """A message for the liveness check if any asyncio task that runs reconciles has ended, else ""."""
         dead = sum(task.done() for task in self._tasks)
         return f"{dead} of {self._count} reconcile workers have died" if dead else ""
 

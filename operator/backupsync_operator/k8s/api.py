@@ -23,24 +23,26 @@ from backupsync_operator.k8s.kinds import Kind
 
 REQUEST_SECONDS: Final = 30.0
 LOGIN_SECONDS: Final = 60.0
-"""Interval at which the kubeconfig is reloaded."""
+"""Interval at which the operator reloads its kubeconfig, whose token may expire."""
 PAGE_SIZE: Final = 500
 _MERGE: Final = "application/merge-patch+json"
 _JSON: Final = "application/json"
 _WEBHOOK: Final = "failed calling webhook"
 """Part of the API server's error message when a required admission webhook does not respond."""
 _MAY_NOT_BLOCK: Final = "cannot set blockOwnerDeletion"
-"""Part of the refusal of the admission plugin OwnerReferencesPermissionEnforcement."""
+"""The words with which the admission plugin OwnerReferencesPermissionEnforcement refuses an object that sets
+`blockOwnerDeletion`. The operator then creates it again without that."""
 _METADATA: Final = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 
 
 Object = dict[str, Any]
 RequestCounter = Callable[[str, str, str], None]
-"""Called with the verb, resource and HTTP status code of every response."""
+"""A callback for metrics, with the verb, resource and HTTP status code of every request. The code is `none`
+if there was no response."""
 
 
 class ApiError(BackupSyncError):
-    """A request failed; the message comes from the API server."""
+    """A request to the API server failed; the message is the server's own, if it has sent one."""
 
     def __init__(self, code: int, reason: str, message: str) -> None:
         super().__init__(message)
@@ -65,7 +67,7 @@ class Invalid(ApiError):  # noqa: N818
 
 
 class Transient(ApiError):  # noqa: N818
-    """Any other failure, such as a timeout, throttling or a server error. A retry may succeed."""
+    """An API failure that a retry may resolve, such as a timeout, throttling or a server error."""
 
 
 class KindNotServed(Transient):
@@ -73,7 +75,7 @@ class KindNotServed(Transient):
 
 
 class Api:
-    """Client of one API server."""
+    """The operator's asynchronous client of a Kubernetes API server, which takes and returns plain dicts."""
 
     def __init__(self, configuration: Configuration, count: RequestCounter = lambda *_: None) -> None:
         # The client's retries would hide failures from the workqueue's backoff.
@@ -95,14 +97,14 @@ class Api:
         return await self._request("GET", kind, kind.path(namespace, name))
 
     async def find(self, kind: Kind, namespace: str | None, name: str) -> Object:
-        """Read one object, which is empty if it does not exist. Raises ApiError."""
+        """Read one object, or return an empty dict if it does not exist. Raises ApiError."""
         try:
             return await self.read(kind, namespace, name)
         except NotFound:
             return {}
 
     async def create(self, kind: Kind, namespace: str | None, body: Object) -> Object:
-        """Create an object. Raises AlreadyExists, Invalid or another ApiError."""
+        """Create an object, and return it as stored. Raises AlreadyExists, Invalid or another ApiError."""
         return await self._post(kind, namespace, body)
 
     async def dry_run_create(self, kind: Kind, namespace: str | None, body: Object) -> None:
@@ -113,7 +115,10 @@ class Api:
     async def _post(
         self, kind: Kind, namespace: str | None, body: Object, query: dict[str, str] | None = None
     ) -> Object:
-        """Send a new object; retry without `blockOwnerDeletion` if the operator's Role may not set that."""
+        """POST a new object with the URL parameters `query`, and return the API server's version of it.
+
+        It retries without `blockOwnerDeletion` if the operator's Role may not set that.
+        """
         try:
             return await self._request("POST", kind, kind.path(namespace), body, query=query)
         except Invalid as error:
@@ -124,13 +129,16 @@ class Api:
         return await self._request("POST", kind, kind.path(namespace), body, query=query)
 
     async def replace(self, kind: Kind, namespace: str | None, body: Object) -> Object:
-        """Replace an object if its resourceVersion is unchanged. Raises Conflict or another ApiError."""
+        """Replace an object if it still has the resourceVersion in `body`, and return it as stored.
+
+        Raises Conflict or another ApiError.
+        """
         return await self._request("PUT", kind, kind.path(namespace, body["metadata"]["name"]), body)
 
     async def patch(
         self, kind: Kind, namespace: str | None, name: str, body: Object, subresource: str = ""
     ) -> Object:
-        """Apply a JSON merge patch. Raises ApiError."""
+        """Apply the JSON merge patch `body`, and return the patched object. Raises ApiError."""
         return await self._request("PATCH", kind, kind.path(namespace, name, subresource), body, _MERGE)
 
     async def delete(
@@ -142,7 +150,11 @@ class Api:
         uid: str,
         grace_seconds: float | None = None,
     ) -> Object:
-        """Delete an object if it still has this uid. Raises NotFound, Conflict or another ApiError."""
+        """Delete an object if it still has this uid, and return the API server's response.
+
+        That is the object's last state, or a `Status`. `grace_seconds`, rounded up, overrides a pod's
+        termination grace period. Raises NotFound, Conflict or another ApiError.
+        """
         body: Object = {
             "kind": "DeleteOptions",
             "apiVersion": "v1",
@@ -155,7 +167,10 @@ class Api:
         return await self._request("DELETE", kind, kind.path(namespace, name), body)
 
     async def uids(self, kind: Kind, namespace: str | None, selector: str = "") -> set[str]:
-        """List the uids of all objects of a kind, fetching only metadata. Raises ApiError."""
+        """Return the uids of the objects of a kind that match the label `selector`, or all if it is empty.
+
+        Only metadata is fetched. Raises ApiError.
+        """
         return {item["metadata"]["uid"] async for item in self._items(kind, namespace, selector, _METADATA)}
 
     async def read_all(self, kind: Kind, namespace: str | None) -> list[Object]:
@@ -250,7 +265,10 @@ def _error_of(code: int, reason: str, message: str) -> type[ApiError]:
 
 
 async def load_configuration() -> Configuration:
-    """Load the in-cluster configuration, or else the kubeconfig. Raises BackupSyncError."""
+    """Load the in-cluster configuration, or the kubeconfig outside a pod or if $KUBECONFIG is set.
+
+    Raises BackupSyncError.
+    """
     config = Configuration()
     try:
         if "KUBERNETES_SERVICE_HOST" in os.environ and "KUBECONFIG" not in os.environ:
@@ -264,7 +282,10 @@ async def load_configuration() -> Configuration:
 
 
 def _renewal() -> Callable[[Configuration], Awaitable[None]]:
-    """Return a hook that reloads the kubeconfig's token: those of cloud providers expire within minutes."""
+    """Return a `refresh_api_key_hook` that reloads the kubeconfig's token, at most every `LOGIN_SECONDS`.
+
+    The tokens of cloud providers expire within minutes.
+    """
     due = time.monotonic() + LOGIN_SECONDS
 
     async def renew(configuration: Configuration) -> None:

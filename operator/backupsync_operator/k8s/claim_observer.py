@@ -16,29 +16,35 @@ from backupsync_operator.k8s.kinds import CLAIMS
 from backupsync_operator.k8s.nodes import seconds_of
 
 MAX_CLAIMS_PER_READ: Final = 4
-"""Limits the requests for a large job in which each pod has an ephemeral volume."""
+"""The most pending PVCs of one job whose events are read at a time. This limits the requests for a large job
+in which each pod has an ephemeral volume."""
 SELECTED_NODE: Final = "volume.kubernetes.io/selected-node"
-"""The scheduler sets this annotation of a claim when it has found a node, and waits only for the volume."""
+"""The annotation that the scheduler sets on a PVC once it has found a node for the pod, which then waits only
+for the volume."""
 ABOUT_BINDING: Final = re.compile(r"unbound immediate|VolumeBinding")
-"""The scheduler's messages for a pod whose claim has no volume. They do not give the cause."""
+"""Matches the scheduler's messages for a pod whose PVC has no volume. They do not give the cause."""
 
 _log = logging.getLogger(__name__)
 
 
 class PendingClaim(NamedTuple):
-    """A claim that has no volume yet."""
+    """A PVC that has no volume yet, with its events."""
 
     claim: Object
     events: list[Object]
-    """The oldest comes first."""
+    """The claim's events, the oldest first."""
 
 
 class PendingClaims:
-    """The claims that one job's pods wait for. The job's own are cached; others are read on demand."""
+    """Tracks the unbound PVCs that one job's pods wait for, with their events.
+
+    The job's own PVCs come from the informer cache, and others are read on demand.
+    """
 
     def __init__(self) -> None:
         self.needs_refresh = False
-        """Whether a pod may be waiting for a claim. No watch reports that claim's events."""
+        """Whether a pod may be waiting for an unbound PVC. The operator does not watch events, so `refresh`
+        must then be called again."""
         self._pending: dict[str, PendingClaim] = {}
         self._bound: set[str] = set()
         self._read_at: dict[str, float] = {}
@@ -51,7 +57,11 @@ class PendingClaims:
     async def refresh(
         self, api: Api, pods: Iterable[Object], cached_claims: Mapping[str, Object], now: float
     ) -> None:
-        """Read the claims of overdue pods if that is due, starting with those read least recently."""
+        """Read the PVCs, and their events, of pods that have been unscheduled for a while.
+
+        This is rate-limited, and starts with the PVCs that were read least recently. `cached_claims` has the
+        informer cache's PVCs by name, which need no request. `now` is the Unix time in seconds.
+        """
         pod_by_claim = _waiting_pods(pods, cached_claims)
         self._bound &= pod_by_claim.keys()
         self._pending = {name: claim for name, claim in self._pending.items() if name in pod_by_claim}
@@ -68,7 +78,10 @@ class PendingClaims:
                 return
 
     async def _read(self, api: Api, name: str, pod: Object, cached: Object | None) -> bool:
-        """Update what is known of a claim; return whether the API server has answered."""
+        """Update whether `pod` waits for the PVC `name`, and its events; return whether the API answered.
+
+        `cached` is the PVC from the informer cache. If it is None, the PVC is read from the API server.
+        """
         try:
             claim = cached or await api.find(CLAIMS, pod["metadata"]["namespace"], name)
         except ApiError as error:
@@ -87,7 +100,10 @@ class PendingClaims:
 
 
 def _waiting_pods(pods: Iterable[Object], cached_claims: Mapping[str, Object]) -> dict[str, Object]:
-    """Return, by the name of each claim, a pod that may be waiting for it."""
+    """Return by PVC name one unscheduled pod that may be waiting for that PVC to be bound.
+
+    A PVC that is not in `cached_claims`, the informer cache, is assumed to be possibly unbound.
+    """
     pod_by_claim: dict[str, Object] = {}
     for pod in pods:
         for name in _needed_claims(pod):
@@ -97,7 +113,7 @@ def _waiting_pods(pods: Iterable[Object], cached_claims: Mapping[str, Object]) -
 
 
 def _needed_claims(pod: Object) -> list[str]:
-    """Return the names of the claims of a pod that is still to be scheduled."""
+    """Return the names of a pod's PVCs; empty if the pod is already scheduled, or is being deleted."""
     if pod["spec"].get("nodeName") or pod["metadata"].get("deletionTimestamp"):
         return []
     claim_names = []
@@ -110,7 +126,10 @@ def _needed_claims(pod: Object) -> list[str]:
 
 
 def _waits_for(pod: Object, claim: Object) -> bool:
-    """Whether the pod waits for the claim. On a full cluster, it is the claim that waits for the pod."""
+    """Whether an unscheduled pod is held up by this unbound PVC.
+
+    On a full cluster it is the other way round: the PVC waits for the pod to get a node.
+    """
     if _phase(claim) != "Pending":
         return False
     if SELECTED_NODE in (claim["metadata"].get("annotations") or {}):

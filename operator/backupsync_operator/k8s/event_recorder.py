@@ -15,16 +15,19 @@ from backupsync_operator.k8s.api import AlreadyExists, Api, ApiError, NotFound, 
 from backupsync_operator.k8s.kinds import EVENTS, JOBS, Key
 
 MAX_MESSAGE_LENGTH: Final = 1024
-"""The API server's limit on the length of a message."""
+"""The length to which an event's message is cut, which is the API server's limit."""
 MAX_CACHED_COUNTS: Final = 4096
-"""The recorder remembers the counts of this many events, and forgets the least recently written first."""
+"""The most events whose counts the recorder remembers. It forgets the least recently written first."""
 REPEAT_SECONDS: Final = 30.0
-"""An identical event within this time of the last write is dropped, and does not raise the count."""
+"""For how long after a Kubernetes Event was written an identical one is dropped, without raising its
+count."""
 RETRY_DELAYS: Final = (0.5, 2.0, 8.0, 30.0, 60.0)
-"""Seconds between retries of a failed write; later events wait meanwhile."""
+"""The seconds before each retry of a Kubernetes Event that could not be written. Later events wait
+meanwhile."""
 COMPONENT: Final = "backupsync-operator"
 REFUSAL_EVENT_SECONDS: Final = 600.0
-"""Minimum interval between two PeerRefused events with the same code."""
+"""The minimum interval between two of a job's PeerRefused events, which report connections that its
+aggregator has rejected, for the same reason."""
 
 _log = logging.getLogger(__name__)
 
@@ -43,7 +46,10 @@ class EventRecorder:
     def emit(
         self, key: Key, uid: str, kind: Literal["Normal", "Warning"], reason: reasons.Reason, message: str
     ) -> None:
-        """Queue an event for the job, or drop it if the queue is full."""
+        """Queue a Kubernetes Event about a job, or drop it if the queue is full.
+
+        `key` (namespace and name) and `uid` identify the job.
+        """
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         event = {
             "apiVersion": "v1",
@@ -141,24 +147,27 @@ class EventRecorder:
 
 
 def event_name(key: Key, uid: str, kind: str, reason: str, message: str) -> str:
-    """Return a deterministic name, so that a repeated event updates the existing object."""
+    """Return a deterministic name for a job's Kubernetes Event, so that a repeat updates the same object.
+
+    `key` (namespace and name) and `uid` identify the job, and `kind` is the event's type, Normal or Warning.
+    """
     digest = hashlib.sha256("\0".join((uid, kind, reason, message)).encode()).hexdigest()
     return f"{key.name}.{digest[:16]}"
 
 
 class LastRefusalEvent(NamedTuple):
-    """The last PeerRefused event for one code."""
+    """The last PeerRefused event that was emitted for one reason why the aggregator rejects connections."""
 
     at: float
-    """When it was emitted, in seconds on the clock that gives `refusal_events` its `now`."""
+    """When the event was emitted, in seconds on the clock that gives `refusal_events` its `now`."""
     peer_counts: frozenset[tuple[str, int]]
-    """The peers and their counts at that time."""
+    """Each rejected peer's name, with how often the aggregator had rejected it when the event was emitted."""
 
 
 def refusal_events(
     refusals: Iterable[Refusal], reported: Mapping[str, LastRefusalEvent], now: float
 ) -> tuple[list[str], dict[str, LastRefusalEvent]]:
-    """Return the event messages that are due at `now`, and the updated history.
+    """Return the due messages about connections that the aggregator rejected, and `reported` updated.
 
     A refusal is a connection that the aggregator rejected, and its code names the reason. `refusals` is the
     aggregator's cumulative log, oldest first. A code is reported again only if it has a new peer or count,

@@ -39,7 +39,8 @@ _POD_STATUS: Final = (
 )
 _MAX_DELETED_UIDS: Final = 10_000
 _MAX_REMOVED_PODS: Final = 2 * MAX_WORKERS
-"""Bounds the deleted pods that are kept for a job that is not being planned."""
+"""The most deleted pods per job whose last state is kept until a reconcile has seen it. It matters only for a
+job that is not being reconciled, whose list would grow without limit."""
 
 
 class InformerCache:
@@ -48,23 +49,26 @@ class InformerCache:
     def __init__(self) -> None:
         self.nodes: dict[str, Object] = {}
         self.deleted_nodes: set[str] = set()
-        """The nodes that were deleted while a cached pod was on them. Others may just not be cached yet."""
+        """The names of the nodes that were deleted while a cached pod was on them. Any other node that is
+        missing from `nodes` may just not be cached yet."""
         self._objects: dict[Kind, dict[Key, dict[str, Object]]] = {
             kind: {} for kind in (JOBS, *CHILDREN, WORKLOADS)
         }
         self._deleted: dict[str, None] = {}
-        """Recently deleted uids: an API response may arrive after the watch reported the deletion."""
+        """The uids of recently deleted objects. They are not cached again if an API response arrives after
+        the watch has reported the deletion."""
         self._removed_pods: dict[Key, list[Object]] = {}
         self._unannounced: dict[str, tuple[Key, ...]] = {}
-        """By uid, the jobs that the next watch event of a patched object must reconcile."""
+        """By uid, the jobs to reconcile when the next watch event for an object arrives. The response to the
+        operator's own patch has already updated the cache, so that event would otherwise show no change."""
 
     @property
     def jobs(self) -> list[Key]:
-        """The keys of all jobs."""
+        """The namespace and name of each cached job."""
         return list(self._objects[JOBS])
 
     def job(self, key: Key) -> Object | None:
-        """Return the job with this key, if it exists."""
+        """Return the cached job with this namespace and name, or None if there is none."""
         return self._objects[JOBS].get(key, {}).get(key.name)
 
     def put(self, kind: Kind, resource: Object) -> tuple[Key, ...]:
@@ -73,7 +77,10 @@ class InformerCache:
         return self._put(kind, resource) or unannounced
 
     def put_patched(self, kind: Kind, resource: Object) -> None:
-        """Store the response to a patch. It may hold changes by others, so its watch event still counts."""
+        """Cache the object that a patch returned, and make its next watch event still trigger a reconcile.
+
+        The response may include changes by others, which would otherwise go unnoticed.
+        """
         if keys := self.put(kind, resource):
             self._unannounced[resource["metadata"].get("uid", "")] = keys
 
@@ -126,14 +133,21 @@ class InformerCache:
         return self._removed_pods.get(key, [])
 
     def forget_removed_pods(self, key: Key, pods: list[Object]) -> None:
-        """Drop the deleted pods that a stored plan has seen."""
+        """Discard the last state of these deleted pods, which the cache has kept to show how they exited.
+
+        Call this once a reconcile has seen them and stored the job's status.
+        """
         if unseen := [pod for pod in self._removed_pods.pop(key, ()) if pod not in pods]:
             self._removed_pods[key] = unseen
 
     def prune(
         self, kind: Kind, namespace: str | None, cached_uids: set[str], listed_uids: set[str]
     ) -> tuple[Key, ...]:
-        """Remove the objects of `namespace` (None: all) that were cached before a list, but are not in it."""
+        """Remove the cached objects that a relist shows to be deleted, and return the jobs to reconcile.
+
+        These are the objects of `namespace` (None: all) in `cached_uids`, from before the list, but not in
+        `listed_uids`.
+        """
         deleted_uids = cached_uids - listed_uids
         keys: list[Key] = []
         for cached in list(self.objects(kind)):
@@ -149,11 +163,17 @@ class InformerCache:
         return (cached for by_name in self._objects[kind].values() for cached in by_name.values())
 
     def children(self, kind: Kind, key: Key) -> dict[str, Object]:
-        """Return a job's children of one kind by name. The caller must not modify the result."""
+        """Return by name the cached objects of one kind, such as pods, that belong to the job named by `key`.
+
+        They include those of an earlier job of the same name. The caller must not modify the result.
+        """
         return self._objects[kind].get(key, {})
 
     def owned(self, kind: Kind, key: Key, uid: str) -> dict[str, Object]:
-        """Return only the children that the job with this `uid` owns."""
+        """Return by name the cached objects of one kind that the job with this `uid` owns.
+
+        Those of an earlier job of the same name are left out.
+        """
         return {name: cached for name, cached in self.children(kind, key).items() if owned_by(cached, uid)}
 
     def _put_node(self, trimmed: Object) -> tuple[Key, ...]:
@@ -193,7 +213,7 @@ def owned_by(cached: Object, uid: str) -> bool:
 
 
 def key_of(kind: Kind, resource: Object) -> Key | None:
-    """Return the key of the job that an object is or belongs to.
+    """Return the namespace and name of the job that an object is or belongs to; None if it has no job.
 
     The owner reference takes precedence over the label, because a pod whose label was edited must stay
     tracked.
@@ -242,7 +262,11 @@ def strip_unused_fields(kind: Kind, resource: Object) -> Object:
 
 
 def _container_resources(pod: Object) -> Iterator[Object]:
-    """Yield our container with its name and resources. Of the many workers, only the memory limit is used."""
+    """Yield the name and resources of a pod's main container, for the cached copy of the pod.
+
+    Of a pod that runs the user's script (a worker or chief), only the memory limit is kept, because nothing
+    else is used and workers are many.
+    """
     for container in (pod.get("spec") or {}).get("containers") or ():
         name = container.get("name")
         resources = container.get("resources") or {}
@@ -254,7 +278,7 @@ def _container_resources(pod: Object) -> Iterator[Object]:
 
 
 def _claim_volumes(pod: Object) -> list[Object]:
-    """Return the volumes that need a claim, for which an unscheduled pod may be waiting."""
+    """Return a pod's PVC and ephemeral volumes, for which it may be waiting while it is unscheduled."""
     volumes = (pod.get("spec") or {}).get("volumes") or ()
     return [volume for volume in volumes if volume.get("persistentVolumeClaim") or volume.get("ephemeral")]
 
@@ -271,7 +295,10 @@ def _relevant_fields(kind: Kind, cached: Object) -> Object:
 
 
 def _foreign_uid(job: Object) -> str:
-    """Return the uid in a job's status if it is another job's, as after a restore from a backup."""
+    """Return the uid in a job's status if it is another job's, as after a restore from a backup.
+
+    Otherwise the result is an empty string.
+    """
     value: Any = job["status"]
     for field in ("memory", "progress", "uid"):
         value = value.get(field) if isinstance(value, dict) else None
@@ -284,6 +311,6 @@ def _without_version(cached: Object) -> Object:
 
 
 def _version(cached: Object) -> int:
-    """Return the resourceVersion as an integer, which it is on every API server backed by etcd."""
+    """Return the resourceVersion as an integer, which it is on every API server backed by etcd; else 0."""
     text = cached["metadata"].get("resourceVersion", "")
     return int(text) if text.isdecimal() else 0

@@ -25,11 +25,11 @@ class Kind(NamedTuple):
 
     @property
     def api_version(self) -> str:
-        """`apiVersion` of its objects."""
+        """The `apiVersion` of this kind's objects."""
         return f"{self.group}/{self.version}" if self.group else self.version
 
     def path(self, namespace: str | None = None, name: str = "", subresource: str = "") -> str:
-        """Return the path of an object, or of the collection if `name` is empty."""
+        """Return the API server's URL path of an object, or of the collection if `name` is empty."""
         root = f"/apis/{self.group}/{self.version}" if self.group else f"/api/{self.version}"
         scope = f"/namespaces/{namespace}" if self.namespaced and namespace else ""
         parts = [part for part in (self.plural, name, subresource) if part]
@@ -52,14 +52,15 @@ CLUSTER_QUEUES: Final = Kind(WORKLOADS.group, WORKLOADS.version, "clusterqueues"
 FLAVORS: Final = Kind(WORKLOADS.group, WORKLOADS.version, "resourceflavors", namespaced=False)
 PRIORITIES: Final = Kind(WORKLOADS.group, WORKLOADS.version, "workloadpriorityclasses", namespaced=False)
 POD_PRIORITIES: Final = Kind("scheduling.k8s.io", "v1", "priorityclasses", namespaced=False)
-"""The last six are used only if the Kueue integration is enabled."""
+"""The resource type of pods' PriorityClasses. Like Kueue's own types, it is read only if the Kueue
+integration is enabled."""
 
 CHILDREN: Final = (PODS, SERVICES, CLAIMS, BUDGETS)
-"""The child kinds that are watched, selected by label."""
+"""The kinds of object that the operator creates for jobs and watches, selected by their label."""
 
 
 def kind_of(document: dict[str, object]) -> Kind:
-    """Return the kind of a rendered object. Raises KeyError for an unknown kind."""
+    """Return the resource type that a manifest's `kind` names. Raises KeyError for an unknown kind."""
     return _BY_KIND[str(document["kind"])]
 
 

@@ -27,16 +27,18 @@ from backupsync_operator.k8s.api import (
 from backupsync_operator.k8s.kinds import LEASES
 
 RETRY_FRACTION: Final = 1 / 7
-"""Retry period as a fraction of the lease duration (client-go: 2 s of 15 s)."""
+"""The interval between tries to acquire or renew the Lease, as a fraction of its duration (client-go: 2 s of
+15 s)."""
 DEADLINE_FRACTION: Final = 2 / 3
-"""Renew deadline as a fraction of the lease duration (client-go: 10 s of 15 s)."""
+"""How long the leader may go without renewing its Lease before it gives up, as a fraction of the Lease's
+duration (client-go: 10 s of 15 s)."""
 REQUEST_FRACTION: Final = 1 / 6
 """Request timeout as a fraction of the lease duration. A dead connection is closed in time to retry on a new
 one, so the election needs its own `Api`, whose connection pool nothing else uses.
 """
 
 _LABELS: Final = {"app.kubernetes.io/name": "backupsync"}
-"""Lets clients find the operator's Lease."""
+"""The labels of the operator's leader election Lease, by which clients find it."""
 
 _log = logging.getLogger(__name__)
 
@@ -46,7 +48,12 @@ class LeaseLost(BackupSyncError):  # noqa: N818 -- a state
 
 
 class LeaderElector:
-    """Takes part in the leader election for this process."""
+    """Acquires and renews the Lease that makes this process the only active operator.
+
+    `Operator` creates one, and awaits `acquire`, `hold` and `release` in that order on its asyncio loop. It
+    may act on jobs only between `acquire` and the end of `hold`. Another holder's expiry is timed on this
+    process's own clock, so the nodes' clocks need not agree.
+    """
 
     def __init__(
         self,
@@ -65,17 +72,20 @@ class LeaderElector:
         self._retry_seconds = seconds * RETRY_FRACTION if pause is None else pause
         self._held: Object | None = None
         self._seen: tuple[Any, float] = (None, 0.0)
-        """The last observed record of another holder, and the local time at which it was first seen."""
+        """The holder, term and renewal time last read from another operator's Lease, and the event loop's
+        time at which they were first seen. The Lease's expiry counts from then."""
         self.renewed_at = 0.0
-        """Loop time of the last renewal."""
+        """When this process last acquired or renewed the leader's Lease, on the asyncio event loop's
+        clock."""
         self.own_annotations: Callable[[], Mapping[str, str | None]] = dict
-        """Returns the annotations that the leader writes with each renewal; None removes one."""
+        """A callback that returns the annotations to write to the Lease with each renewal. A value of None
+        removes that annotation."""
         self._annotations_refused = False
         self._renewal_requested = asyncio.Event()
 
     @property
     def term(self) -> int:
-        """The current term; 0 unless this process is the leader."""
+        """The election term, which rises with each new leader; 0 unless this process is the leader."""
         return 0 if self._held is None else int(self._held["spec"]["leaseTransitions"])
 
     @property
@@ -106,7 +116,10 @@ class LeaderElector:
         return self.term
 
     async def hold(self) -> None:
-        """Renew until cancelled. Raises LeaseLost."""
+        """Keep renewing the leader's Lease until cancelled.
+
+        Raises LeaseLost if it cannot be renewed in time.
+        """
         loop = asyncio.get_running_loop()
         while True:
             with suppress(TimeoutError):
@@ -218,7 +231,10 @@ class LeaderElector:
                 return
 
     def _updated(self, spec: Object, *, annotate: bool) -> Object:
-        """Return the held Lease with these fields of its spec, and optionally with `own_annotations`."""
+        """Return a copy of the held Lease with the fields in `spec` changed, to be written back.
+
+        With `annotate`, it also gets the annotations from `own_annotations`.
+        """
         assert self._held is not None
         merged = {**self.annotations, **(self.own_annotations() if annotate else {})}
         annotations = {key: value for key, value in merged.items() if value is not None}
@@ -244,7 +260,10 @@ class LeaderElector:
             raise Transient(0, "NoAnswer", f"no response within {seconds:.1f} s") from None
 
     async def _reread(self, cause: ApiError) -> None:
-        """Re-read the Lease after a conflict, and keep it if it is still ours (a response was lost)."""
+        """Read the Lease again after a write has conflicted. Raises LeaseLost if it is no longer ours.
+
+        It may still be ours, as when the response to an earlier write was lost.
+        """
         assert self._held is not None
         try:
             lease = await self._with_timeout(self._api.find(LEASES, self._namespace, self._name))

@@ -40,10 +40,11 @@ class NodeState(NamedTuple):
     """The state of a pod's node."""
 
     name: str
-    """Empty while the pod is unscheduled."""
+    """The node's name; empty while the pod is unscheduled."""
     ready: bool
     lost: bool
-    """The node was deleted or has been unreachable for the grace period, or the pod is stuck terminating."""
+    """Whether the pod's node counts as lost: it was deleted or has been unreachable for the grace period, or
+    the pod is stuck terminating."""
     deleted: bool = False
 
 
@@ -56,7 +57,9 @@ def node_state(
 ) -> NodeState:
     """Return the state of the pod's node at `now` (Unix seconds).
 
-    `nodes` is None for a namespaced operator, which can only detect a pod that is stuck terminating.
+    A node counts as lost once it has been unreachable for `grace_seconds`, or at once if `deleted_nodes`
+    names it. `nodes` is None for a namespaced operator, which can only go by the pod itself: its status, and
+    whether it is stuck terminating.
     """
     name = (pod.get("spec") or {}).get("nodeName") or ""
     if not name:
@@ -83,7 +86,7 @@ def unreachable_since(node: Mapping[str, Any]) -> float | None:
 
 
 def seconds_of(time: str | None) -> float | None:
-    """Convert an RFC 3339 time to Unix seconds."""
+    """Convert an RFC 3339 time to Unix seconds; None if `time` is None or empty."""
     return None if not time else datetime.fromisoformat(time).timestamp()
 
 
@@ -110,13 +113,16 @@ def has_karpenter(nodes: Nodes) -> bool:
 
 
 def notice_of(node: Mapping[str, Any] | None, keys: Sequence[str]) -> str:
-    """Return the first of `keys` that `node` is tainted with, or an empty string."""
+    """Return the taint that announces a node's removal: the first of `keys` that it has, or else ""."""
     present = {taint.get("key") for taint in _taints(node)}
     return next((key for key in keys if key in present), "")
 
 
 def with_notices(replicas: Iterable[Replica], nodes: Nodes, keys: Sequence[str]) -> tuple[Replica, ...]:
-    """Return `replicas`, each with the termination notice of its node."""
+    """Return `replicas` (a job's pods), each with the taint announcing its node's removal as `notice`.
+
+    That is the first of the taint `keys` that the node has, or "" if it has none.
+    """
     return tuple(
         structs.replace(replica, notice=notice_of(nodes.get(replica.node), keys)) for replica in replicas
     )
@@ -131,7 +137,10 @@ def terminating_nodes(nodes: Nodes, keys: Collection[str]) -> dict[str, Taints]:
 
 
 def tolerated_nodes(tolerations: Any, nodes: Mapping[str, Taints]) -> list[str]:
-    """Return up to MAX_NODES of the `nodes` whose taints a pod with these tolerations would tolerate."""
+    """Return the sorted names of the `nodes` whose taints a pod with these tolerations would tolerate.
+
+    The list is cut to `MAX_NODES`, the most nodes that a job avoids.
+    """
     well_formed = (
         [t for t in tolerations if isinstance(t, Mapping)] if isinstance(tolerations, Sequence) else []
     )

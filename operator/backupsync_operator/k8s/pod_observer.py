@@ -25,14 +25,16 @@ from backupsync_operator.k8s.kinds import EVENTS
 from backupsync_operator.k8s.nodes import Nodes, NodeState, node_state, seconds_of
 
 _ALIASES: Final = {"ErrImagePull": reasons.IMAGE_PULL_BACK_OFF}
-"""The kubelet alternates between the two for one and the same image."""
+"""Maps a container's waiting reason to the one under which it is reported. The kubelet alternates between
+ErrImagePull and ImagePullBackOff for the same image, which would look like a change."""
 _OWN_DEADLINE: Final = "DeadlineExceeded"
 Pod = Mapping[str, Any]
 Part = Mapping[str, Any]
 EVENT_READ_SECONDS: Final = 10.0
 """How long a pod may be pending before its events are read, and the interval between reads."""
 MAX_PODS_PER_READ: Final = 4
-"""Limits the requests for a large job, and is enough for one pod of each role."""
+"""The most pending pods of one job whose events are read at a time. This limits the requests for a large job,
+and is enough for one pod of each role."""
 PULLING: Final = reasons.PULLING
 _NOT_BLOCKING: Final = (
     "FailedScheduling",  # the pod has been scheduled since
@@ -40,10 +42,11 @@ _NOT_BLOCKING: Final = (
     "FailedToRetrieveImagePullSecret",  # if the pull needs it, the pod's status says so
     "MissingClusterDNS",
 )
-"""Warnings that do not keep a scheduled pod from starting."""
+"""The reasons of warning events that do not keep a scheduled pod from starting."""
 _STARTUP_PROBE: Final = "Startup probe"
 _WRITE_CONFLICT: Final = "the object has been modified"
-"""The scheduler reports this for pods that share a new claim. It retries, but leaves the message in place."""
+"""The words of a harmless write conflict that the scheduler reports for pods that share a new PVC. It
+retries, but leaves the message in the pod's condition, so the operator ignores it."""
 
 _log = logging.getLogger(__name__)
 
@@ -56,9 +59,11 @@ def replicas(
     grace_seconds: float,
     deleted_nodes: Collection[str] = (),
 ) -> tuple[Replica, ...]:
-    """Convert `pods` into replicas, given the latest status of the job's `aggregator`.
+    """Convert a job's pods into `Replica` records, from which the operator decides what to start and stop.
 
-    `nodes` is None if they cannot be read; `grace_seconds` is how long a node may be unreachable.
+    `aggregator` is the latest status of the job's aggregator, if any. `nodes` is None if they cannot be read,
+    and `grace_seconds` is how long a node may be unreachable before it counts as lost. The nodes named in
+    `deleted_nodes` count as lost at once. `now` is in Unix seconds.
     """
     members = aggregator.members if aggregator is not None else ()
     starts = {(member.rank, member.attempt): member.start for member in members}
@@ -121,7 +126,11 @@ def _classify(base: Replica, container: Part, status: Part) -> Replica:
 
 
 def _exited(base: Replica, ended: Part, status: Part) -> Replica:
-    """Classify a terminated container by its exit code, unless the pod was disrupted."""
+    """Return the replica `base` marked as exited, with the kind of exit and a message.
+
+    `ended` is its container's `terminated` state, and `status` is the pod's. The exit code decides the kind,
+    but a disruption of the pod takes precedence unless the code means a permanent error.
+    """
     code = int(ended.get("exitCode") or 0)
     reason = str(ended.get("reason") or "")
     text = pod_status.termination_message(ended)
@@ -163,13 +172,19 @@ def _exited(base: Replica, ended: Part, status: Part) -> Replica:
 
 
 def _sidecars_running(base: Replica, status: Part) -> bool:
-    """Whether running or waiting sidecars keep the pod alive; the kubelet stops native sidecars itself."""
+    """Whether a container other than the replica's main one has yet to end, which keeps the pod alive.
+
+    Native sidecars (init containers that keep running) do not count, as the kubelet stops them itself.
+    """
     others = (c for c in status.get("containerStatuses") or () if c.get("name") != base.id.role)
     return any("terminated" not in (c.get("state") or {}) for c in others)
 
 
 def _never_ran(base: Replica, status: Part) -> Replica:
-    """Classify a pod that ended before its container ran: an init container failed, or a node rejected it."""
+    """Return the replica `base` marked as exited, for a pod that ended before its main container ran.
+
+    The pod's `status` gives the cause, such as a failed init container or a node that rejected the pod.
+    """
     gone = structs.replace(base, phase="Exited", ready=None)
     init = pod_status.newest_init_container(status)
     ended = pod_status.state(init, "terminated")
@@ -227,7 +242,7 @@ def _exceeded_own_limit(status: Part) -> bool:
 
 
 def _evicted(status: Part) -> str:
-    """Prefix the kubelet's message, which does not mention the eviction."""
+    """Return the status message of an evicted pod with `evicted: ` in front, since the kubelet omits that."""
     return f"evicted: {str(status.get('message') or '').strip()}"
 
 
@@ -255,7 +270,7 @@ def _normalize_reason(waiting: pod_status.WaitingReason) -> pod_status.WaitingRe
 
 
 def _exit_message(code: int, reason: str) -> str:
-    """Give the kubelet's reason if it says more than the exit code and its kind do."""
+    """Return a message with a container's exit code and reason, or "" if the reason is an ordinary one."""
     return "" if reason in ("", "Error", "Completed", "OOMKilled") else f"exit code {code} ({reason})"
 
 
@@ -267,14 +282,19 @@ class PodEvents:
 
     def __init__(self) -> None:
         self._newest: dict[str, tuple[str, str]] = {}
-        """Reason and message by pod name."""
+        """By the name of a pending pod, the reason and message of its newest event; empty strings if that
+        does not explain the wait."""
         self._read_at: dict[str, float] = {}
         self._next_read_at = 0.0
 
     async def refresh(
         self, api: Api, replicas: Iterable[Replica], pods: Mapping[str, Object], now: float
     ) -> None:
-        """Read the events of overdue pods if that is due, starting with those read least recently."""
+        """Read the events of scheduled pods that have been pending for a while without a reason.
+
+        This is rate-limited, and starts with the pods that were read least recently. `pods` has the pod of
+        each of the job's `replicas` by name, and `now` is in Unix seconds.
+        """
         overdue = [
             r.pod
             for r in sorted(replicas, key=lambda replica: replica.id.rank)  # one of each role comes first
@@ -293,7 +313,7 @@ class PodEvents:
             self._read_at[name] = now
 
     def explained(self, replica: Replica) -> Replica:
-        """Return `replica` with the reason that its events give, if its status gives none."""
+        """Return `replica` with the reason why its pod is pending, if only the pod's events give one."""
         reason, message = self._newest.get(replica.pod, ("", ""))
         if not reason or not is_pending_without_reason(replica):
             return replica
@@ -316,9 +336,10 @@ def is_pending_without_reason(replica: Replica) -> bool:
 
 
 def cause(events: Iterable[Object]) -> tuple[str, str]:
-    """Return reason and message of a pod's newest event if it is a warning or a pull; else empty strings.
+    """Return the reason and message of a pod's newest event, if that is a warning or an image pull.
 
-    Any later event, such as Pulled, shows that the kubelet got past an earlier warning.
+    Otherwise both are empty. Any later event, such as Pulled, shows that the kubelet got past an earlier
+    warning.
     """
     newest = max((e for e in events if e.get("reason") not in _NOT_BLOCKING), key=event_order, default={})
     if newest.get("type") != "Warning" and newest.get("reason") != PULLING:
@@ -333,7 +354,7 @@ def cause(events: Iterable[Object]) -> tuple[str, str]:
 
 
 def event_order(event: Object) -> tuple[str, int]:
-    """Timestamps count whole seconds; within a second the resourceVersion decides."""
+    """Return a key that sorts events by time, and within a second by their resourceVersion."""
     moment = str(event.get("lastTimestamp") or event.get("eventTime") or "")
     version = str(event["metadata"].get("resourceVersion", ""))
     whole_second = moment[: len("2000-01-01T00:00:00")]

@@ -16,16 +16,16 @@ from backupsync_operator.kueue.workload import KEPT_ANNOTATION
 WorkloadUpdate = Literal[
     "", "request", "deletion", "release", "reclaim", "ready", "unready", "priority", "finish"
 ]
-"""The next update: create or delete the Workload, clear its reservation, release the quota of surplus
-workers, set PodsReady, change its priority, or mark it finished.
-"""
+"""The next change to make to a job's Kueue Workload: none (empty), create or update it (`request`), delete
+it, clear its reservation (`release`), give up the quota of surplus workers (`reclaim`), set PodsReady to true
+or false, change its priority, or mark it finished."""
 _REQUEUE_IMMEDIATELY: Final = ("Preempted", "NodeFailures")
 """Eviction reasons after which a job is requeued immediately; for the others, Kueue decides when."""
 _RECOVERING: Final = "WaitForRecovery"
 
 
 class JobQueueState(NamedTuple):
-    """The state of a job that matters for its admission."""
+    """The facts about a job and its pods that decide what the operator asks of Kueue for it."""
 
     phase: str
     total: int
@@ -34,15 +34,16 @@ class JobQueueState(NamedTuple):
     workers: int = 0
     """The number of worker pods that have not ended."""
     alive: bool = False
-    """Whether any pod has not ended."""
+    """Whether any of the job's pods has not ended."""
     ready: bool | None = None
-    """Whether the job is Ready or the pods that it needs are running; None if that is unknown."""
+    """The value for the Workload's PodsReady condition: true if the job is Ready, and also if the pods that
+    it needs are running; None if that is unknown."""
     priority: str = ""
-    """The WorkloadPriorityClass from the job's label."""
+    """The WorkloadPriorityClass that the job's label names; empty without that label."""
 
     @property
     def running(self) -> bool:
-        """Whether the job has pods, or is waiting for their replacements."""
+        """Whether the job has pods that have not ended, or is still Running while it waits for new ones."""
         return self.alive or self.phase == "Running"
 
 
@@ -50,15 +51,16 @@ class Admission(NamedTuple):
     """What Kueue allows a job to do."""
 
     held: str = ""
-    """Why the job may not run; empty if it may."""
+    """The message that says why Kueue does not let the job run; empty if nothing holds it back."""
     evicted: bool = False
     capacity: int | None = None
-    """The number of workers that the quota covers; None without a quota."""
+    """The number of workers that the job's Kueue quota covers; None if Kueue has not admitted it, or it has
+    no queue."""
     update: WorkloadUpdate = ""
 
 
 def effective_queue(label: str, workload: Mapping[str, Any] | None, state: JobQueueState) -> str:
-    """Return the job's effective queue, or an empty string.
+    """Return the LocalQueue that a job is in, given its queue `label`; empty if it is in none.
 
     No webhook prevents changing the label of a running job, so the Workload's queue takes precedence. A job
     that lost its label stays in its queue even after an eviction, or it would restart outside the quota.
@@ -80,7 +82,10 @@ def has_quota(workload: Mapping[str, Any]) -> bool:
 
 
 def decide(queue: str, workload: Mapping[str, Any] | None, state: JobQueueState) -> Admission:
-    """Return what the job may do, given its Workload if it has one."""
+    """Return whether Kueue lets a job run, and the next change to make to its Workload.
+
+    `workload` is None if the job has none yet.
+    """
     if state.phase in ("Succeeded", "Failed"):
         nothing_to_finish = workload is None or state.alive or _is_true(workload, "Finished")
         return Admission(update="" if nothing_to_finish else "finish")
@@ -116,7 +121,11 @@ def _update_while_admitted(workload: Mapping[str, Any], state: JobQueueState) ->
 
 
 def fit_to_quota(job: BackupSyncJob, room: int | None, told: Desired | None) -> BackupSyncJob:
-    """Limit `job` to `room` workers, keeping the N and b of `told`, the last desired state, if they fit."""
+    """Return `job` with its workers and backup workers cut to `room`, the number that Kueue admitted.
+
+    The counts in `told`, the desired state last sent to the aggregator, are kept if they fit. Otherwise
+    backup workers are cut first. The job is unchanged if it fits, or `room` is None.
+    """
     wanted = job.spec.aggregation
     if room is None or wanted.total <= room or room < 1:
         return job
@@ -181,7 +190,10 @@ def _is_deleting(workload: Mapping[str, Any]) -> bool:
 
 
 def release_patch(workload: Mapping[str, Any], now: float) -> dict[str, Any]:
-    """Return the patch that clears the quota reservation of an evicted job, which requeues it."""
+    """Return the Workload status patch that clears an evicted job's quota reservation, which requeues it.
+
+    `now` is in Unix seconds.
+    """
     eviction = condition(workload, "Evicted")
     reason = str(eviction.get("reason") or "Pending")
     text = str(eviction.get("message") or "")
@@ -199,20 +211,29 @@ def release_patch(workload: Mapping[str, Any], now: float) -> dict[str, Any]:
 
 
 def ready_patch(workload: Mapping[str, Any], now: float) -> dict[str, Any]:
-    """Return the patch for PodsReady=True; Kueue may evict workloads that are not ready in time."""
+    """Return the Workload status patch that sets PodsReady=True at `now` (Unix seconds).
+
+    Kueue may evict workloads that are not ready in time.
+    """
     text = "All pods reached readiness and the workload is running"
     reason = "Recovered" if condition(workload, "PodsReady").get("reason") == _RECOVERING else "Started"
     return {"conditions": _with_conditions(workload, [("PodsReady", "True", reason, text)], now)}
 
 
 def unready_patch(workload: Mapping[str, Any], now: float) -> dict[str, Any]:
-    """Return the patch for PodsReady=False, which starts Kueue's `waitForPodsReady.recoveryTimeout`."""
+    """Return the Workload status patch that sets PodsReady=False at `now` (Unix seconds).
+
+    That starts Kueue's `waitForPodsReady.recoveryTimeout`.
+    """
     text = "The job lacks its aggregator, its chief or a shard, or has fewer workers than an iteration needs"
     return {"conditions": _with_conditions(workload, [("PodsReady", "False", _RECOVERING, text)], now)}
 
 
 def finished_patch(workload: Mapping[str, Any], phase: str, text: str, now: float) -> dict[str, Any]:
-    """Return the patch for Finished=True, which releases the job's quota."""
+    """Return the Workload status patch that sets Finished=True, which releases the job's quota.
+
+    The job's final `phase` becomes the condition's reason, and `text` its message. `now` is in Unix seconds.
+    """
     return {"conditions": _with_conditions(workload, [("Finished", "True", phase, text)], now)}
 
 
@@ -225,7 +246,10 @@ def reclaim_patch(workload: Mapping[str, Any], total: int) -> dict[str, Any]:
 def _with_conditions(
     workload: Mapping[str, Any], changes: list[tuple[str, str, str, str]], now: float
 ) -> list[dict[str, Any]]:
-    """Return all conditions with `changes` applied, because a merge patch replaces the whole list."""
+    """Return all of a Workload's conditions with `changes` applied, as a merge patch replaces the whole list.
+
+    Each change is (type, status, reason, message). `now` is the transition time, in Unix seconds.
+    """
     conditions = {c["type"]: dict(c) for c in workload["status"].get("conditions") or ()}
     for kind, status, reason, message in changes:
         before = conditions.get(kind, {})

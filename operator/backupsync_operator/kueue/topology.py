@@ -19,7 +19,10 @@ _log = logging.getLogger(__name__)
 
 
 class TopologyCheck:
-    """Checks a job's queue when the job enters it, and when Kueue assigns flavors. It never fails a job."""
+    """Warns if a job's Kueue queue uses topology-aware scheduling, which the operator does not support.
+
+    It checks when the job enters the queue, and when Kueue assigns flavors. It never fails a job.
+    """
 
     def __init__(
         self, api: Api, read_flavor: Callable[[str], Awaitable[Object]], events: EventRecorder | None
@@ -30,10 +33,14 @@ class TopologyCheck:
         self._checked: WeakKeyDictionary[JobRecord, tuple[str, tuple[str, ...]]] = WeakKeyDictionary()
         """Each job's queue and assigned flavors at its latest check."""
         self._warned: WeakKeyDictionary[JobRecord, str] = WeakKeyDictionary()
-        """The queue about which each job was warned."""
+        """For each job, the queue about whose topology-aware scheduling it has already been warned."""
 
     async def warn(self, record: JobRecord, queue: str, workload: Object | None) -> None:
-        """Emit one event for the job if a flavor of `queue` names a topology."""
+        """Emit one warning event for a job if a ResourceFlavor of its Kueue `queue` names a topology.
+
+        The operator does not support topology-aware scheduling. Nothing is checked if the job has finished,
+        or if `workload`, its Kueue Workload, is None.
+        """
         if self._events is None or workload is None or record.memory.phase in ("Succeeded", "Failed"):
             return
         assigned = flavors_of(workload)

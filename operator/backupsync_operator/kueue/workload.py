@@ -14,11 +14,14 @@ from backupsync_operator.render.scheduling import Placement
 QUEUE_LABEL: Final = "kueue.x-k8s.io/queue-name"
 PRIORITY_LABEL: Final = "kueue.x-k8s.io/priority-class"
 JOB_LABEL: Final = "kueue.x-k8s.io/job-uid"
-"""Kueue uses this label to name the preempting job in its messages."""
+"""The label of a Workload that holds its job's uid. Kueue uses it to name a preempting job in its
+messages."""
 DIGEST_ANNOTATION: Final = "backupsync.dev/asked"
-"""Annotation with a digest of the requested spec; the stored spec has defaults and cannot be compared."""
+"""The annotation of a Workload with a hash of the spec that the operator requested, to notice changes. The
+stored spec has defaults filled in, and cannot be compared."""
 KEPT_ANNOTATION: Final = "backupsync.dev/kept-in-queue"
-"""Annotation of a Workload whose job lost or changed its queue label while it was admitted."""
+"""The annotation that marks a Workload whose job stays in its queue, although its queue label was changed or
+removed while it was admitted."""
 ROLES: Final[tuple[Role, ...]] = ("aggregator", "worker", "shard", "chief")
 _POD: Final = (
     "nodeSelector",
@@ -31,14 +34,15 @@ _POD: Final = (
     "resourceClaims",
 )
 _CONTAINER: Final = ("name", "image", "resources", "restartPolicy")
-"""The template fields that affect scheduling and quota."""
+"""The fields of a container that are copied into a Workload's pod sets, for scheduling and quota."""
 
 
 class Priority(NamedTuple):
     """A priority class and its value."""
 
     group: str
-    """`kueue.x-k8s.io` or `scheduling.k8s.io`."""
+    """The API group of the class: `kueue.x-k8s.io` for a WorkloadPriorityClass, or `scheduling.k8s.io` for a
+    PriorityClass."""
     name: str
     value: int
 
@@ -54,7 +58,10 @@ def queue_of(resource: Mapping[str, Any]) -> str:
 
 
 def default_priority(classes: Iterable[Mapping[str, Any]]) -> Priority | None:
-    """Return the default PriorityClass; if there are several, Kubernetes uses the lowest."""
+    """Return the PriorityClass with `globalDefault`, or None if there is none.
+
+    If there are several, Kubernetes uses the lowest.
+    """
     defaults = (
         Priority(
             POD_PRIORITIES.group, priority_class["metadata"]["name"], int(priority_class.get("value", 0))
@@ -66,14 +73,17 @@ def default_priority(classes: Iterable[Mapping[str, Any]]) -> Priority | None:
 
 
 def priority_fields(priority: Priority) -> dict[str, Any]:
-    """Return the priority fields of a Workload's spec."""
+    """Return the fields `priority` and `priorityClassRef` of a Kueue Workload's spec."""
     kind = "WorkloadPriorityClass" if priority.group == WORKLOADS.group else "PriorityClass"
     reference = {"group": priority.group, "kind": kind, "name": priority.name}
     return {"priority": priority.value, "priorityClassRef": reference}
 
 
 def requested_priority(resource: Mapping[str, Any], pod_sets: list[dict[str, Any]]) -> tuple[str, str] | None:
-    """Return the group and name of the priority class from the job's label, or else from its templates."""
+    """Return the API group and name of the priority class from the job's label, or else its templates.
+
+    Returns None if neither names one.
+    """
     if name := (resource["metadata"].get("labels") or {}).get(PRIORITY_LABEL):
         return WORKLOADS.group, str(name)
     named = (p["template"]["spec"].get("priorityClassName") for p in pod_sets)
@@ -82,7 +92,10 @@ def requested_priority(resource: Mapping[str, Any], pod_sets: list[dict[str, Any
 
 
 def pod_sets(context: JobContext) -> list[dict[str, Any]]:
-    """Return the pod sets for one aggregator, N + b workers, and the shards and the chief, if any."""
+    """Return the pod sets of a job's Kueue Workload: an aggregator, N + b workers, and any shards.
+
+    A job with a chief, the extra pod that runs the script's own optimizer, has a set for that too.
+    """
     spec = context.job.spec
     counts = {"aggregator": 1, "worker": spec.aggregation.total, "shard": context.shards}
     counts["chief"] = context.kind.chiefs
@@ -96,7 +109,7 @@ def pod_sets(context: JobContext) -> list[dict[str, Any]]:
 def workload(
     context: JobContext, queue: str, sets: list[dict[str, Any]], priority: Priority | None
 ) -> dict[str, Any]:
-    """Return the Workload of a job."""
+    """Return the manifest of a job's Kueue Workload, for the LocalQueue `queue` and the pod sets `sets`."""
     spec: dict[str, Any] = {"queueName": queue, "podSets": sets}
     if priority is not None:
         spec |= priority_fields(priority)
@@ -128,7 +141,10 @@ def flavors_of(workload: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def placements(workload: Mapping[str, Any], flavors: Mapping[str, Mapping[str, Any]]) -> dict[str, Placement]:
-    """Return the scheduling constraints by role, given the Workload's ResourceFlavors by name."""
+    """Return, by pod role, the node selector, tolerations and metadata that Kueue's admission adds.
+
+    They come from the Workload's admission checks and its ResourceFlavors, which `flavors` has by name.
+    """
     by_role: dict[str, Placement] = {}
     for assignment in _assignments(workload):
         placement = Placement()

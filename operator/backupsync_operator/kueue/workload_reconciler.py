@@ -66,20 +66,30 @@ _log = logging.getLogger(__name__)
 
 
 class Grant(NamedTuple):
-    """A job's admission, with the pod placements and requeue delay that follow from it."""
+    """What Kueue allows a job to do, where its pods must run, and when to reconcile it again.
+
+    `placements` has the node selector, tolerations and metadata that Kueue has assigned to each role's pods.
+    """
 
     turn: Admission = Admission()
     """What Kueue allows the job to do."""
     placements: Mapping[str, Placement] = {}
     again: float | None = None
-    """Seconds after which to requeue the job."""
+    """The seconds after which to reconcile the job again for its Workload's sake; None if that is not
+    needed."""
     rejections: tuple[Rejection, ...] = ()
-    """Why the job has fewer workers than it requests."""
+    """Why Kueue keeps the job from getting all of its pods: it requests more workers than were admitted, or
+    its Workload or ResourceFlavors cannot be read."""
     placeable: bool = True
-    """False while the job's flavors cannot be read: a new pod could land outside its quota."""
+    """Whether pods may be created; False while the job's Kueue Workload or ResourceFlavors cannot be read,
+    because a new pod could land on a node outside its quota."""
 
     def limit(self, plan: Plan) -> Plan:
-        """Remove the pod creations from the plan while pods cannot be placed; the next plan repeats them."""
+        """Return a reconcile's planned actions, without pod creations while their nodes are unknown.
+
+        That is so while the job's Kueue Workload or ResourceFlavors cannot be read. The next reconcile plans
+        those pods again.
+        """
         if self.placeable:
             return plan
         return structs.replace(plan, actions=tuple(a for a in plan.actions if not isinstance(a, Start)))
@@ -88,7 +98,10 @@ class Grant(NamedTuple):
 async def watch_workloads(
     api: Api, namespaces: tuple[str, ...], watch: Callable[[], Awaitable[None]]
 ) -> None:
-    """Wait until Kueue is installed and then watch Workloads; watching an unserved kind would be fatal."""
+    """Wait until Kueue is installed, and then run `watch`, which watches its Workloads.
+
+    Watching a kind that the API server does not serve would be fatal. Empty `namespaces` means all.
+    """
     logged = ""
     while True:
         try:
@@ -105,7 +118,12 @@ async def watch_workloads(
 
 
 class WorkloadReconciler:
-    """Manages the Workloads of all jobs that have a queue label."""
+    """Keeps a Kueue Workload for each job that has a queue label, and says what Kueue has granted.
+
+    `Reconciler` creates one if Kueue is enabled, and awaits `admit` in a job's reconcile, before it decides
+    which pods to start and stop. This class creates and deletes no pods: the rest of the reconcile does that,
+    within the returned `Grant`. A failure of Kueue must never stop a job that is running.
+    """
 
     def __init__(
         self,
@@ -125,7 +143,11 @@ class WorkloadReconciler:
         """Jobs without a queue label that are known to have no Workload."""
 
     async def admit(self, record: JobRecord, resource: Object, context: JobContext) -> Grant:
-        """Update the job's Workload and return what the job may do now. Raises a transient ApiError."""
+        """Update the job's Kueue Workload and return what the job may do now.
+
+        `resource` is the job's object as read from the API server. Raises ApiError on a transient failure to
+        look up the Workload, or to delete one that is no longer needed.
+        """
         label = queue_of(resource)
         state = self._job_state(record, resource, context)
         try:
@@ -204,7 +226,8 @@ class WorkloadReconciler:
     async def _find(self, record: JobRecord, label: str) -> Object | None:
         """Return the job's Workload from the cache, or else from the API server, as the watch may lag.
 
-        A job without a label is checked once too: it may have lost the label while no operator was running.
+        `label` is the job's Kueue queue label. A job without one is looked up once too: it may have lost the
+        label while no operator was running.
         """
         if cached := self._store.owned(WORKLOADS, record.key, record.uid):
             return next(iter(cached.values()))
@@ -232,7 +255,11 @@ class WorkloadReconciler:
         return self._store.owned(WORKLOADS, record.key, record.uid).get(meta["name"])
 
     async def _keep_in_queue(self, record: JobRecord, existing: Object, queue: str) -> Object:
-        """Annotate the Workload and emit one event when a job stays in its queue despite a changed label."""
+        """Warn once that a running job stays in `queue`, although its queue label has changed.
+
+        An annotation on its Workload, `existing`, records that the event was emitted. Returns the annotated
+        Workload.
+        """
         if KEPT_ANNOTATION in (existing["metadata"].get("annotations") or {}):
             return existing
         existing = await self._patch(existing, {"metadata": {"annotations": {KEPT_ANNOTATION: "true"}}})
@@ -252,7 +279,10 @@ class WorkloadReconciler:
         permission: Admission,
         existing: Object | None,
     ) -> bool:
-        """Perform the pending Workload update and return whether anything changed."""
+        """Make the change to the job's Workload that `permission.update` names, such as "release".
+
+        `resource` is the job's object, and `existing` its Workload, if any. Returns whether anything changed.
+        """
         now = self._clock()
         match permission.update, existing:
             case "request", _:
@@ -285,7 +315,11 @@ class WorkloadReconciler:
     async def _request(
         self, record: JobRecord, resource: Object, context: JobContext, existing: Object | None
     ) -> bool:
-        """Create or update the Workload to match the job, and return whether anything changed."""
+        """Create or update the Workload to match the job, and return whether anything changed.
+
+        `resource` is the job's object, and `existing` its Workload, if any. An outdated Workload that has
+        reserved quota is immutable, so it is deleted instead.
+        """
         requested_pod_sets = pod_sets(context)
         requested = requested_priority(resource, requested_pod_sets)
         if requested is None:
@@ -319,7 +353,10 @@ class WorkloadReconciler:
         return Priority(group, name, int((await self._read_cached(kind, name)).get("value", 0)))
 
     async def _default_priority(self) -> Priority | None:
-        """The cluster's `globalDefault` PriorityClass, which Kueue's own integrations use, too."""
+        """Return the cluster's `globalDefault` PriorityClass, or None if none is known.
+
+        Kueue's own integrations use it too.
+        """
         now = self._clock()
         read_at, priority = self._default
         if not read_at <= now < read_at + CACHE_SECONDS:
@@ -395,7 +432,10 @@ def _without_new_pods(permission: Admission, error: ApiError) -> Grant:
 
 
 def _beyond_quota(queue: str, permission: Admission, state: JobQueueState) -> tuple[Rejection, ...]:
-    """Report that a job was scaled beyond its quota: Kueue only lets an admitted Workload shrink."""
+    """Return a rejection if the job now requests more workers than Kueue has admitted, or else nothing.
+
+    Kueue only lets an admitted Workload shrink.
+    """
     if permission.capacity is None or permission.capacity >= state.total:
         return ()
     message = (

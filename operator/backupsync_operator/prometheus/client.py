@@ -36,7 +36,7 @@ class Server(NamedTuple):
 
 
 def server_of(settings: Settings) -> Server:
-    """Return the connection settings from the operator's settings."""
+    """Return the settings for connecting to Prometheus, taken from the operator's settings."""
     return Server(
         url=settings.prometheus_url,
         timeout_seconds=settings.prometheus_timeout_seconds,
@@ -49,25 +49,30 @@ def server_of(settings: Settings) -> Server:
 
 
 class Reply(NamedTuple):
-    """A successful response, not yet parsed."""
+    """Prometheus's response to a query, not yet parsed.
+
+    It is either a result, or the error for an invalid query (HTTP 400 or 422).
+    """
 
     body: bytes
     date: str
 
 
 class QueryError(BackupSyncError):
-    """A query failed."""
+    """A query to Prometheus has failed."""
 
     def __init__(
         self, reason: reasons.Reason, message: str, *, everyone: bool = True, perhaps: bool = False
     ) -> None:
         super().__init__(message)
         self.reason = reason
-        """A CamelCase condition reason."""
+        """The CamelCase reason for the failure, which the job's condition MetricsAvailable shows."""
         self.everyone = everyone
-        """Whether every query would fail now, and not only this one."""
+        """Whether the queries of all other jobs would fail now too, as in an outage. `perhaps` says if that
+        is uncertain."""
         self.perhaps = perhaps
-        """Whether `everyone` is uncertain, as after a timeout or while a token is being rotated."""
+        """Whether it is uncertain that other jobs' queries to Prometheus would fail too, as after a timeout
+        or while a token is being rotated."""
 
 
 class PrometheusClient:
@@ -84,7 +89,11 @@ class PrometheusClient:
             await self._session.close()
 
     async def query(self, promql: str) -> Reply:
-        """Run an instant query. Raises QueryError for every failure."""
+        """Run an instant query, and return the unparsed response.
+
+        Raises QueryError for every failure except HTTP 400 and 422, whose JSON error is returned as the
+        response.
+        """
         address = f"{self.server.url.rstrip('/')}/api/v1/query"
         # Prometheus rejects fractional durations such as 2.5s.
         timeout = f"{max(1, round(1000 * self.server.timeout_seconds))}ms"

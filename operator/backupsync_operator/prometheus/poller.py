@@ -21,15 +21,17 @@ from backupsync_operator.telemetry.metrics import OperatorMetrics
 
 MAX_CONCURRENT_QUERIES: Final = 4
 OUTAGE_THRESHOLD: Final = 3
-"""Number of jobs whose queries must fail in a row before an ambiguous error counts as an outage."""
+"""How many jobs' queries must fail in a row before an error such as a timeout counts as an outage of
+Prometheus."""
 PROBE: Final = 0.8
-"""Intervals until the next probe during an outage; below 1, so that a single job never skips a query."""
+"""During a Prometheus outage, the time until the next query is let through, as a fraction of the polling
+interval. It is below 1, so that a single job never skips a query."""
 
 _log = logging.getLogger(__name__)
 
 
 class SampleSource:
-    """Fetches samples from one Prometheus, with a circuit breaker for outages."""
+    """Queries one Prometheus for the metrics of jobs' workers, with a circuit breaker for outages."""
 
     def __init__(
         self,
@@ -47,7 +49,8 @@ class SampleSource:
         self._outage: QueryError | None = None
         self._probe_at = 0.0
         self._unanswered: set[Key] = set()
-        """The jobs whose queries have failed since the last successful query."""
+        """The jobs whose Prometheus queries have failed since any job's query last succeeded. Enough of them
+        indicate an outage."""
 
     async def samples(self, question: JobQuery) -> Samples:
         """Return a job's latest samples, or the reason why there are none. Raises only on cancellation."""
@@ -96,7 +99,7 @@ class SampleSource:
 
 
 class PrometheusPoller:
-    """Runs one polling task per job and keeps the latest samples."""
+    """Polls Prometheus for each job's metrics, in one asyncio task per job, and keeps the latest result."""
 
     def __init__(
         self,
@@ -114,7 +117,7 @@ class PrometheusPoller:
         self._latest: dict[Key, Samples] = {}
 
     def watch(self, key: Key, question: JobQuery) -> None:
-        """Poll this query for the job from now on."""
+        """Poll Prometheus with `question` for the job `key` from now on, in place of any earlier query."""
         current = self._jobs.get(key)
         if current is not None and current[0] == question:
             return
@@ -170,10 +173,10 @@ class PrometheusPoller:
 
 
 def later_samples(previous: Samples | None, received: Samples, stale_after: float) -> Samples:
-    """Return the later of two scrapes, because one Prometheus replica may lag behind another.
+    """Return whichever samples were scraped later, because one Prometheus replica may lag behind another.
 
     A lag of more than `stale_after` seconds would have been rejected as stale, so it means that the clocks
-    were set back; the new samples win in that case.
+    were set back. `received` wins in that case, and also if it reports a problem.
     """
     if previous is None or received.problem:
         return received
@@ -181,5 +184,8 @@ def later_samples(previous: Samples | None, received: Samples, stale_after: floa
 
 
 def relevant_fields(samples: Samples | None) -> tuple[Any, ...] | None:
-    """Return the fields that the planner depends on, which are equal while it has nothing new to decide."""
+    """Return a value that changes only when a job's Prometheus metrics call for another reconcile.
+
+    It is None if there are no samples.
+    """
     return None if samples is None else samples.version

@@ -20,17 +20,22 @@ from backupsync.stragglers.samples import HEARTBEAT, METRICS, OWN_LABELS
 
 QUERIED_METRICS: Final = (HEARTBEAT, *METRICS)
 LOOK_BACK: Final = 2
-"""The query range in multiples of the staleness limit, so that stale samples can be reported as stale."""
+"""How far back a query for a job's metrics reaches, as a multiple of `stragglers.staleSeconds`. It exceeds 1
+so that old samples can be reported as stale rather than missing."""
 _MAX_SKEW_FRACTION: Final = 0.5
-"""The clock skew that is tolerated, as a fraction of the staleness limit. The age of a sample is measured
-across both clocks, so a skew near that limit would make fresh samples look stale, or stale ones fresh."""
+"""The tolerated difference between the clocks of Prometheus and the operator, as a fraction of
+`stragglers.staleSeconds`. The age of a sample is measured across both clocks, so a skew near that limit would
+make fresh samples look stale, or stale ones fresh."""
 ONE_SCRAPE_SECONDS: Final = 0.05
 """Tolerance for rounding in the timestamps of one scrape; consecutive scrapes are never this close."""
 MAX_QUOTE_LENGTH: Final = 200
 
 
 class JobQuery(NamedTuple):
-    """Identifies the aggregator to query by its target labels, which only service discovery can set."""
+    """What to ask Prometheus for: the metrics of one job's current aggregator.
+
+    It is selected by its target labels, which only service discovery can set.
+    """
 
     namespace: str
     job: str
@@ -52,7 +57,7 @@ class JobQuery(NamedTuple):
 
 
 def promql(query: JobQuery) -> str:
-    """Return the PromQL for the aggregator's recent scrapes, with the latest job and worker windows."""
+    """Return the PromQL range query for the recent scrapes of an aggregator's straggler metrics."""
     target = ",".join(f"{name}={json.dumps(value)}" for name, value in query.target.items())
     metrics = "|".join(QUERIED_METRICS)
     seconds = query_range_seconds(query)
@@ -61,7 +66,7 @@ def promql(query: JobQuery) -> str:
 
 
 def query_range_seconds(query: JobQuery) -> int:
-    """Return the query range in whole seconds."""
+    """Return how far back the Prometheus query for a job's metrics reaches, in whole seconds."""
     return max(1, round(LOOK_BACK * query.stale_after))
 
 
@@ -83,7 +88,7 @@ class _Response(msgspec.Struct):
 
 
 class _Scrapes(msgspec.Struct):
-    """The series of one target."""
+    """The time series of one Prometheus scrape target, with the times of its first and last sample."""
 
     rows: list[_Row] = []
     first: float = math.inf
@@ -97,9 +102,10 @@ _decoder = msgspec.json.Decoder(_Response)
 
 
 def parse_response(body: bytes, query: JobQuery, now: float, date: str = "") -> Samples:
-    """Return the samples in a response, or the reason why it has none.
+    """Parse the response of Prometheus to `query` into samples of the job's straggler metrics.
 
-    `now` (Unix seconds) and the server's `date` header are used to detect clock skew.
+    If there are no usable samples, the result's `problem` says why. `now` (Unix seconds) and the server's
+    `date` header are used to detect clock skew.
     """
     try:
         response = _decoder.decode(body)
@@ -144,7 +150,7 @@ def error_message(body: bytes) -> str:
 
 
 def quote(text: str | bytes) -> str:
-    """Reduce text from the server to one short, printable line."""
+    """Reduce text from Prometheus to one short, printable line for an error message."""
     decoded = text.decode("utf-8", "replace") if isinstance(text, bytes) else text
     beginning = decoded[: 4 * MAX_QUOTE_LENGTH]
     printable = "".join(character if character.isprintable() else " " for character in beginning)
@@ -185,7 +191,10 @@ def _samples(targets: dict[frozenset[tuple[str, str]], _Scrapes], query: JobQuer
 
 
 def _by_target(data: _Data | None, query: JobQuery) -> dict[frozenset[tuple[str, str]], _Scrapes]:
-    """Group series by target labels. Raises ValueError for an unexpected series or a non-numeric value."""
+    """Group the time series of a Prometheus response by the labels of their scrape target.
+
+    Raises ValueError for an unexpected series or a non-numeric value.
+    """
     if data is None:
         raise ValueError("it contains no data")
     targets: dict[frozenset[tuple[str, str]], _Scrapes] = {}
@@ -208,13 +217,13 @@ def _by_target(data: _Data | None, query: JobQuery) -> dict[frozenset[tuple[str,
 
 
 def _near(at: float, times: list[float]) -> bool:
-    """Whether the sorted `times` contain a scrape at `at`."""
+    """Whether the sorted scrape `times` contain `at`, allowing for the rounding of timestamps."""
     index = bisect_left(times, at - ONE_SCRAPE_SECONDS)
     return index < len(times) and times[index] <= at + ONE_SCRAPE_SECONDS
 
 
 def _overlaps(newest: _Scrapes, other: _Scrapes) -> bool:
-    """Whether two targets are scraped at the same time, as opposed to one after the other."""
+    """Whether Prometheus scrapes two targets at the same time, as opposed to one after the other."""
     return other.last >= newest.first or newest.first == newest.last
 
 

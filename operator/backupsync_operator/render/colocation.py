@@ -30,13 +30,16 @@ def place_beside(context: JobContext, spec: dict[str, Any], role: Role, other: R
 
 
 def is_placed_by_template(context: JobContext, role: Role) -> bool:
-    """Whether the role's own template chooses its nodes."""
+    """Whether the user's pod template for `role` sets `affinity`, `nodeSelector` or `nodeName`."""
     template_spec = template_of(context.job, role).get("spec") or {}
     return any(field in template_spec for field in _PLACEMENT_FIELDS)
 
 
 def inherit_tolerations(context: JobContext, spec: dict[str, Any], role: Role, other: Role) -> None:
-    """Add the tolerations of `other` to the pod `spec` of `role`, unless its own template has some."""
+    """Add the tolerations of the role `other` to `spec`, the pod spec of `role`.
+
+    This does nothing if the user's pod template for `role` sets `tolerations`.
+    """
     if "tolerations" in (template_of(context.job, role).get("spec") or {}):
         return
     with suppress(AttributeError, TypeError):
@@ -46,7 +49,10 @@ def inherit_tolerations(context: JobContext, spec: dict[str, Any], role: Role, o
 
 
 def place_apart(context: JobContext, spec: dict[str, Any], other: Role, weight: int) -> None:
-    """Cancel the preference of the pod `spec` and the pods of `other` for each other."""
+    """Add a pod anti-affinity to `spec` that cancels its attraction to the pods of role `other`.
+
+    The two roles prefer each other's nodes, each with an affinity of this `weight`.
+    """
     with suppress(AttributeError, TypeError):
         for _ in range(2):  # the scheduler counts the affinities of both pods
             term = on_the_same_node(context.selector(other), weight)
@@ -54,7 +60,7 @@ def place_apart(context: JobContext, spec: dict[str, Any], other: Role, weight: 
 
 
 def on_the_same_node(labels: dict[str, str], weight: int) -> dict[str, Any]:
-    """Return a weighted term of a pod affinity or anti-affinity to the pods with these labels."""
+    """Return a weighted pod (anti-)affinity term for sharing a node with the pods that have these labels."""
     term = {"labelSelector": {"matchLabels": labels}, "topologyKey": HOSTNAME_LABEL}
     return {"weight": weight, "podAffinityTerm": term}
 

@@ -50,13 +50,17 @@ _TMP = "backupsync-tmp"
 _WARM_START = "backupsync-earlier"
 _SHM = "backupsync-shm"
 _UNLIMITED_SHARD_THREADS = 4
-"""The worker beside a shard waits during an update, and the clouds' smallest GPU nodes have four CPUs."""
+"""The least number of threads for a parameter server shard that has no CPU limit. The worker on the same node
+is idle during an update, and the clouds' smallest GPU nodes have four CPUs."""
 
 
 def environment(
     context: JobContext, replica: ReplicaId, threads: dict[str, int], gpus: int = 0
 ) -> list[dict[str, Any]]:
-    """Return the environment variables of `replica`'s container, given the threads by role, and its GPUs."""
+    """Return the environment variables of a replica's main container, with its launch configuration.
+
+    `threads` is the number of intra-op threads for each role, and `gpus` the container's number of GPUs.
+    """
     if replica.role in _PROGRAM_ROLES:
         if replica.role == "chief":
             launch = _chief(context, replica, threads["chief"])
@@ -80,7 +84,10 @@ def environment(
 
 
 def _storage() -> dict[str, Any]:
-    """Expose the container's ephemeral storage limit, which defaults to the node's capacity."""
+    """Return the environment variable that tells a container its ephemeral storage limit.
+
+    Without a limit, Kubernetes gives it the node's capacity.
+    """
     limit = {"resource": "limits.ephemeral-storage"}
     return {"name": STORAGE_VARIABLE, "valueFrom": {"resourceFieldRef": limit}}
 
@@ -96,9 +103,10 @@ def threads_of(container: Mapping[str, Any]) -> int:
 
 
 def shard_threads(optimizer: OptimizerSpec, resources: Mapping[str, Any]) -> int:
-    """Return the threads of a shard with these resources. Without a CPU limit, it may use idle cores.
+    """Return the number of optimizer threads for a parameter server shard with these container resources.
 
-    That does not apply to an optimizer that steps whole tensors, because each thread would need more memory.
+    Without a CPU limit, it may get more threads than it requests CPUs. That applies only to an elementwise
+    optimizer, because with any other, each thread would need more memory.
     """
     threads = threads_of({"resources": resources})
     has_limit = "cpu" in (resources.get("limits") or {})
@@ -216,7 +224,11 @@ def _common(context: JobContext) -> dict[str, Any]:
 
 
 def _manifest(context: JobContext) -> dict[str, Any]:
-    """Return the manifest without templates, annotations and other fields that only the operator needs."""
+    """Return the job's manifest for its pods' launch configuration, without the fields they do not need.
+
+    It lacks templates, annotations, and fields that older images would reject. `_aggregator` adds back those
+    that only the aggregator needs.
+    """
     manifest: dict[str, Any] = context.job.model_dump(mode="json", by_alias=True)
     manifest["metadata"]["annotations"] = {}
     spec = manifest["spec"]
@@ -248,9 +260,10 @@ def _manifest(context: JobContext) -> dict[str, Any]:
 
 
 def _remove_unset(model: BaseModel, dumped: dict[str, Any]) -> None:
-    """Remove the unset fields of a model, but not nulls in the user's own arguments.
+    """Remove the fields that are None in `model` from its dump `dumped`, in place and recursively.
 
-    A job keeps its images across an operator upgrade, and older images reject unknown fields.
+    Nulls in plain dicts, such as the user's own arguments, stay. A job keeps its images across an operator
+    upgrade, and older images reject unknown fields.
     """
     for name, field in type(model).model_fields.items():
         key = field.alias or name
@@ -266,7 +279,11 @@ def _remove_unset(model: BaseModel, dumped: dict[str, Any]) -> None:
 
 
 def _with_warm_start(context: JobContext, manifest: dict[str, Any]) -> dict[str, Any]:
-    """Add the warm start source as a path; an aggregator that is too old for it rejects the field by name."""
+    """Set `checkpoint.from` in the aggregator's `manifest` to the starting weights' path, and return it.
+
+    Nothing is set if the job needs no such weights. An aggregator that is too old for the field fails with an
+    error that names it.
+    """
     if context.beginning is not None:
         manifest["spec"]["checkpoint"]["from"] = {"path": context.beginning.directory}
     return manifest
@@ -289,7 +306,12 @@ OUR_VOLUMES = (_KEY, _SCRATCH, _TMP, names.CHECKPOINT_VOLUME, _WARM_START, _SHM)
 
 
 def _exits_zero_on_stop(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> bool:
-    """A sandboxed runtime may not pass on the termination message that tells a stop from success."""
+    """Whether the role's process should exit with code 0 when it is stopped, as by SIGTERM.
+
+    That applies to the pods whose exit decides whether the job has succeeded: a DDP worker, or the chief,
+    which runs a script's own optimizer. Their termination message then tells a stop from success. A pod with
+    a RuntimeClass is excluded, because a sandboxed runtime may not pass that message on.
+    """
     decides_success = role == "chief" or (role == "worker" and context.job.spec.is_ddp)
     return decides_success and not pod_spec.get("runtimeClassName")
 
@@ -301,7 +323,10 @@ def complete_container(
     pod_spec: dict[str, Any],
     variables: list[dict[str, Any]],
 ) -> dict[str, Any]:
-    """Complete the user's `container` for `role`; `pod_spec` is the spec of its pod."""
+    """Return a pod's main container: the user's `container`, with what BackupSync needs added.
+
+    That includes the image, command, environment `variables`, ports, mounts and security context.
+    """
     image = context.images.worker if role in _PROGRAM_ROLES else context.images.aggregator
     result: dict[str, Any] = {
         "command": _command(context, role),
@@ -349,7 +374,10 @@ def _merged_environment(ours: list[dict[str, Any]], given: Iterable[dict[str, An
 
 
 def share_memory(main: dict[str, Any], pod_spec: dict[str, Any]) -> None:
-    """Give a pod's other containers the /dev/shm that was added to `main`, as they share the default one."""
+    """Mount the larger /dev/shm that the operator added to `main` in the pod's other containers too.
+
+    They would otherwise no longer share it with `main`, as they do the default one.
+    """
     mount = {"name": _SHM, "mountPath": _SHM_PATH}
     if mount not in main["volumeMounts"]:
         return
@@ -360,7 +388,10 @@ def share_memory(main: dict[str, Any], pod_spec: dict[str, Any]) -> None:
 
 
 def init_containers(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the init containers that the operator adds to a pod whose main container is complete."""
+    """Return the init containers that copy BackupSync or the uploaded project into a pod, if it needs any.
+
+    The main container in `pod_spec` must already be complete.
+    """
     if role not in _PROGRAM_ROLES or not context.job.spec.needs_init_container:
         return []
     main = next(c for c in pod_spec["containers"] if c.get("name") == role)
@@ -399,7 +430,10 @@ def volumes(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[d
 
 
 def _key_mode(context: JobContext, pod_spec: dict[str, Any]) -> int:
-    """Return the mode of the key's file. Without an `fsGroup`, it belongs to root and to root's group."""
+    """Return the file mode for the mounted Secret with the key that authenticates the job's processes.
+
+    Without an `fsGroup`, the file belongs to root and root's group, so it must be world-readable.
+    """
     has_fs_group = context.openshift or pod_spec["securityContext"].get("fsGroup") is not None
     return 0o440 if has_fs_group else 0o444
 
@@ -410,7 +444,10 @@ def _warm_start_claim(context: JobContext) -> str | None:
 
 
 def _warm_start_volume(context: JobContext) -> str:
-    """Return the name of the volume with the warm start. A pod that lists a claim twice may never start."""
+    """Return the name of the aggregator's volume with the checkpoint that `checkpoint.from` names.
+
+    A template's volume for the same PVC is reused, because a pod that lists a PVC twice may never start.
+    """
     for volume in pod_spec_of(context.job, "aggregator").get("volumes") or ():
         is_same_claim = value_at(volume, "persistentVolumeClaim", "claimName") == _warm_start_claim(context)
         if is_same_claim and volume.get("name") not in OUR_VOLUMES:
@@ -436,12 +473,18 @@ def _mounts(context: JobContext, role: Role, given: list[dict[str, Any]]) -> lis
 
 
 def _has_shared_memory(mounts: list[dict[str, Any]], pod_spec: dict[str, Any]) -> bool:
-    """Whether the template replaces the default /dev/shm, whose 64 MiB suit neither DataLoaders nor NCCL."""
+    """Whether these mounts, or `hostIPC`, already replace the container's default /dev/shm.
+
+    Its 64 MiB suit neither DataLoaders nor NCCL.
+    """
     return bool(pod_spec.get("hostIPC")) or any(_path(mount) in (_SHM_PATH, "/dev") for mount in mounts)
 
 
 def _holds_program(mount: dict[str, Any]) -> bool:
-    """Whether this mount holds the program, which then overrides the image's working directory."""
+    """Whether a volume mount is at or below the directory of the user's program.
+
+    That directory then becomes the container's default working directory, in place of the image's.
+    """
     return f"{_path(mount)}/".startswith(f"{names.PROGRAM_DIRECTORY}/")
 
 

@@ -41,17 +41,21 @@ pod, Argo CD's tracking, or a copy of the whole manifest.
 
 @dataclass(frozen=True, kw_only=True)
 class Images:
-    """A job's images, pinned when it was accepted. A chief runs the workers', and shards the aggregator's."""
+    """A job's container images, which are pinned when it starts.
+
+    Shards run the aggregator's image. A chief, the pod that runs the script's optimizer, runs the workers'.
+    """
 
     worker: str
     aggregator: str
     installer: str = ""
-    """The image of the containers that bring BackupSync or the project; empty if the job has none."""
+    """The image of the init containers that copy BackupSync or the uploaded project into a pod; empty if the
+    job needs none."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobContext:
-    """A job with its identity on the cluster and the planner's state."""
+    """Everything needed to render a job's Kubernetes objects, such as its spec, uid, images and status."""
 
     job: BackupSyncJob
     namespace: str
@@ -62,18 +66,20 @@ class JobContext:
     openshift: bool = False
     log_format: str = "json"
     sets_storage: bool = False
-    """Whether the job's volumeClaimTemplate stands for the user's `checkpoint.storage`."""
+    """Whether the user wrote the short form `checkpoint.storage`, from which the job's `volumeClaimTemplate`
+    was generated."""
     status: JobStatus = field(default_factory=JobStatus)
-    """The planner's stored state, whose desired state the aggregator is launched with."""
+    """What the operator remembers about the job from one reconcile to the next. It includes the worker list
+    and settings with which an aggregator is launched."""
     placements: Mapping[str, Placement] = field(default_factory=dict)
     leaving: Mapping[str, Taints] = field(default_factory=dict)
-    """The nodes that have a termination notice, with their taints."""
+    """By name, the taints of each node that is about to be removed, as by a drain or a spot interruption."""
     suspected: tuple[str, ...] = ()
     """The nodes that any job, also an earlier one, suspects of being slow."""
     pod_nodes: Mapping[ReplicaId, str] = field(default_factory=dict)
-    """The nodes of the job's pods that have neither ended nor begun to."""
+    """The node of each of the job's pods that has not ended and is not terminating."""
     node_labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
-    """The labels of those nodes, if the operator may read nodes."""
+    """The labels of the nodes in `pod_nodes`, if the operator may read nodes."""
 
     @property
     def name(self) -> str:
@@ -82,28 +88,38 @@ class JobContext:
 
     @cached_property
     def kind(self) -> JobKind:
-        """The parts of the job's objects that depend on its kind."""
+        """The rules for building this job's pods and Services, which depend on the kind of job.
+
+        The kinds are a plain parameter server, one whose script runs its optimizer in an extra pod, and DDP.
+        """
         return job_kind(self.job, self.namespace, self.place)
 
     @property
     def run_uid(self) -> str:
-        """The uid that the job trains under: its own, unless it was restored or resumes an earlier job."""
+        """The uid under which the job's pods write their files, usually the job's own.
+
+        A job that was restored from a backup uses the original job's uid. Except in a DDP job,
+        `checkpoint.resumeFrom` takes precedence over both.
+        """
         return training_uid(self.job, self.status.origin or self.uid)
 
     @property
     def resume_uid(self) -> str:
-        """The value of `checkpoint.resumeFrom` that continues this job."""
+        """The uid that a later job sets as `checkpoint.resumeFrom` to continue from this job."""
         return self.job.spec.checkpoint.resume_from or self.run_uid
 
     @property
     def secret_name(self) -> str:
-        """The name of the Secret with the key that the job's pods hold."""
+        """The name of the Secret with the key by which the job's pods authenticate to each other."""
         key = self.status.key
         return names.secret_name(self.name, self.uid, key.id if key.renewed else "")
 
     @property
     def shards(self) -> int:
-        """The number of shard pods. A running job keeps its shards even if its spec has lost the field."""
+        """The number of shard pods.
+
+        A running job keeps its shards even if its spec no longer asks for them.
+        """
         running = {shard.index for shard in self.status.shards}
         return len(running) or self.job.spec.aggregation.shard_replicas
 
@@ -114,12 +130,18 @@ class JobContext:
 
     @property
     def aggregator_place(self) -> CheckpointLocation:
-        """Where the aggregator writes. This is `place`, unless the job has a chief."""
+        """Where the aggregator writes its files, such as the trace.
+
+        That is the checkpoint location, unless the user's script writes the checkpoints itself.
+        """
         return aggregator_location(self.job, self.run_uid)
 
     @property
     def beginning(self) -> WarmStart | None:
-        """The warm start source; None once the job has started, because the source may be gone by then."""
+        """The source of the job's starting weights (`checkpoint.from`), or None if it has none.
+
+        It is also None once the job has started, because the source may be gone by then.
+        """
         return None if self.status.begun else warm_start_of(self.job)
 
     def writes_checkpoints(self, role: Role) -> bool:
@@ -127,7 +149,10 @@ class JobContext:
         return writes_checkpoints(self.job, role)
 
     def owner(self, *, blocks_deletion: bool = False) -> dict[str, Any]:
-        """Return the owner reference to the job; a foreground deletion waits for children that block it."""
+        """Return the `ownerReferences` entry that makes the job the owner of an object.
+
+        With `blocks_deletion`, a foreground deletion of the job waits until that object is gone.
+        """
         return {
             "apiVersion": API_VERSION,
             "kind": KIND,
@@ -145,7 +170,11 @@ class JobContext:
         owned: bool = True,
         blocks_deletion: bool = False,
     ) -> dict[str, Any]:
-        """Return the metadata of a child object that has no template."""
+        """Return the `metadata` of one of the job's objects: its name, namespace, labels and owner.
+
+        `labels` are added to those that identify the job. If `owned`, the object is deleted with the job, and
+        `blocks_deletion` makes a foreground deletion of the job wait for it.
+        """
         result: dict[str, Any] = {
             "name": name,
             "namespace": self.namespace,
@@ -169,7 +198,11 @@ class JobContext:
 
 
 def unknown_metadata(metadata: dict[str, Any]) -> dict[str, Any]:
-    """Return a template's unknown metadata keys, so that the dry run rejects a typo such as `anotations`."""
+    """Return the entries of a pod or PVC template's `metadata` that are not fields of ObjectMeta.
+
+    They are copied to the rendered object, so that the API server's dry run rejects a typo such as
+    `anotations`.
+    """
     return {key: value for key, value in metadata.items() if key not in fields_of("ObjectMeta")}
 
 

@@ -8,21 +8,31 @@ from backupsync.lifecycle.types import Role
 from backupsync_operator.render.context import JobContext
 
 _GRACE_SECONDS = {"worker": 30, "aggregator": 60, "shard": 60, "chief": 60}
-"""Default termination grace periods, in which an aggregator or a chief saves and a shard moves."""
+"""The default termination grace period of each role's pods. In it, an aggregator or a chief (which runs the
+script's own optimizer) saves a checkpoint, and a parameter server shard hands over its part of the parameters
+and optimizer state, so that it is not lost."""
 _FIELD = "terminationGracePeriodSeconds"
 _KUBERNETES_GRACE_SECONDS = 30
-"""What a pod gets if its template sets the field to null."""
+"""Kubernetes' default termination grace period, which a pod gets if its template sets
+`terminationGracePeriodSeconds` to null."""
 
 
 def default_grace_seconds(context: JobContext, role: Role) -> int:
-    """Return a role's default grace period. Shards, and scripts that save, get the time for a checkpoint."""
+    """Return the default `terminationGracePeriodSeconds` for a role's pods.
+
+    Parameter server shards, and pods whose script saves a checkpoint when it is terminated, get at least the
+    job's `runPolicy.suspendGraceSeconds`.
+    """
     needed = math.ceil(context.job.spec.run_policy.suspend_grace_seconds)
     saves = role in ("shard", context.kind.script_role)
     return max(_GRACE_SECONDS[role], needed if saves else 0)
 
 
 def pod_grace_periods(context: JobContext) -> PodGracePeriods:
-    """Return the periods with which the aggregator compares the time of a checkpoint."""
+    """Return the termination grace periods of the pods of the aggregator and the parameter server shards.
+
+    The aggregator compares them with the time that a checkpoint takes.
+    """
     return PodGracePeriods(
         aggregator=_grace_seconds(context, "aggregator"),
         shard=_grace_seconds(context, "shard") if context.shards else None,

@@ -15,16 +15,17 @@ COMMAND: Final = ("python3", f"{names.INSTALLER_DIRECTORY}/bootstrap.py")
 
 
 def variables(context: JobContext) -> dict[str, str]:
-    """Return the environment variables that `bootstrap.py` reads."""
+    """Return the environment variables that tell a pod's installer script which requirements to install."""
     requirements = context.job.spec.program.requirements
     return {"BACKUPSYNC_REQUIREMENTS": json.dumps(requirements)} if requirements else {}
 
 
 def init_container(context: JobContext, main: dict[str, Any], security: dict[str, Any]) -> dict[str, Any]:
-    """Return the init container of a pod whose completed main container is `main`.
+    """Return the init container that copies BackupSync's wheels and installer script into a pod.
 
-    It has the main container's resources except GPUs. A ResourceQuota then accepts it, and neither the pod's
-    requests nor its QoS class change.
+    `security` is its securityContext. It has the CPU, memory and ephemeral storage of `main`, the pod's main
+    container, but no GPUs. A ResourceQuota then accepts it, and neither the pod's requests nor its QoS class
+    change.
     """
     given = main.get("resources") or {}
     resources = {

@@ -14,13 +14,18 @@ from backupsync.spec import BackupSyncJob
 
 
 class JobKind:
-    """A job whose aggregator holds the training state. The other kinds override what differs."""
+    """The rules for building the pods, Services and disruption budgets of a plain parameter server job.
+
+    In such a job, the aggregator holds the training state. Subclasses override what differs for a job whose
+    script runs its own optimizer (in the chief's pod), and for a DDP job.
+    """
 
     chiefs = 0
     script_role: Role | None = None
-    """The role whose script saves when it is terminated."""
+    """The role whose pods run a user's script that saves the checkpoints, and so needs time when terminated;
+    None if the aggregator saves them."""
     partners: ClassVar[dict[Role, Role]] = {}
-    """For each role, the role whose node it prefers."""
+    """Maps a role to the other role on whose node its pod prefers to run, because they exchange much data."""
     extra_services: tuple[Role, ...] = ()
     worker_ports: ClassVar[dict[str, int]] = {"metrics": names.METRICS_PORT}
 
@@ -30,21 +35,25 @@ class JobKind:
         self._place = place
 
     def worker_annotations(self, status: JobStatus) -> dict[str, str]:  # noqa: ARG002
-        """Return defaults, which the chart's values, the job and its template override."""
+        """Return the default annotations of worker pods for this kind of job.
+
+        The Helm chart's values, the job's annotations and its pod template override them.
+        """
         return {}
 
     def complete_launch(self, launch: WorkerLaunch, status: JobStatus) -> WorkerLaunch:  # noqa: ARG002
-        """Return a worker's launch configuration with this kind's settings."""
+        """Return a worker's launch configuration with the settings that this kind of job adds."""
         return launch
 
     def complete_worker(self, replica: ReplicaId, spec: dict[str, Any]) -> None:
-        """Add this kind's settings to a worker's pod `spec`."""
+        """Add the settings that this kind of job needs to a worker's pod `spec`. The base class adds none."""
 
     def min_available(self, role: Role, *, training: bool) -> int:
-        """Return how many pods of `role` a drain must leave running.
+        """Return `minAvailable` for the PodDisruptionBudget of `role`; 0 if a drain may evict all its pods.
 
-        b workers may be drained at a time. An aggregator or a chief without durable checkpoints blocks a
-        drain, which would end the job. An evicted shard passes on its state during its grace period.
+        A job with backup workers keeps as many workers as an update needs, and one without any protects none.
+        While the job is `training`, the pod that writes its checkpoints blocks a drain if they would be lost
+        with it, as the drain would end the job. An evicted shard passes on its state during its grace period.
         """
         aggregation = self._job.spec.aggregation
         if role == "worker":
@@ -68,7 +77,10 @@ class _DdpJob(JobKind):
     worker_ports = JobKind.worker_ports | {"rendezvous": names.RENDEZVOUS_PORT}
 
     def worker_annotations(self, status: JobStatus) -> dict[str, str]:
-        """Keep Karpenter from restarting all workers, unless that loses nothing."""
+        """Return Karpenter's do-not-disrupt annotation for workers, unless the script saves on SIGTERM.
+
+        Evicting one worker of a DDP job restarts all of them.
+        """
         return {} if saves_on_sigterm(self._job.spec, status) else {"karpenter.sh/do-not-disrupt": "true"}
 
     def complete_launch(self, launch: WorkerLaunch, status: JobStatus) -> WorkerLaunch:
@@ -82,7 +94,10 @@ class _DdpJob(JobKind):
         return with_supervision(launch, self._job.spec, status)
 
     def complete_worker(self, replica: ReplicaId, spec: dict[str, Any]) -> None:
-        """Publish the pod under the workers' Service, and leave a claim that cannot be shared to worker 0."""
+        """Give a DDP worker's pod a DNS name under the workers' Service, and adjust its checkpoint volume.
+
+        If the PVC cannot be shared, only worker 0 mounts it, and the others get an emptyDir.
+        """
         spec["hostname"] = names.pod_name(self._job.metadata.name, replica)
         spec["subdomain"] = names.service_name(self._job.metadata.name, "worker")
         if replica.rank and not can_share(self._job, self._place, "worker"):
@@ -90,13 +105,20 @@ class _DdpJob(JobKind):
             spec["volumes"] = [own if v.get("name") == own["name"] else v for v in spec["volumes"]]
 
     def min_available(self, role: Role, *, training: bool) -> int:  # noqa: ARG002
-        """Block a drain of any worker, unless the script resumes."""
+        """Return `minAvailable` for the PodDisruptionBudget of `role` in a DDP job.
+
+        It protects all workers if the script cannot resume from a checkpoint. In every other case it is 0.
+        """
         spec = self._job.spec
         return spec.aggregation.total if role == "worker" and not spec.program.resumes else 0
 
 
 def job_kind(job: BackupSyncJob, namespace: str, place: CheckpointLocation) -> JobKind:
-    """Return the kind of `job`, whose checkpoints are stored at `place`."""
+    """Return the rules for building the pods and Services of `job`, which depend on its kind.
+
+    The kinds are a plain parameter server, one whose script runs its optimizer in an extra pod, and DDP.
+    `place` is where the job's checkpoints are stored.
+    """
     if job.spec.is_ddp:
         return _DdpJob(job, namespace, place)
     if job.spec.has_chief:

@@ -9,14 +9,20 @@ from backupsync_operator.render.context import JobContext, unknown_metadata
 
 
 def services(context: JobContext, epoch: int) -> list[dict[str, Any]]:
-    """Return the job's Services. Shards are reached by pod address, so only a service mesh needs theirs."""
+    """Return the job's Services; `epoch` numbers its current aggregator, and rises with each replacement.
+
+    Parameter server shards are reached by pod address, so their Service exists only for a service mesh.
+    """
     of_shards = [_service(context, "shard", context.selector("shard"))] if context.shards else []
     others = (_service(context, role, context.selector(role)) for role in context.kind.extra_services)
     return [service(context, epoch), *of_shards, *others]
 
 
 def service(context: JobContext, epoch: int) -> dict[str, Any]:
-    """Return the headless Service through which the aggregator is reached, even before it is ready."""
+    """Return the headless Service through which the aggregator is reached, even before it is ready.
+
+    It selects the aggregator pod whose number is `epoch`, which rises with each replacement.
+    """
     return _service(context, "aggregator", service_selector(context, epoch))
 
 
@@ -45,7 +51,11 @@ def _service(context: JobContext, role: Role, selector: dict[str, str]) -> dict[
 
 
 def service_selector(context: JobContext, epoch: int) -> dict[str, str]:
-    """Return the labels of the current aggregator, the only part of the Service that depends on the epoch."""
+    """Return the Service selector for one aggregator pod, the one whose number is `epoch`.
+
+    Each replacement of the aggregator raises that number. The selector is the only part of the Service that
+    changes then.
+    """
     return context.selector("aggregator") | {names.ATTEMPT_LABEL: str(epoch)}
 
 
@@ -67,7 +77,7 @@ def wire_port(context: JobContext) -> int:
 
 
 def secret(context: JobContext, key_hex: str) -> dict[str, Any]:
-    """Return the Secret with the job's key (64 hex digits)."""
+    """Return the Secret with the key (64 hex digits) that authenticates the job's processes."""
     return {
         "apiVersion": "v1",
         "kind": "Secret",
@@ -111,7 +121,7 @@ def budgets(context: JobContext) -> list[dict[str, Any]]:
 
 
 def budget(context: JobContext, role: Role = "worker") -> dict[str, Any] | None:
-    """Return a role's PodDisruptionBudget, or None if it needs none."""
+    """Return a role's PodDisruptionBudget, or None if all of its pods may be evicted at once."""
     if role == "shard":
         min_available = _shards_to_keep(context)
     else:
@@ -133,9 +143,11 @@ def budget(context: JobContext, role: Role = "worker") -> dict[str, Any] | None:
 
 
 def _shards_to_keep(context: JobContext) -> int:
-    """Let a drain evict one mirrored shard, and the next one only once every part has two copies again.
+    """Return `minAvailable` for the PodDisruptionBudget of the parameter server's shards.
 
-    A fixed number would not do, because a new pod counts as available before it is filled.
+    It is 0 if the shards have no mirrors (second copies). Otherwise, a drain may evict one shard, and the
+    next only once every portion of the model has two copies again. A fixed number would not do, because a new
+    pod counts as available before it has received its state.
     """
     status = context.status
     if not (context.job.spec.has_mirrors and status.parts and status.progress):

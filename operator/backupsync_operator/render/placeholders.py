@@ -17,17 +17,23 @@ from backupsync_operator.render.scheduling import avoid_pods
 
 Object = dict[str, Any]
 SPARE_SECONDS: Final = 3600
-"""How long a placeholder outlasts the longest move. It then exits, in case no operator deletes it."""
+"""How much longer a placeholder pod, which reserves room on a node for a pod that is moving there, sleeps
+than that move can take. It then exits, in case no operator deletes it."""
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _LOCAL_VOLUMES: Final = ("configMap", "downwardAPI", "emptyDir", "image", "projected", "secret")
-"""The kinds of volume that every node can provide."""
+"""The kinds of volume that every node can provide. They do not affect scheduling, so a placeholder pod, which
+only reserves room, leaves them out."""
 _REPLICA_LABELS: Final = (names.ROLE_LABEL, names.RANK_LABEL, names.ATTEMPT_LABEL)
 _CONTAINER_ANNOTATIONS: Final = ("container.apparmor.", "kubectl.kubernetes.io/", "prometheus.io/")
-"""Prefixes of the annotations that refer to the replica's containers or ports."""
+"""Prefixes of the annotations that a placeholder pod does not copy from the pod that it reserves room for,
+because they refer to that pod's containers or ports."""
 
 
 def placeholder_pod(context: JobContext, relocation: Relocation, number: int) -> Object:
-    """Return one of the placeholders of `relocation`."""
+    """Return an idle pod that reserves room on another node for a pod that `relocation` is about to move.
+
+    It has that pod's requests, constraints and persistent volumes. `number` goes into its name.
+    """
     replica = pod(context, ReplicaId(relocation.role, 0, relocation.attempt))
     spec = {key: value for key, value in replica["spec"].items() if key not in ("hostname", "subdomain")}
     _replace_containers(context, relocation.role, spec)
@@ -42,7 +48,10 @@ def placeholder_pod(context: JobContext, relocation: Relocation, number: int) ->
 
 
 def _metadata(context: JobContext, role: Role, number: int, given: Object) -> Object:
-    """Keep the user's labels and annotations, which admission policies and affinities may depend on."""
+    """Return a placeholder pod's metadata, given that of the pod for which it reserves room.
+
+    The user's labels and annotations are kept, because admission policies and affinities may depend on them.
+    """
     labels = {key: value for key, value in given["labels"].items() if key not in _REPLICA_LABELS}
     labels |= {"app.kubernetes.io/component": "placeholder", names.PLACEHOLDER_LABEL: role}
     metadata = context.metadata(names.placeholder_name(context.name, number), labels)
@@ -52,7 +61,10 @@ def _metadata(context: JobContext, role: Role, number: int, given: Object) -> Ob
 
 
 def _replace_containers(context: JobContext, role: Role, spec: Object) -> None:
-    """Replace each container with an idle one of the same size, so that quotas and LimitRanges agree too."""
+    """Replace each container in a placeholder pod's `spec` with one that only sleeps.
+
+    Each keeps its resources, so that quotas and LimitRanges treat the pod like the one that it stands in for.
+    """
     main = next(container for container in spec["containers"] if container.get("name") == role)
     others = [container for container in spec["containers"] if container is not main]
     init_containers = spec.get("initContainers") or []
@@ -94,16 +106,21 @@ def _replace_containers(context: JobContext, role: Role, spec: Object) -> None:
 
 
 def _host_ports(container: Object, spec: Object) -> list[Object]:
-    """Return the ports that a container takes on its node, without the names by which they are scraped."""
+    """Return the ports that a container of the pod `spec` takes on its node.
+
+    Their names are removed, so that Prometheus does not scrape the idle pod that gets these ports.
+    """
     taken = (port for port in container.get("ports") or () if spec.get("hostNetwork") or port.get("hostPort"))
     return [{key: value for key, value in port.items() if key != "name"} for port in taken]
 
 
 def _implied_anti_affinity(context: JobContext, role: Role, replica: Object) -> Iterator[Object]:
-    """Yield terms for the job's constraints that select the replica, but miss its placeholder's labels.
+    """Yield the anti-affinity terms that keep a placeholder pod off nodes that `replica` could not use.
 
-    A required spread counts as an anti-affinity: the scheduler would still count the pod that is leaving, so
-    only a domain without such pods is certain to admit the successor.
+    `replica` is the pod for which the placeholder reserves room. The job's own constraints select it by
+    labels that the placeholder lacks, so they must be restated. A required topology spread constraint counts
+    as an anti-affinity: the scheduler would still count the pod that is leaving, so only a topology domain
+    without such pods is certain to admit its replacement.
     """
     labels = replica["metadata"]["labels"]
     siblings = {"matchLabels": {names.UID_LABEL: context.uid, names.PLACEHOLDER_LABEL: role}}

@@ -20,35 +20,40 @@ class _CamelCaseModel(BaseModel):
 
 
 class Resources(_CamelCaseModel):
-    """Resource requests and limits."""
+    """A container's default resource requests and limits, by resource name, such as `cpu`."""
 
     requests: dict[str, str | int | float] = {}
     limits: dict[str, str | int | float] = {}
 
 
 class PodDefaults(_CamelCaseModel):
-    """Default pod fields; `resources` applies to the main container."""
+    """The operator-wide defaults for fields that a job's pod templates do not set.
+
+    `resources` applies to the main container.
+    """
 
     labels: dict[str, str] = {}
     annotations: dict[str, str] = {}
     priority_class_name: str = ""
     gpu_runtime_class_name: str = ""
-    """Only for pods with GPUs, because other nodes may lack the runtime."""
+    """The RuntimeClass of pods with GPUs. Other pods get none, because their nodes may lack the runtime."""
     node_selector: dict[str, str] = {}
     tolerations: tuple[dict[str, Any], ...] = ()
     image_pull_secrets: tuple[dict[str, str], ...] = ()
     topology_spread_constraints: tuple[dict[str, Any], ...] = ()
-    """A missing `labelSelector` defaults to the pods of the same job and role."""
+    """The default spread constraints. A missing `labelSelector` defaults to the pods of the same job and
+    role."""
     resources: Resources = Resources()
 
 
 def apply_defaults(
     spec: dict[str, Any], defaults: PodDefaults, peers: Mapping[str, str], *, spreads: bool = True
 ) -> None:
-    """Apply the defaults to a pod's `spec`; `peers` are the labels of the job's pods of this role.
+    """Add the default priority class, scheduling fields and pull secrets that a pod's `spec` lacks.
 
-    A pod with an affinity gets no spread constraints, because the scheduler weighs both equally. Nor does
-    one for which `spreads` is false.
+    `peers` are the labels of the job's pods of this role, which a spread constraint selects by default. A pod
+    with an affinity gets no default spread constraints, because the scheduler would give them as much weight
+    as the affinity. Nor does one for which `spreads` is false.
     """
     for field in _UNMERGED_FIELDS:
         if value := getattr(defaults, field):
@@ -60,7 +65,10 @@ def apply_defaults(
 
 
 def apply_runtime_class(spec: dict[str, Any], defaults: PodDefaults, *, has_gpus: bool) -> None:
-    """Apply the default RuntimeClass to a pod's `spec`. An empty name in a template turns it off."""
+    """Give the `spec` of a pod with GPUs the default RuntimeClass, unless its template names one.
+
+    An empty name in the template means that the pod gets none.
+    """
     if has_gpus:
         spec.setdefault("runtimeClassName", defaults.gpu_runtime_class_name)
     if not spec.get("runtimeClassName"):
@@ -68,5 +76,5 @@ def apply_runtime_class(spec: dict[str, Any], defaults: PodDefaults, *, has_gpus
 
 
 def resources_with_defaults(given: Mapping[str, Any] | None, defaults: PodDefaults) -> dict[str, Any]:
-    """Merge a container's resources with the defaults."""
+    """Return a container's `given` requests and limits, completed from the operator-wide pod defaults."""
     return merged_resources(defaults.resources.model_dump(), given or {})

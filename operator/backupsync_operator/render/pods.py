@@ -45,22 +45,25 @@ from backupsync_operator.render.scheduling import (
 )
 
 _PARTNER_WEIGHT = 100
-"""The highest weight that Kubernetes allows: partners exchange the whole model in every iteration."""
+"""The weight of the pod affinity between a job's aggregator and its chief, the pod that runs the script's
+optimizer. It is the highest that Kubernetes allows, because the two exchange the whole model in every
+iteration."""
 
 
 class _Avoidance(NamedTuple):
-    """The nodes on which the planner does not want a new pod."""
+    """The nodes that a new pod should keep off, because they are suspected or its predecessors leave them."""
 
     suspected: tuple[str, ...] = ()
-    """Those that it should avoid if it can."""
+    """The nodes that the job suspects of being slow or faulty, which its new pod should avoid if it can."""
     left: tuple[str, ...] = ()
-    """Those that its predecessors leave."""
+    """The nodes from which the new pod's predecessors are being moved away, and which it must therefore not
+    use."""
     ranks: tuple[int, ...] = ()
-    """The ranks of the predecessors that keep running while it starts."""
+    """The ranks of the old pods that the new pod replaces, and that keep running while it starts."""
 
 
 def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
-    """Return the pod of `replica`."""
+    """Return the Kubernetes Pod for one of a job's processes, such as a worker, a shard or the aggregator."""
     template = copy.deepcopy(dict(effective_template(context.job, replica.role)))
     spec: dict[str, Any] = template.get("spec") or {}
     container = _main_container(spec, replica.role)
@@ -118,7 +121,10 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
 
 
 def spreads_gpu_workers(context: JobContext) -> bool:
-    """Whether the workers have GPUs, and a default constraint prefers that they do not all share a node."""
+    """Whether the workers have GPUs, and the operator's default topology spread prefers separate nodes.
+
+    False if the worker template has its own affinity or spread constraints.
+    """
     given = pod_spec_of(context.job, "worker")
     if given.get("affinity") or "topologySpreadConstraints" in given:
         return False
@@ -142,10 +148,11 @@ def leave_nodes(
     left: Sequence[str],
     ranks: Collection[int] | None = None,
 ) -> None:
-    """Keep a new pod off the nodes that the pods of `role` leave; with `ranks`, only those are predecessors.
+    """Add affinities to a new pod's `spec` that keep it off `left`, the nodes its predecessors leave.
 
-    Karpenter adds no node for a pod whose requirements name a node, so the pod gets an anti-affinity to its
-    predecessors instead. If they are gone, it only prefers other nodes, because the job is waiting for it.
+    The predecessors are the pods of `role` on those nodes, or only those of `ranks` if given. Karpenter adds
+    no node for a pod whose requirements name a node, so the pod gets an anti-affinity to its predecessors
+    instead. If they are gone, it only prefers other nodes, because the job is waiting for it.
     """
     nodes = [node for node in left if not _is_excluded_by_taint(context, spec, node)]
     if not nodes:
@@ -166,7 +173,10 @@ def _is_excluded_by_taint(context: JobContext, spec: dict[str, Any], node: str) 
 
 
 def _terms_for(context: JobContext, role: Role, replicas: Collection[ReplicaId]) -> Iterator[dict[str, Any]]:
-    """Yield terms that select exactly these pods. They would keep any later pod that they select away too."""
+    """Yield per-node pod affinity terms that select exactly these replicas' pods, not their replacements.
+
+    As an anti-affinity, a broader term would also keep the job's later pods away.
+    """
     for attempt in sorted({replica.attempt for replica in replicas}):
         ranks = sorted(str(replica.rank) for replica in replicas if replica.attempt == attempt)
         selector = {
@@ -177,9 +187,10 @@ def _terms_for(context: JobContext, role: Role, replicas: Collection[ReplicaId])
 
 
 def _avoid_shards_on(context: JobContext, spec: dict[str, Any], nodes: Collection[str]) -> None:
-    """Keep the shards on these nodes from drawing a worker back.
+    """Add an anti-affinity to a worker's `spec` for the job's shards on `nodes`, which it should avoid.
 
-    The scheduler counts their affinity to workers for the worker too, and as highly as its own preference.
+    Shards prefer to run beside workers, and the scheduler applies that affinity to the worker too. It would
+    count as much as the worker's preference for other nodes, and could draw it back.
     """
     there = [other for other, node in context.pod_nodes.items() if other.role == "shard" and node in nodes]
     with suppress(AttributeError, TypeError):  # the API server explains a malformed field better
@@ -189,7 +200,10 @@ def _avoid_shards_on(context: JobContext, spec: dict[str, Any], nodes: Collectio
 
 
 def _avoid_vacated_nodes(context: JobContext, spec: dict[str, Any], role: Role, nodes: Sequence[str]) -> None:
-    """Make a pod prefer other nodes, despite the preferences that brought its predecessors to these."""
+    """Make a pod prefer any nodes to `nodes`, which its predecessors have left.
+
+    This overrides the affinities and the default spread that brought them there.
+    """
     spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes, overrides=True)
     _weaken_default_spread(context, role, spec)
     partner = context.kind.partners.get(role)
@@ -198,7 +212,10 @@ def _avoid_vacated_nodes(context: JobContext, spec: dict[str, Any], role: Role, 
 
 
 def _pod_security(context: JobContext, role: Role, given: dict[str, Any]) -> dict[str, Any]:
-    """Complete a pod's security context. An aggregator on a script's volume runs as the same user."""
+    """Return a pod's security context: the `given` one, with the operator's defaults added.
+
+    An aggregator that writes to the volume on which the user's script saves runs as that script's user.
+    """
     shares = role == "aggregator" and role != context.place.role and context.writes_checkpoints(role)
     user = user_of(context.job, context.place.role) if shares else {}
     security = pod_security(user | given, openshift=context.openshift)
@@ -217,7 +234,7 @@ def _main_container(spec: dict[str, Any], role: Role) -> dict[str, Any]:
 
 
 def _complete_containers(context: JobContext, replica: ReplicaId, spec: dict[str, Any]) -> None:
-    """Complete the role's container in the pod's `spec`."""
+    """Add what BackupSync needs, such as resources and variables, to the main container in a pod's `spec`."""
     containers = spec["containers"]
     threads: dict[str, int] = {role: _threads(context, role) for role in ("worker", replica.role)}
     variables = environment(context, replica, threads, gpus_of(_resources(context, replica.role)))
@@ -236,9 +253,10 @@ def _keep_init_logs(containers: list[dict[str, Any]]) -> None:
 
 
 def _avoid_terminating_nodes(context: JobContext, spec: dict[str, Any]) -> None:
-    """Prefer nodes without a termination notice, if taints do not already ensure that.
+    """Make a pod prefer other nodes to those that are about to be removed, if it tolerates their taints.
 
-    A requirement would outlast the notice, and Karpenter may not provision nodes for pods that name nodes.
+    A required affinity would still apply after a node's termination notice has ended, and Karpenter may not
+    provision nodes for pods whose requirements name nodes.
     """
     if nodes := tolerated_nodes(spec.get("tolerations"), context.leaving):
         spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes)
@@ -247,7 +265,11 @@ def _avoid_terminating_nodes(context: JobContext, spec: dict[str, Any]) -> None:
 def _avoid_suspected_nodes(
     context: JobContext, role: Role, planned: _Avoidance, spec: dict[str, Any]
 ) -> None:
-    """Make a pod prefer the nodes that no job suspects, even where its default spread would choose one."""
+    """Make a pod avoid, if it can, the nodes that any job has found slow.
+
+    This outweighs the default topology spread, which might otherwise choose such a node. The nodes in
+    `planned` are left out, because the caller adds affinities against those separately.
+    """
     if nodes := [node for node in context.suspected if node not in (*planned.left, *planned.suspected)]:
         spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes)
         _weaken_default_spread(context, role, spec)
@@ -287,7 +309,10 @@ def _threads(context: JobContext, role: Role) -> int:
 
 
 def _resources(context: JobContext, role: Role) -> dict[str, Any]:
-    """Return the main container's resources; pod-level resources disable the defaults, which may conflict."""
+    """Return the resources of a role's main container, merged with the operator's defaults.
+
+    A template with pod-level resources gets no defaults, because they might conflict.
+    """
     given = container_of(context.job, role).get("resources")
     pod_wide = pod_spec_of(context.job, role).get("resources")
     return dict(given or {}) if pod_wide else resources_with_defaults(given, context.defaults[role])

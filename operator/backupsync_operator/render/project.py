@@ -20,7 +20,7 @@ _UPLOAD_RESOURCES: Final = {"cpu": "500m", "memory": "256Mi"}
 
 
 def runs_upload(context: JobContext, role: Role) -> bool:
-    """Whether a role's program comes from `submit`, as an archive or as the items of its ConfigMap."""
+    """Whether a role's pods run files that `backupsync submit` uploaded, as an archive or a ConfigMap."""
     directory = container_of(context.job, role).get("workingDir") or names.PROGRAM_DIRECTORY
     if str(directory).rstrip("/") != names.PROGRAM_DIRECTORY:
         return False
@@ -32,7 +32,10 @@ def runs_upload(context: JobContext, role: Role) -> bool:
 
 
 def archive_file(context: JobContext) -> str | None:
-    """Return the archive's path in the aggregator's pod, if it is stored on a volume."""
+    """Return the path of the uploaded project archive in the aggregator's pod.
+
+    Returns None if the job has no archive, or it is in a ConfigMap and not on a volume.
+    """
     archive = context.job.spec.program.archive
     if archive is None or archive.config_map:
         return None
@@ -40,12 +43,18 @@ def archive_file(context: JobContext) -> str | None:
 
 
 def _archive_volume(context: JobContext) -> str:
-    """Prefer the checkpoint claim: two claims of one pod might be bound in different zones."""
+    """Return the mount path of the volume that stores the uploaded project archive.
+
+    That is the checkpoint PVC if there is one, because two PVCs of one pod might be bound in different zones.
+    """
     return names.CHECKPOINT_DIRECTORY if context.aggregator_place.kind == "Claim" else names.ARCHIVE_DIRECTORY
 
 
 def archive_claim(context: JobContext) -> Object | None:
-    """Return a claim for the archive, if the aggregator needs one and has no checkpoint claim."""
+    """Return a PVC for the uploaded project archive, or None if none is needed.
+
+    It is needed if the archive is stored on a volume, and the aggregator has no checkpoint PVC.
+    """
     if archive_file(context) is None or _archive_volume(context) != names.ARCHIVE_DIRECTORY:
         return None
     spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": _CLAIM_SIZE}}}
@@ -58,7 +67,11 @@ def archive_claim(context: JobContext) -> Object | None:
 
 
 def add_volumes(context: JobContext, role: Role, spec: Object, main: Object) -> None:
-    """Add the volumes for an archive or `program.configMap` to a pod's `spec` and its `main` container."""
+    """Add the volumes for the program's files to a pod's `spec`, and mount them in its `main` container.
+
+    The files come from an uploaded project archive or from `program.configMap`. An aggregator gets only the
+    archive's own PVC, if there is one, and a shard gets nothing.
+    """
     archive = context.job.spec.program.archive
     config_map = context.job.spec.program.config_map
     volumes: list[Object]
@@ -86,7 +99,11 @@ def add_volumes(context: JobContext, role: Role, spec: Object, main: Object) -> 
 
 
 def init_containers(context: JobContext, main: Object, installer: Object) -> list[Object]:
-    """Return the container that unpacks the job's archive, if any. It runs like the `installer`."""
+    """Return the init container that unpacks the uploaded project, as a list; empty without an archive.
+
+    It takes its image, resources and security context from the init container `installer`. If it must fetch
+    the archive from the aggregator, it mounts the job's key as the pod's `main` container does.
+    """
     archive = context.job.spec.program.archive
     if archive is None:
         return []
@@ -106,7 +123,7 @@ def init_containers(context: JobContext, main: Object, installer: Object) -> lis
 
 
 def upload_pod(context: JobContext, aggregator: Object) -> Object:
-    """Return the pod that receives the archive, given the aggregator's pod.
+    """Return the pod that receives a job's uploaded project archive, given the aggregator's pod.
 
     It has that pod's user, placement and claims, so its volume is bound where the aggregator can use it.
     It also has that pod's annotations, which keep autoscalers from evicting it.

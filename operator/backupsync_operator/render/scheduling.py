@@ -7,9 +7,12 @@ from typing import Any, Final, Self
 
 HOSTNAME_LABEL: Final = "kubernetes.io/hostname"
 _WEIGHT: Final = 100
-"""The maximum weight, which makes an avoided node the last choice."""
+"""The weight of a node affinity against nodes that a pod should avoid. It is the maximum, which makes them
+the last choice."""
 _SKEW_PER_POD: Final = 2
-"""With this maxSkew for each pod, an empty node gains less than half of what a node affinity takes away."""
+"""A topology spread constraint is weakened by raising its `maxSkew` to this times the number of pods. In the
+scheduler's score, the spread's bonus for an empty node is then less than half of the penalty from a node
+affinity against that node."""
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 
@@ -17,11 +20,11 @@ _PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 def avoid_nodes(
     affinity: Any, nodes: Sequence[str], *, required: bool = False, overrides: bool = False
 ) -> Any:
-    """Extend `affinity` so that the pod avoids `nodes`, as a requirement or as a preference.
+    """Return `affinity`, extended so that the pod avoids `nodes`, as a requirement or as a preference.
 
-    Karpenter adds no node for a pod with such a requirement, so the operator uses `avoid_pods` instead.
-    With `overrides`, the pod's other preferences for nodes no longer count for these.
-    A malformed affinity is returned unchanged, because the API server's error for it is more informative.
+    Karpenter adds no node for a pod with such a requirement, so the operator uses `avoid_pods` instead. With
+    `overrides`, the pod's existing preferred node affinities no longer match `nodes`. A malformed affinity is
+    returned unchanged, because the API server's error for it is more informative.
     """
     try:
         return _merged(affinity, nodes, required=required, overrides=overrides)
@@ -81,7 +84,10 @@ def _merged(affinity: Any, nodes: Sequence[str], *, required: bool, overrides: b
 
 
 def _restrict(terms: Iterable[dict[str, Any]], fields: Sequence[Mapping[str, Any]]) -> None:
-    """Add `fields` to each of the node selector `terms`. An empty term must continue to match no node."""
+    """Add the requirements `fields` to the `matchFields` of each of the node selector `terms`, in place.
+
+    An empty term is left alone, because it must continue to match no node.
+    """
     for term in terms:
         if any(term.values()):
             term["matchFields"] = [*(term.get("matchFields") or ()), *fields]
@@ -89,7 +95,10 @@ def _restrict(terms: Iterable[dict[str, Any]], fields: Sequence[Mapping[str, Any
 
 @dataclass(frozen=True, kw_only=True)
 class Placement:
-    """The constraints that schedule a role's pods where their quota was reserved."""
+    """The node selector, tolerations and metadata that Kueue has assigned to a role's pods.
+
+    They schedule the pods where their quota was reserved.
+    """
 
     node_selector: Mapping[str, str] = field(default_factory=dict)
     tolerations: tuple[Mapping[str, Any], ...] = ()
@@ -97,7 +106,7 @@ class Placement:
     annotations: Mapping[str, str] = field(default_factory=dict)
 
     def join(self, other: Self) -> Self:
-        """Merge two placements; `other` takes precedence."""
+        """Merge two sets of Kueue's node selectors, tolerations and pod metadata; `other` wins conflicts."""
         return replace(
             self,
             node_selector={**self.node_selector, **other.node_selector},
@@ -108,7 +117,10 @@ class Placement:
 
 
 def apply_placement(body: dict[str, Any], placement: Placement) -> dict[str, Any]:
-    """Return the pod with `placement` applied; its existing labels and annotations take precedence."""
+    """Return the pod `body` with the node selector, tolerations and metadata that Kueue has assigned.
+
+    The pod's existing labels and annotations take precedence.
+    """
     metadata = dict(body["metadata"])
     spec = dict(body["spec"])
     if placement.node_selector:

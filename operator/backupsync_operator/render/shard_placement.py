@@ -21,21 +21,29 @@ from backupsync_operator.render.scheduling import HOSTNAME_LABEL, Placement, pre
 
 _SPREAD_WEIGHT: Final = 100
 BESIDE_WEIGHT: Final = 50
-"""Below the weight of spreading, so that a free node is better than one with a worker and another shard."""
+"""The weight of a shard pod's preference for nodes that run a worker. It is below the weight with which
+shards are spread over nodes, so that a free node is better than one with a worker and another shard."""
 _PAIR_WEIGHT: Final = 5
-"""Far below BESIDE_WEIGHT, even though the scheduler counts it twice, so that the chosen node still wins."""
+"""The weight of the anti-affinity that keeps shards 0 and 1, 2 and 3 and so on apart, so that a shard's
+standby copy (its mirror) can be on another node. The scheduler counts the terms of both shards. Their sum is
+still far below `BESIDE_WEIGHT`, so that the worker's node that the operator has chosen for the shard wins."""
 _WORKER_NODE_WEIGHT: Final = 100
 _OTHER_POOL_WEIGHT: Final = 50
-"""A node of another pool ranks halfway between a worker's node and one that a worker could still get."""
+"""The weight of a shard pod's node affinity for node pools that the workers do not use. It is half the weight
+for nodes that run a worker. Free nodes of the workers' pool get neither, and so come last."""
 _MAX_NAMED_NODES: Final = 8
-"""Each node needs a term of its own. Workers are alike, so if this many nodes are full, the rest are too."""
+"""The most nodes that a shard's affinity names. Each node needs a term of its own. Workers are alike, so if
+this many nodes are full, the rest are too."""
 _INSTANCE_TYPE_LABEL: Final = "node.kubernetes.io/instance-type"
 _GANG_KEYS: Final = ("pod-group", "task-group", "group-name", "gang.")
-"""Parts of the labels and annotations with which gang schedulers group pods."""
+"""Substrings of the label and annotation keys with which gang schedulers group pods."""
 
 
 def follows_workers(context: JobContext) -> bool:
-    """Whether the shards may wait for the workers' nodes: neither a user nor a queue places them."""
+    """Whether a job's shards may be created after its workers are scheduled, to join them on their nodes.
+
+    That is not so if a template or Kueue places the shards elsewhere, or a gang scheduler may wait for them.
+    """
     if not context.shards or is_placed_by_template(context, "shard"):
         return False
     if "topologySpreadConstraints" in pod_spec_of(context.job, "shard") or _may_be_gang_scheduled(context):
@@ -62,7 +70,10 @@ def _node_selector(context: JobContext, role: Role) -> dict[str, Any]:
 
 
 def place(context: JobContext, spec: dict[str, Any], replica: ReplicaId) -> None:
-    """Add the default placement to a shard's pod `spec`, except for what its template decides itself."""
+    """Add the default affinities and tolerations to the pod `spec` of the shard `replica`.
+
+    They draw it to the workers' nodes and spread the shards, except where its template decides otherwise.
+    """
     shard = next((shard for shard in context.status.shards if shard.id == replica), None)
     workers = {pod: node for pod, node in sorted(context.pod_nodes.items()) if pod.role == "worker" and node}
     if shard is not None and shard.follows_workers and workers:
@@ -79,7 +90,12 @@ def place(context: JobContext, spec: dict[str, Any], replica: ReplicaId) -> None
 def _place_among_workers(
     context: JobContext, spec: dict[str, Any], shard: ShardIntent, workers: Mapping[ReplicaId, str]
 ) -> None:
-    """Prefer the chosen node, then other workers' nodes, then nodes that no worker can use."""
+    """Add the affinities that place a shard's pod beside a worker.
+
+    `workers` maps each scheduled worker to its node. The pod prefers the node chosen for it (`shard.target`),
+    then other workers' nodes, then nodes that no worker can use. With `shard.requires_target`, the chosen
+    node is required. If that node has no worker, the pod only avoids other shards and the workers' node pool.
+    """
     inherit_tolerations(context, spec, "shard", "worker")
     _prefer_other_pools(context, spec, next(iter(workers.values())))
     neighbours = [worker for worker, node in workers.items() if node == shard.target]
@@ -106,7 +122,11 @@ def _place_among_workers(
 
 
 def _prefer_other_pools(context: JobContext, spec: dict[str, Any], worker_node: str) -> None:
-    """Leave free nodes of the workers' kind to backup workers and replacements, or to the autoscaler."""
+    """Make a shard prefer nodes outside the workers' node pool.
+
+    The pool is identified by the workers' node selector and the instance type of `worker_node`, which runs
+    one of them. Free nodes of that pool are left to backup workers and replacements, or to the autoscaler.
+    """
     pool = _node_selector(context, "worker")
     if instance_type := context.node_labels.get(worker_node, {}).get(_INSTANCE_TYPE_LABEL):
         pool.setdefault(_INSTANCE_TYPE_LABEL, instance_type)
@@ -121,7 +141,10 @@ def _prefer_nodes(spec: dict[str, Any], preference: Mapping[str, Any], weight: i
 
 
 def _spread_weakly(context: JobContext, spec: dict[str, Any]) -> None:
-    """Replace the scheduler's default spread of a Service's pods, which favours any node without a shard."""
+    """Give a shard's pod a topology spread constraint that is too weak to outweigh its affinities.
+
+    It replaces the scheduler's default spread of a Service's pods, which favours any node without a shard.
+    """
     constraint = {
         "topologyKey": HOSTNAME_LABEL,
         "whenUnsatisfiable": "ScheduleAnyway",
@@ -131,9 +154,10 @@ def _spread_weakly(context: JobContext, spec: dict[str, Any]) -> None:
 
 
 def _avoid_paired_shard(context: JobContext, spec: dict[str, Any], index: int) -> None:
-    """Keep shards 0 and 1 apart, 2 and 3, and so on, so that mirrors have another node in any pool.
+    """Add a weak anti-affinity that keeps shards 0 and 1 on different nodes, 2 and 3, and so on.
 
-    An anti-affinity to all shards would add up, and push them off a node with many workers.
+    A shard's mirror can then be on another node in any pool. An anti-affinity to all shards would add up, and
+    push them off a node with many workers.
     """
     other = index - 1 if index % 2 else index + 1
     term = on_the_same_node(context.selector("shard") | {names.RANK_LABEL: str(other)}, _PAIR_WEIGHT)

@@ -35,7 +35,10 @@ MAX_TEXT_LENGTH = 1024
 def rejected_conditions(
     old: Sequence[ConditionJson], reason: reasons.Reason, message: str, generation: int, now: float
 ) -> list[ConditionJson]:
-    """Return `old` with Accepted=False; the transition time changes only if the status does."""
+    """Return a job's conditions `old` with Accepted=False and Stalled=True.
+
+    Accepted keeps its `lastTransitionTime` if it was already False.
+    """
     result = {c["type"]: c for c in old}
     before = result.get("Accepted")
     condition = JobCondition(type="Accepted", status="False", reason=reason, message=message)
@@ -46,7 +49,7 @@ def rejected_conditions(
 
 
 class StatusInputs(NamedTuple):
-    """The inputs of a status other than the planner's state."""
+    """What a job's `status` is built from, apart from the operator's own state in `status.memory`."""
 
     job: BackupSyncJob
     generation: int
@@ -61,14 +64,20 @@ class StatusInputs(NamedTuple):
 
 
 def memory_of(status: Mapping[str, Any] | None) -> JobStatus:
-    """Return the planner's state from `status.memory`. Raises msgspec.ValidationError if it is malformed."""
+    """Return the operator's internal state of a job, which it keeps in `status.memory` between reconciles.
+
+    Raises msgspec.ValidationError if it is malformed.
+    """
     return load_state((status or {}).get("memory"))
 
 
 def status_of(
     memory: JobStatus, view: StatusInputs, old: Mapping[str, Any] | None, now: float
 ) -> dict[str, Any]:
-    """Return the complete status that replaces `old`, without unset fields."""
+    """Build a job's complete new `status`, without unset fields, from the operator's stored state `memory`.
+
+    `old` is its current status, if it has one.
+    """
     observation = JobObservation(
         view.job, view.generation, view.replicas, view.aggregator_ready, view.verdicts
     )
@@ -105,7 +114,10 @@ def merge_patch(old: Mapping[str, Any] | None, new: Mapping[str, Any]) -> dict[s
 def decisions_of(
     old: Mapping[str, Any] | None, explanation: Sequence[str], now: float
 ) -> list[dict[str, Any]]:
-    """Return the latest decisions, oldest first: those of `old`, then the new lines of `explanation`."""
+    """Return `status.decisions`, the log of the operator's latest decisions about a job, oldest first.
+
+    These are the entries of the status `old`, followed by the new lines of `explanation`.
+    """
     kept = [dict(d) for d in (old or {}).get("decisions") or ()]
     old_texts = {d.get("text") for d in kept}
     timestamp = time_of(now)
@@ -115,7 +127,7 @@ def decisions_of(
 
 
 def one_line(text: str) -> str:
-    """Format `text` for status.message."""
+    """Return `text` as one line that is short enough for a job's `status.message`."""
     return truncate_middle(" ".join(text.split()), MAX_TEXT_LENGTH)
 
 
@@ -136,7 +148,7 @@ def _message(memory: JobStatus) -> str:
 
 
 def _describe_slow_workers(memory: JobStatus) -> str:
-    """Name the workers that the column SLOW counts, while the job runs."""
+    """Return a clause such as `worker 2 is slow` for the job's stragglers; empty if none or not running."""
     ranks = straggler_ranks(memory)
     if not ranks or not memory.active:
         return ""
@@ -144,7 +156,10 @@ def _describe_slow_workers(memory: JobStatus) -> str:
 
 
 def _remarks(view: StatusInputs, old: Mapping[str, Any] | None) -> list[dict[str, Any]] | None:
-    """Return the template warnings, then the aggregator's (its previous ones if it does not respond)."""
+    """Return the warnings about the job's pod templates, then its aggregator's; None if there are none.
+
+    If the aggregator does not respond, its warnings are taken from the status `old`.
+    """
     remarks = (*template_warnings(view.job), *(view.remarks or ()))
     entries = [{"reason": r.reason, "message": r.message[:MAX_TEXT_LENGTH]} for r in remarks]
     if view.remarks is None:
@@ -155,7 +170,10 @@ def _remarks(view: StatusInputs, old: Mapping[str, Any] | None) -> list[dict[str
 def _with_planner_remarks(
     other_remarks: list[dict[str, Any]] | None, memory: JobStatus
 ) -> list[dict[str, Any]] | None:
-    """Put the planner's warnings before the others."""
+    """Return the warnings for `status.remarks`, or None if there are none.
+
+    The operator's own, from the job's stored state `memory`, come before `other_remarks`.
+    """
     planner_remarks = [
         {"reason": r.reason, "message": truncate_middle(r.message, MAX_TEXT_LENGTH)} for r in memory.remarks
     ]
@@ -165,7 +183,10 @@ def _with_planner_remarks(
 
 
 def _effective_workers(memory: JobStatus, job: BackupSyncJob) -> int:
-    """Return the effective N, which the scale subresource reports."""
+    """Return the number of workers, without backups, that the scale subresource reports as current.
+
+    It is 0 unless the job is active.
+    """
     status = memory.progress
     if status is not None and status.required and memory.phase == "Running":
         return job.spec.aggregation.in_force(status.required, status.backups)[0]

@@ -21,19 +21,27 @@ from backupsync.lifecycle.types.stored_status import flatten_aggregator, nest_ag
 _FIRST_CONDITIONS: Final = frozenset(
     ("Accepted", "Ready", "Suspended", "Succeeded", "Failed", "StragglersPresent", "MetricsAvailable")
 )
-"""Condition types that every operator version can read."""
+"""The types of job conditions that every operator version can read from `status.memory`. Newer types are
+stored under other keys, so that a downgrade is safe."""
 _LATER: Final = "later_conditions"
-"""Key of the other conditions, which an operator ignores after a downgrade."""
+"""The key in `status.memory` for conditions whose types the first operator versions did not know, except
+those in `_OWN_KEYS`. An older operator ignores the key after a downgrade, instead of rejecting the state."""
 _OWN_KEYS: Final = {"KeyMismatch": "key_conditions", "SlowAggregator": "slow_aggregator_conditions"}
-"""The keys of condition types that some operators would reject under `_LATER`. They are the last types of
-`JobCondition`, in the same order."""
+"""For each of the newest types of job conditions, the key in `status.memory` under which it is stored. They
+get keys of their own, because some older operators would reject them under `later_conditions`. They must be
+the last types of `JobCondition`, in the same order."""
 _SAME_NODES: Final = "avoids_same_nodes"
-"""Marks a worker that avoids the same nodes as the one before it, as all do when they start together. An
-earlier operator ignores it, and then only loses a preference."""
+"""The key in `status.memory` that replaces a worker's list of nodes to avoid if it equals the previous
+worker's, as for all workers that start together. An earlier operator ignores the key, and then merely does
+not know that the worker should avoid those nodes."""
 
 
 def dump_state(memory: JobStatus) -> dict[str, Any]:
-    """Serialize `memory`, without non-finite numbers and the aggregator's per-worker counts and refusals."""
+    """Serialize what the operator remembers of a job between reconciles, for its `status.memory`.
+
+    Defaults and non-finite numbers are left out, and so are the aggregator's per-worker counts and its log of
+    rejected connections.
+    """
     if memory.progress is not None:
         memory = structs.replace(memory, progress=strip_metrics(memory.progress))
     data = flatten_aggregator(finite(_plain(memory)))
@@ -46,7 +54,10 @@ def dump_state(memory: JobStatus) -> dict[str, Any]:
 
 
 def load_state(stored: Mapping[str, Any] | None) -> JobStatus:
-    """Deserialize the state, ignoring fields of newer operators. Raises msgspec.ValidationError."""
+    """Deserialize what the operator remembers of a job between reconciles, from its `status.memory`.
+
+    Fields of newer operators are ignored. Raises msgspec.ValidationError.
+    """
     if not stored:
         return JobStatus()
     if not isinstance(stored, Mapping):
@@ -116,17 +127,21 @@ def _defaults(kind: type[Struct]) -> dict[str, Any]:
 
 
 def earlier_uid(memory: JobStatus, uid: str) -> str:
-    """Return the uid that this status was written for if it differs from `uid`, else an empty string."""
+    """Return the uid of the job that this status was written for, if that is not the job with `uid`.
+
+    That happens after a restore from a backup. Otherwise the result is an empty string.
+    """
     stored_uid = memory.restored_as or (memory.progress.uid if memory.progress is not None else "")
     return "" if stored_uid == uid else stored_uid
 
 
 def restored_state(memory: JobStatus, uid: str, origin: str, pods: Iterable[str]) -> JobStatus:
-    """Return the state of a restored job, none of whose replicas exist any more.
+    """Return the operator's state for a job that was restored from a backup, and whose pods are gone.
 
-    The job keeps training under the uid `origin`, which names and signs its checkpoint directory. Pods,
-    labels and the key use the new uid, so no old process can join. `pods` were created before the backup tool
-    restored the status, and must not be mistaken for replicas of the restored job.
+    `memory` is the state from the backup. The job keeps training under the uid `origin`, which names and
+    signs its checkpoint directory. Pods, labels and the authentication key use the new `uid`, so no old
+    process can join. `pods` names the pods that were created before the backup tool restored the status, and
+    that must not be mistaken for replicas of the restored job.
     """
     replicas = list(filter(None, map(names.replica_named, pods)))
 

@@ -33,8 +33,8 @@ from backupsync_operator.status.builder import (
 )
 
 _POD_FIELDS: Final = ("workers", "aggregator", "chief", "ranks", "shards", "slow", "stragglerRule")
-"""Status fields about pods and stragglers, which are written with the next progress update and when
-the job ends."""
+"""The status fields about pods and stragglers. A change in them needs no write of its own, and is stored with
+the next progress update or when the job ends."""
 TICK_SECONDS: Final = 0.5
 
 _log = logging.getLogger(__name__)
@@ -45,62 +45,82 @@ class StatusConflict(Exception):  # noqa: N818 -- a state
 
 
 class CreationBackoff:
-    """The backoff state for creating a job's objects."""
+    """How long to wait before creating a job's objects again, after the API server has rejected some."""
 
     def __init__(self) -> None:
         self.rejections: tuple[Rejection, ...] = ()
         self.rejected = 0
-        """The number of consecutive rejected attempts."""
+        """How many tries in a row to create the job's objects the API server has rejected."""
         self.until = 0.0
-        """Loop time of the next attempt."""
+        """The event loop's time before which the rejected objects are not created again."""
 
 
 class JobRecord:
     """The state that the operator keeps between reconciles of one job."""
 
     def __init__(self, key: Key, resource: Object) -> None:
-        """Initialize from the stored job. Raises msgspec.ValidationError if `status.memory` is malformed."""
+        """Create the operator's in-memory record of a job from its custom resource.
+
+        Raises msgspec.ValidationError if `status.memory` is malformed.
+        """
         self.key = key
         self.uid: str = resource["metadata"]["uid"]
         self.version: str = resource["metadata"]["resourceVersion"]
         self.sets_storage = value_at(resource, "spec", "checkpoint", "storage") is not None
-        """Whether the user has written `checkpoint.storage`, which the parsed job has in its long form."""
+        """Whether the manifest has the short form `checkpoint.storage`. The parsed job does not show that,
+        because parsing turns it into a `volumeClaimTemplate`."""
         self.base: Object = resource.get("status") or {}
-        """The status as last written."""
+        """The job's whole `status` as it was last written to the API server, against which the next merge
+        patch is computed."""
         self.written: JobStatus = memory_of(self.base)
-        """The planner's state as last written."""
+        """The state that each reconcile leaves for the next, as it was last written to the job's status."""
         self.memory: JobStatus = self.written
-        """The planner's state after the last plan; its differences from `written` can be observed again."""
+        """The state that the job's last reconcile has left for the next one. It may be ahead of the copy in
+        the job's status (`written`), but only in details that a restarted operator could observe again."""
         self.view: StatusInputs | None = None
-        """The other inputs of the status after the last plan, which progress updates use again."""
+        """The inputs from which the last reconcile built the job's status, apart from the state in `memory`.
+        Progress updates between reconciles use them again. None before the first."""
         self.last_answer: AggregatorStatus | None = None
-        """The latest status of any of its aggregators, which outlives that one's poller."""
+        """The latest status of any of the job's aggregators, which is kept after its poller has ended."""
         self.lock = asyncio.Lock()
         self.secret_at: float | None = None
-        """Loop time at which the key Secret was last ensured."""
+        """The event loop's time at which the operator last tried to create the Secret with the job's key;
+        None if it has yet to."""
         self.generation = 0
         """The metadata.generation that was last reconciled."""
         self.tries = CreationBackoff()
-        """The backoff for the job's objects other than surge replicas."""
+        """The backoff after the API server rejected the job's objects, except for replacement pods that start
+        beside their predecessors."""
         self.surges = CreationBackoff()
-        """The backoff for surge replicas, whose rejection must not delay other pods."""
+        """The backoff after the API server rejected a replacement pod that starts beside its predecessor. It
+        is separate, so that it delays no other pod."""
         self.untried = self.base.get("observedGeneration") == generation_of(resource)
-        """No creation has been attempted since this record was created or the job was edited."""
+        """Whether this operator process took over an already reconciled job, and has not yet tried to create
+        any of its objects. It cannot know until then whether the API server still rejects them. An edit of
+        the job clears this."""
         self.validated: frozenset[str] = frozenset()
-        """The roles, and the claim, whose templates have passed a dry run since the job was edited."""
+        """The roles (and `claim` for the checkpoint PVC) whose templates have passed a server-side dry run
+        since the job was last edited."""
         self.refusals: dict[str, LastRefusalEvent] = {}
-        """The last PeerRefused event for each refusal code."""
+        """For each reason why the aggregator has rejected connections, the last PeerRefused event that was
+        emitted."""
         self.pod_events = PodEvents()
         self.pending_claims = PendingClaims()
         self.rejected_placeholders: dict[int, Placeholder] = {}
         self.withdrawn_placeholders: set[int] = set()
-        """The numbers of the placeholders that were deleted so as not to take the room of another move."""
+        """The numbers of the job's placeholder pods that were unschedulable, and are deleted for now so that
+        another job's move gets the room first. A placeholder reserves room on a node for a pod that is about
+        to move there."""
         self.shared_claim: tuple[int, bool] | None = None
-        """An epoch, and whether the user's PVC to which that aggregator writes is ReadWriteMany."""
+        """Caches whether the user's PVC to which the aggregator writes is ReadWriteMany, as (the aggregator's
+        number, the answer). A replacement aggregator has a higher number, so the PVC is then read again. None
+        until it has been read."""
         self.claim_retry_at = 0.0
-        """Loop time before which the checkpoint claim is not patched again, after a failure."""
+        """The event loop's time before which the checkpoint PVC is not annotated or expanded again, after
+        that has failed."""
         self.claim_refusal = ""
-        """The last reported refusal to expand that claim."""
+        """The message of the last event that said that the checkpoint PVC could not be expanded, so that it
+        is not repeated."""
         self._job: tuple[object, BackupSyncJob] | None = None
 
     @property
@@ -120,7 +140,10 @@ class JobRecord:
         return True
 
     def set_generation(self, generation: int) -> None:
-        """Switch to a new generation and reset the backoffs, because the edit may fix a rejection."""
+        """Record the job's new metadata.generation, and end the backoffs after its objects were rejected.
+
+        The edit of the spec may have fixed what the API server refused.
+        """
         self.untried = self.untried and self.generation == 0
         self.generation = generation
         self.validated = frozenset()
@@ -137,7 +160,11 @@ class JobRecord:
         return self._job[1]
 
     def needs_write(self, memory: JobStatus, generation: int) -> bool:
-        """Whether the plan must be stored before it is executed."""
+        """Whether the job's status must be written before the plan with the new state `memory` is executed.
+
+        That is so after an edit of the job, or if the state has changed in more than timers, metrics and
+        other details that a restarted operator could observe again.
+        """
         observed = self.base.get("observedGeneration")
         return observed != generation or must_persist(_essential(self.written), _essential(memory))
 
@@ -150,12 +177,20 @@ class StatusWriter:
         self._clock = clock
 
     async def write(self, record: JobRecord, memory: JobStatus, view: StatusInputs) -> bool:
-        """Write the complete status and return whether it changed. Raises StatusConflict or ApiError."""
+        """Write a job's whole status and return whether it changed. Raises StatusConflict or ApiError.
+
+        The status is built from `memory`, the state that this reconcile leaves for the next, and the other
+        inputs in `view`.
+        """
         async with record.lock:
             return await self._write(record, memory, view)
 
     async def write_progress(self, record: JobRecord, reported: AggregatorStatus | None = None) -> bool:
-        """Write the latest progress and any deferred changes; return whether the status changed."""
+        """Write a job's latest training progress into its status, and return whether that changed it.
+
+        `reported`, if given, is the aggregator's latest status, which replaces the progress in `record`.
+        Changes that were not urgent enough for a write of their own are written with it.
+        """
         async with record.lock:  # read under the lock, because a plan may be being written
             view = record.view
             memory = record.memory
@@ -173,7 +208,10 @@ class StatusWriter:
             return await self._write(record, memory, view)
 
     async def refuse(self, record: JobRecord, generation: int, reason: reasons.Reason, message: str) -> bool:
-        """Write only Accepted=False and return whether the status changed. Raises like `write`."""
+        """Write the condition Accepted=False into the job's status, and return whether that changed it.
+
+        The state that earlier reconciles have stored there stays as it is. Raises StatusConflict or ApiError.
+        """
         async with record.lock:
             old = record.base.get("conditions") or []
             refusal = {
@@ -211,9 +249,10 @@ def generation_of(resource: Object) -> int:
 
 
 def _essential(memory: JobStatus) -> JobStatus:
-    """Return the state without the fields that can be observed again, and so need no immediate write.
+    """Return a job's reconcile state without the fields whose change needs no immediate status write.
 
-    These include condition messages, which count pods and seconds, and the time since pods are pending.
+    A restarted operator could observe these again. They include condition messages, which count pods and
+    seconds, and the time since pods are pending.
     """
     return structs.replace(
         memory,
@@ -261,20 +300,26 @@ class ProgressWriter:
         self._due: dict[Key, float] = {}
 
     def follow(self, key: Key, now: float) -> None:
-        """Start writing this job's progress, after one interval."""
+        """Start writing the progress of the job `key` periodically, unless that has already started.
+
+        The first write is due one interval after `now`, the event loop's time.
+        """
         self._due.setdefault(key, now + self._interval)
 
     def written(self, key: Key, now: float) -> None:
-        """Postpone the next write, because the job's whole status was just written."""
+        """Postpone the next write of a job's progress, because its whole status was just written.
+
+        It is then due one interval after `now`, the event loop's time.
+        """
         if key in self._due:
             self._due[key] = now + self._interval
 
     def drop(self, key: Key) -> None:
-        """Stop writing this job's progress."""
+        """Stop the periodic writes of training progress into the status of the job `key`."""
         self._due.pop(key, None)
 
     async def run(self) -> None:
-        """Write until cancelled."""
+        """Write each running job's progress into its status whenever that is due, until cancelled."""
         loop = asyncio.get_running_loop()
         budget = TokenBucket(self._rate, loop.time())
         while True:

@@ -9,14 +9,16 @@ from aiohttp import web
 from backupsync_operator.telemetry.metrics import OperatorMetrics
 
 STUCK_SECONDS: Final = 120.0
-"""Age of the oldest key at which the workqueue counts as stuck: several request timeouts plus a margin."""
+"""How long a job may wait in the workqueue, or be reconciled, before the operator's liveness check fails:
+several request timeouts plus a margin."""
 
 Check = Callable[[], str]
-"""Returns a description of the problem, or an empty string."""
+"""A liveness or readiness check, which returns a description of the problem, or an empty string if there is
+none."""
 
 
 class Health:
-    """The checks of /healthz and /readyz, by name."""
+    """The operator's liveness (/healthz) and readiness (/readyz) checks, by name."""
 
     def __init__(self) -> None:
         self.alive: dict[str, Check] = {}
@@ -38,7 +40,7 @@ class HttpServer:
         self.port = 0
 
     async def start(self, port: int) -> None:
-        """Listen on every address. Raises OSError."""
+        """Listen at `port` on every address or, if it is 0, at a free port on localhost. Raises OSError."""
         application = web.Application()
         application.router.add_get("/healthz", partial(self._respond, self._health.alive))
         application.router.add_get("/readyz", partial(self._respond, self._health.ready))

@@ -26,10 +26,12 @@ WaitsFor = Literal["room", "other"]
 Activity = Literal["training", "slow_workers", "restarts"]
 _Series = tuple[str, tuple[str, ...], float]
 _NO_CAPACITY: Final = (reasons.UNSCHEDULABLE, reasons.SCHEDULING_GATED)
-"""The scheduler's reasons for a lack of capacity; an exceeded quota counts as one too."""
+"""The reasons for which a pending pod counts in the metrics as waiting for room in the cluster. A pod that a
+quota has rejected counts as such too."""
 _JOB: Final = ("namespace", "job_name")
 _BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.75, 1.0, 1.5, 2.5, 5.0, 10.0)
-"""Dense around one second, which a reconcile should not exceed."""
+"""The histogram buckets, in seconds, for the durations of reconciles and Prometheus queries. They are dense
+around one second, which a reconcile should not exceed."""
 
 
 @dataclass
@@ -40,22 +42,25 @@ class JobValues:
     conditions: tuple[JobCondition, ...] = ()
     pending: collections.Counter[tuple[Role, WaitsFor]] = field(default_factory=collections.Counter)
     ended: float | None = None
-    """Unix time."""
+    """The Unix time at which the job ended; None until then."""
     shards: dict[str, int] = field(default_factory=dict)
-    """By state; empty for a job without shards."""
+    """The number of parameter server shards that are `desired`, `live`, `slow`, or `moving` to a replacement;
+    empty for a job without shards."""
     time: JobTime | None = None
     breakdown: TimeBreakdown | None = None
     rule: AppliedRule | None = None
     stragglers: tuple[tuple[str, str, str], ...] = ()
-    """The rank, node and cause of each."""
+    """The rank, node and cause of each straggler."""
     scores: dict[int, float] = field(default_factory=dict)
     budget: int = 0
     remediations: collections.Counter[tuple[str, str]] = field(default_factory=collections.Counter)
-    """By action and cause."""
+    """How often slow workers were restarted or replaced, or a replacement cancelled, by action and by cause
+    of the slowness."""
     suppressed: collections.Counter[str] = field(default_factory=collections.Counter)
-    """By guard."""
+    """How often a straggler's restart or replacement was blocked, by the name of the check that blocked it,
+    such as `Cooldown`."""
     errors: collections.Counter[str] = field(default_factory=collections.Counter)
-    """By reason."""
+    """The number of Prometheus queries for the job that gave no usable samples, by reason."""
 
 
 class JobMetrics(Collector):
@@ -67,7 +72,11 @@ class JobMetrics(Collector):
     def planned(
         self, key: Key, uid: str, job: BackupSyncJob, plan: Plan, now: float, observed: Observed | None = None
     ) -> None:
-        """Update a job's metrics from a stored plan and its inputs; `now` is in Unix seconds."""
+        """Update a job's Prometheus metrics after a reconcile; `now` is in Unix seconds.
+
+        `plan` has the reconcile's decisions and the new status, and `observed` the state that it started
+        from.
+        """
         values = self._jobs.setdefault(key, JobValues())
         aggregation = job.spec.aggregation
         stragglers = job.spec.stragglers
@@ -88,13 +97,17 @@ class JobMetrics(Collector):
         self._record_assessment(values, plan)
 
     def progressed(self, key: Key, memory: JobStatus, now: float) -> None:
-        """Update a job's time between two plans, which may be minutes apart."""
+        """Update the Prometheus metrics on where a job's time has gone, from its status `memory`.
+
+        `now` is in Unix seconds. Updates of the job's progress call this too, because two reconciles may be
+        minutes apart.
+        """
         if key in self._jobs:
             self._jobs[key].time = job_time(memory, now)
             self._jobs[key].breakdown = memory.progress.time_breakdown if memory.progress else None
 
     def refused(self, key: Key) -> None:
-        """Set Accepted=False for a job and keep its other metrics."""
+        """Export the condition Accepted=False for a job whose spec is invalid, and keep its other metrics."""
         values = self._jobs.setdefault(key, JobValues())
         others = (condition for condition in values.conditions if condition.type != "Accepted")
         values.conditions = (
@@ -103,7 +116,10 @@ class JobMetrics(Collector):
         )
 
     def failed(self, key: Key, reason: str) -> None:
-        """Count a Prometheus query that returned no samples for a job."""
+        """Count a Prometheus query that gave no usable samples, under the label `reason`.
+
+        `key` is the namespace and name of the job that the query was for.
+        """
         if key in self._jobs:
             self._jobs[key].errors[reason] += 1
 
@@ -233,7 +249,7 @@ def _shard_counts(desired: int, memory: JobStatus) -> dict[str, int]:
 
 
 def _stragglers(plan: Plan, observed: Observed | None) -> Iterator[tuple[str, str, str]]:
-    """Yield the rank, node and cause of each worker that the column SLOW counts."""
+    """Yield the rank, node and cause of each worker that is persistently slow."""
     verdicts = plan.assessment.verdicts if plan.assessment is not None else ()
     causes = {verdict.rank: verdict.cause for verdict in verdicts}
     replicas = observed.replicas if observed is not None else ()
@@ -341,23 +357,27 @@ class OperatorMetrics:
     def watch(
         self, *, depth: Callable[[], float], oldest: Callable[[], float], term: Callable[[], float]
     ) -> None:
-        """Set the callbacks that provide the gauges' values at scrape time."""
+        """Set the callbacks that give the workqueue's depth, its oldest item's age, and the election term.
+
+        They are called at each scrape. The age is in seconds, and the term is 0 unless this operator is the
+        leader.
+        """
         self._depth.set_function(depth)
         self._oldest.set_function(oldest)
         self._term.set_function(term)
         self._active.set_function(lambda: float(term() > 0))
 
     def count_request(self, verb: str, resource: str, code: str) -> None:
-        """Count a request to the API server."""
+        """Count a request to the API server; `code` is its HTTP status, or `none` without a response."""
         self.requests.labels(verb, resource, code).inc()
 
     def count_event(self, resource: str) -> None:
-        """Count an object that an informer saw."""
+        """Count a Kubernetes object that an informer has listed or seen change, and record the time."""
         self.events.labels(resource).inc()
         self.last_event.labels(resource).set_to_current_time()
 
     def state(self, key: Key, state: str | None) -> None:
-        """Record a job's state; None means that the job was deleted."""
+        """Record a job's phase in the gauge of jobs by state; None means that the job was deleted."""
         before = self._states.pop(key, None)
         if before is not None:
             self.jobs.labels(before).dec()
