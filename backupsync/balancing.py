@@ -13,45 +13,58 @@ from typing import Final, NamedTuple
 GUIDE: Final = "docs/advanced/balance-batches.md"
 """The page of the manual to which messages about balancing refer."""
 _SHORT_WINDOW: Final = 8
-"""A worker's latest times that are compared first, so that a clear change is followed quickly."""
+"""How many of each worker's latest step times are compared first when looking for slow workers. The number is
+small, so that batch sizes follow a clear change of speed quickly."""
 LONG_WINDOW: Final = 48
-"""The times that are compared next, to find a difference among noisy times. Older ones are forgotten."""
+"""How many of its latest step times are kept for each worker. All of them are compared if the last few show
+no difference between the workers, to find one that noise hides."""
 _MIN_ITERATIONS: Final = 6
-"""The times that one worker must have before any are compared. Fewer say too little about the noise."""
+"""How many step times at least one worker must have before the workers' speeds are compared. Fewer say too
+little about the noise."""
 _MIN_MEASUREMENTS: Final = 3
-"""Enough for a worker that seldom finishes a step, once another has `_MIN_ITERATIONS`."""
+"""How many step times a worker needs to be included when speeds are compared. It is below `_MIN_ITERATIONS`,
+which one worker must reach first, because a slow worker may seldom finish a step."""
 _MIN_ERROR: Final = 0.04
-"""Workers whose times differ by less than twice this share count as equal."""
+"""The smallest relative error that is assumed for a worker's step time. Workers whose times differ by less
+than twice this fraction count as equally fast."""
 _FEW_CHANGES: Final = 8
-"""Noise that is estimated from this many changes of a step's time is doubled, and from more of them raised by
-less. A few changes may all be small by chance."""
+"""Inflates the estimated noise of step times while there is little data. With n differences between
+consecutive step times, the noise is multiplied by 1 + this / n, as a few may all be small by chance."""
 _DEVIATIONS: Final = 2
-"""The margin of error of a single worker's time, in standard deviations."""
+"""The base margin of error of a worker's step time, in standard deviations. It is widened in a job with
+several workers."""
 _DEVIATIONS_FOR_MANY: Final = 1.8
-"""What n workers add to that margin, times the root of ln n. The largest of n normal errors grows with that
-root, so a large job would otherwise always have a worker that seems slow."""
+"""Widens the margin of error of a step time in a job with n workers, by this × √(ln n) standard deviations.
+The largest of n normal errors grows like that, so without it a large job would always have a worker that
+seems slow."""
 _MIN_SIZE_CHANGE: Final = 2.5
-"""The fixed share is computed only from two sizes that differ by this many widths of the time's confidence
-interval. Otherwise, noise could hide the effect of the size, and the whole step would seem fixed."""
-_MIN_GAIN: Final = 1.03
-"""Sizes that are within this factor of the best ones count as equally good. Otherwise, small changes of the
-estimates would keep changing the sizes."""
+"""How far apart two batch sizes must be before a worker's step times at them are used to estimate its fixed
+overhead per step. It is the log of their ratio, in widths of the log time's confidence interval. With closer
+sizes, noise could hide the effect of the size, and the whole step would seem fixed."""
+_TIME_TOLERANCE: Final = 1.03
+"""Batch sizes whose predicted speed is within this factor of the best count as equally good. Without this
+tolerance, small changes of the estimates would keep changing the sizes."""
 _MAX_FIXED: Final = 0.8
-"""If more of a worker's step is fixed, it keeps the whole batch, because a smaller one would lose examples
-and save hardly any time."""
+"""A slow worker gets a smaller batch only if at most this fraction of its step time is independent of the
+batch size. Beyond it, a smaller batch would lose examples and save hardly any time."""
 _RETRY_FACTOR: Final = 1.15
-"""Such a worker gets a smaller batch again when its speed has changed by this factor."""
+"""If a smaller batch did not make a worker faster, one is tried again once the worker's step time has changed
+by this factor."""
 _RECHECKS: Final = (500, 5_000, 50_000)
-"""When workers have differed for this many iterations, they are measured with equal batches again. A recovery
-just as a batch shrinks looks like the effect of that batch, and would otherwise never be noticed."""
+"""When the workers' speeds have differed for one of these numbers of iterations, all get equal batches and
+are measured anew. If a worker recovers just as its batch shrinks, that looks like the effect of the smaller
+batch, and would otherwise never be noticed."""
 _RECHECK_ITERATIONS: Final = 2 * LONG_WINDOW
-"""The iterations that a recheck has to find the difference again. The count goes on meanwhile, or a steady
-difference would be rechecked every 500 iterations."""
+"""For how many iterations `Worker.unequal_for` keeps counting after a recheck, which gives all workers equal
+batches to measure them anew. That leaves time to find their speed difference again. If the count restarted, a
+steady difference would be rechecked every 500 iterations."""
 _SIZES: Final = 16
-"""Sizes differ by multiples of the batch size over this number, as each new one can cause a compilation."""
+"""A worker's batch size changes in steps of about the full batch size divided by this number. That keeps the
+distinct sizes few, as each new one can cause a compilation."""
 _COMMUNICATION: Final = 0.25
-"""The assumed time per iteration, in steps, that fewer examples in total do not shorten. Without it, many
-workers would give up examples to keep up with a single fast one."""
+"""The assumed communication time per iteration, as a fraction of the fastest worker's step time. Smaller
+batches do not shorten it. If it were ignored, many workers would give up examples to keep up with a single
+fast one."""
 
 
 class Limits(NamedTuple):
@@ -370,7 +383,7 @@ def _move_examples(workers: dict[int, Worker], limits: Limits) -> dict[int, int]
     return next(
         sizes
         for sizes in (equal, current, best)
-        if sum(sizes.values()) == whole * len(workers) and longest(sizes) <= _MIN_GAIN * longest(best)
+        if sum(sizes.values()) == whole * len(workers) and longest(sizes) <= _TIME_TOLERANCE * longest(best)
     )
 
 
@@ -384,7 +397,7 @@ def _remove_examples(workers: dict[int, Worker], limits: Limits) -> dict[int, in
 
     def largest_size(worker: Worker, time: float) -> int:
         for size in range(limits.batch_size, limits.minimum, -unit):
-            if worker.time(size, limits) <= _MIN_GAIN * time:
+            if worker.time(size, limits) <= _TIME_TOLERANCE * time:
                 return size
         return limits.minimum
 
@@ -403,4 +416,6 @@ def _remove_examples(workers: dict[int, Worker], limits: Limits) -> dict[int, in
     rates = {slowdown: examples_per_step(slowdown) for slowdown in slowdowns}
     best_rate = max(rates.values())
     # The slowest group that is nearly as good keeps more examples, and is not replaced after a small change.
-    return sizes_within(max(slowdown for slowdown, rate in rates.items() if _MIN_GAIN * rate >= best_rate))
+    return sizes_within(
+        max(slowdown for slowdown, rate in rates.items() if _TIME_TOLERANCE * rate >= best_rate)
+    )

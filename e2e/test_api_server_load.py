@@ -100,7 +100,8 @@ def test_a_running_job_is_written_for_its_progress_only(ns: Namespace, operator:
     job = ns.start(
         "quiet",
         **endless(),
-        aggregation={"workers": 2, "backupWorkers": 1},
+        # Without the explicit values, a busy machine could cause a warning that recommends them.
+        aggregation={"workers": 2, "backupWorkers": 1, "adaptiveWait": False, "overlapForward": False},
         stragglers={"window": {"seconds": 3600}},  # per-window worker results count as progress
     )
     job.wait_until_live(3)

@@ -62,8 +62,8 @@ class BackupAdvisor:
             self._evaluate()
             self._collector.reset_arrivals()
 
-    def due(self) -> list[SplitChosen]:
-        """Return and clear the pending events."""
+    def take_due(self) -> list[SplitChosen]:
+        """Return the pending events that change the number of workers N, and clear them."""
         due = self._due
         self._due = []
         return due

@@ -54,33 +54,51 @@ _SAME_RANK_REMEDY: Final = "divide the data by torch.distributed.get_rank(), as 
 
 
 class Findings:
-    """Looks at the iterations of a job. A warning is repeated, with new totals, for as long as it holds."""
+    """Produces a DDP job's warnings from the timings and losses of its iterations.
 
-    def __init__(self, same_rank_remedy: str = "") -> None:
+    It warns of waiting that skipping backward passes cannot remove, of training that is biased by the skipped
+    passes, and of ranks that seem to read the same data. A warning about waiting or bias is repeated, with
+    new totals, for as long as it holds.
+    """
+
+    def __init__(self, same_rank_remedy: str = "", *, only_observes: bool = False) -> None:
+        """Start without any warnings.
+
+        `same_rank_remedy` replaces the default advice for ranks that seem to read the same data. With
+        `only_observes`, the job never skips backward passes, so there are no warnings about waiting that
+        skipping cannot remove.
+        """
+        self._only_observes = only_observes
         self._same_rank_remedy = same_rank_remedy or _SAME_RANK_REMEDY
         self._seconds = 0.0
         self._waited_milliseconds: defaultdict[str, Counter[int]] = defaultdict(Counter)
-        """For each remedy, the milliseconds that were spent waiting for each worker."""
+        """For each cause of waiting, identified by its advice text, the milliseconds that the ranks have
+        waited for each worker."""
         self._iterations_by_remedy: Counter[str] = Counter()
         self._log_cost_ratios = RunningStats()
-        """The logarithm of the skipped passes' cost over that of the computed ones, in each iteration."""
+        """Running statistics of log(compute time of the mini-batches whose backward pass was skipped / that
+        of the others), with one sample per iteration that skipped any."""
         self._same_losses: set[float] | None = set()
-        """The losses that all ranks had in common; None once they have differed."""
+        """The loss values of iterations in which all ranks reported the same loss, a sign that they read the
+        same data. None once their losses have differed, or could not be compared."""
 
     def take(self, update: Update, decider: Decider) -> Iterator[Remark]:
-        """Note an iteration, and yield the warnings that it supports."""
+        """Add a completed iteration to the statistics, and yield the warnings that apply after it.
+
+        `decider`, which chooses the backward passes to skip, supplies the job's size and the ranks' history.
+        """
         if decider.unequal_passes:
             yield _UNEQUAL
-        yield from self._same_loss([work.passes[-1].done for work in update.timeline.work])
+        yield from self._check_same_loss([work.passes[-1].done for work in update.timeline.work])
         if len(decider.history.timelines) == 1:  # the first iteration includes one-off setup
             return
         self._seconds += update.seconds
         if decider.backups:
-            yield from self._bias(update)
-        if update.timeline.work[0].passes[-1].done.ddp:
-            yield from self._waiting(update, decider)
+            yield from self._check_bias(update)
+        if update.timeline.work[0].passes[-1].done.ddp and not self._only_observes:
+            yield from self._check_waiting(update, decider)
 
-    def _same_loss(self, passes: list[Done]) -> Iterator[Remark]:
+    def _check_same_loss(self, passes: list[Done]) -> Iterator[Remark]:
         loss = passes[0].loss
         # A collective before backward may have averaged the losses.
         may_be_averaged = any(wait.place == "forward" for wait in passes[0].waits)
@@ -93,8 +111,8 @@ class Findings:
                 fact = "all ranks have the same loss in every step, so they probably read the same data"
                 yield Remark(reasons.SAME_RANK, fact, self._same_rank_remedy)
 
-    def _bias(self, update: Update) -> Iterator[Remark]:
-        """Warn if the skipped mini-batches are clearly more or less costly than the computed ones."""
+    def _check_bias(self, update: Update) -> Iterator[Remark]:
+        """Warn if mini-batches with a skipped backward pass clearly differ from the rest in compute time."""
         skipped_seconds = sum(update.skipped_costs)
         computed_seconds = sum(_reference_costs(update))
         if skipped_seconds <= _MIN_WAIT_SECONDS or computed_seconds <= 0:
@@ -113,8 +131,11 @@ class Findings:
                 "IterationTime in particular skips costly batches",
             )
 
-    def _waiting(self, update: Update, decider: Decider) -> Iterator[Remark]:
-        """Warn about each cause of waiting in this iteration that has been frequent and costly so far."""
+    def _check_waiting(self, update: Update, decider: Decider) -> Iterator[Remark]:
+        """Yield a warning for each frequent and costly cause for which ranks waited in this iteration.
+
+        `decider`, which chooses the backward passes to skip, tells which ranks are slow and which may skip.
+        """
         for remedy, cause in self._count_waits(update, decider).items():
             self._iterations_by_remedy[remedy] += 1
             may_be_slow_machine = cause in (_COSTLY, _UNEXPLAINED)

@@ -187,11 +187,14 @@ class HangDetector:
         return {worker: seconds for worker, seconds in silences.items() if seconds >= self._timeout}
 
     def is_hang(self, standstill: Hang, iteration_seconds: float) -> bool:
-        """Whether to tell the user about a standstill."""
+        """Whether a period without progress counts as a hang: it is long, or a worker is unreachable.
+
+        Long means at least `HANG_SECONDS`, and `_HANG_ITERATIONS` times the duration of an iteration.
+        """
         return standstill.seconds >= _patience(iteration_seconds) or standstill.cause == "Silent"
 
-    def standstill(self) -> Hang | None:
-        """Return who waits for whom, if no rank has made progress for a few seconds."""
+    def check_standstill(self) -> Hang | None:
+        """Return which ranks wait for which, once none has made progress for a few seconds; else None."""
         if self._clock - self._progressed_at < _STANDSTILL_SECONDS:
             return None
         positions = self._positions()

@@ -256,8 +256,11 @@ class History:
         return Pass(done, backward, avoidable)
 
     def add_iteration(self, timeline: Timeline, skips: Skips, seconds: float) -> float:
-        """Note an iteration that took `seconds`, and return the time that its skips saved."""
-        lost = self._longer_all_reduce(timeline) + self._longer_loading(timeline, skips)
+        """Record an iteration that took `seconds`; return the seconds that skipping backward passes saved.
+
+        `timeline` has the timings of all ranks, and `skips` the indexes of the passes that each skipped.
+        """
+        lost = self._measure_longer_all_reduce(timeline) + self._measure_longer_loading(timeline, skips)
         saved = max(0.0, timeline.saved(skips) - lost)
         self._iterations += 1
         self.seconds.append(seconds)
@@ -324,8 +327,11 @@ class History:
             history.skip_seconds = _zeros(_MEDIAN_OF)
             history.extra_other.clear()
 
-    def _longer_all_reduce(self, timeline: Timeline) -> float:
-        """Return by how much the skips have lengthened the part of the all-reduce that all ranks wait for."""
+    def _measure_longer_all_reduce(self, timeline: Timeline) -> float:
+        """Return the extra seconds that all ranks waited for the all-reduce due to skipped backward passes.
+
+        It also updates the estimate `lost_overlap`.
+        """
         last_passes = [work.passes[-1].done for work in timeline.work]
         exposed = min(done.all_reduce for done in last_passes)  # the last rank waits for nobody
         waits_after_skips = [done.all_reduce for done in last_passes if done.skipped]
@@ -341,8 +347,12 @@ class History:
         self._lost_overlap.append(min(upper_bound, self.lost_overlap))
         return 0.0
 
-    def _longer_loading(self, timeline: Timeline, skips: Skips) -> float:
-        """Return how much longer a slow machine has waited for its data, because it had skipped."""
+    def _measure_longer_loading(self, timeline: Timeline, skips: Skips) -> float:
+        """Return the extra seconds that slow ranks waited for data because they had skipped backward passes.
+
+        Skipping leaves a data loader less time to prefetch. The result is that of the rank that waited
+        longest.
+        """
         usual = median_low(work.other_seconds for work in timeline.work)
         lost = 0.0
         for rank, (history, work) in enumerate(zip(self.ranks, timeline.work, strict=True)):

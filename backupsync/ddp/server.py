@@ -60,6 +60,7 @@ class RankServer:
         iteration: int = 0,
         skip_policy: SkipPolicy | None = None,
         same_rank_remedy: str = "",
+        only_observes: bool = False,
         log: Callable[[str], None],
         timeout_seconds: float = 10.0,
     ) -> None:
@@ -103,15 +104,17 @@ class RankServer:
         self._attempts: dict[int, int] = {}
         self._policy = skip_policy or SkipPolicy.THROUGHPUT
         self._decider = Decider(0, 0)
-        self._findings = Findings(same_rank_remedy)
+        self._findings = Findings(same_rank_remedy, only_observes=only_observes)
         self._ranks: dict[bytes, int] = {}
-        """By route, which is ZeroMQ's identity of a connection."""
+        """The rank of each route, which is ZeroMQ's identity of a connection."""
         self._routes: dict[int, bytes] = {}
-        """By rank."""
+        """The ZeroMQ identity of each connected rank's connection, by rank."""
         self._exiting: dict[bytes, int] = {}
-        """The ranks that have said goodbye. They send heartbeats until their process ends."""
+        """The ranks whose script has returned, by the ZeroMQ identity of their connection. They send
+        heartbeats until their process ends."""
         self._previous_attempt: set[bytes] = set()
-        """The ranks and agents from before a restart. They are ignored while they finish and save."""
+        """The ZeroMQ identities of the ranks and agents from before the last restart. Their messages are
+        ignored while they finish and save."""
         self._closed_routes: list[bytes] = []
         self._protocols: dict[int, int] = {}
         self._paces: dict[int, wire.Pace] = {}
@@ -261,7 +264,7 @@ class RankServer:
         for worker in sorted(changed_workers & self.live.keys()):
             self._record_membership(worker, "lost" if worker in self.silent else "joined", now)
         iteration_seconds = self._iteration_seconds
-        standstill = None if self.ignores_training else self._hangs.standstill()
+        standstill = None if self.ignores_training else self._hangs.check_standstill()
         note = None if standstill else self._hangs.note(iteration_seconds)
         self.standstill = standstill
         self.note = note.message if note else ""

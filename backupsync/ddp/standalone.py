@@ -58,6 +58,9 @@ class Settings(msgspec.Struct, frozen=True):
     processes: int
     trace: str | None
     skip_policy: SkipPolicy = SkipPolicy.THROUGHPUT
+    only_observes: bool = False
+    """Whether the aggregator only measures the ranks' waiting, and never lets a slow rank skip its backward
+    pass. That is so if the job is only monitored, or has no DDP model."""
 
 
 class _Aggregator:
@@ -91,6 +94,7 @@ class _Aggregator:
             send=self._send,
             record=self._record,
             skip_policy=settings.skip_policy,
+            only_observes=settings.only_observes,
             log=lambda text: _print([text]),
         )
         self._server.set_members(dict.fromkeys(range(settings.workers), 1), settings.backups, 0.0)

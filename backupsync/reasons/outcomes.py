@@ -15,7 +15,10 @@ COMPLETED = groups.SUCCEEDED.declare(
     remedy="Fetch the model with `backupsync get-model NAME`. A chief's script saves its own files.",
 )
 STOPPED_EARLY = groups.SUCCEEDED.declare(
-    "StoppedEarly", "An evaluation met `training.stopWhen`; the message says how."
+    "StoppedEarly",
+    "An evaluation met `training.stopWhen`; the message says how.",
+    remedy="If `checkpoint.best` is set, fetch the best model with `backupsync get-model NAME --best`. "
+    "Without `--best`, you get the last one.",
 )
 FINISHED_BY_PROGRAM = groups.SUCCEEDED.declare(
     "FinishedByProgram",
@@ -56,8 +59,8 @@ SHARD_BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
     "further.",
     remedy="Read `backupsync logs NAME --shard I`. If it ran out of memory, set "
     "[the values in the message](../advanced/memory.md) or raise "
-    "`aggregation.shards`. If it was unreachable, check the NetworkPolicies between workers, shards and "
-    "aggregator.",
+    "`aggregation.shards` (a number needs `mirrorShards: true` for mirrors). If it was unreachable, check "
+    "the NetworkPolicies between workers, shards and aggregator.",
 )
 PROGRAM_BROKEN = groups.FAILED.declare(
     "ProgramBroken",

@@ -38,7 +38,7 @@ def metric_samples(lines: Iterable[Line]) -> Iterator[MetricSample]:
     lines, resumed = resumes_of(lines)
     rollback = RollbackFilter(resumed)
     for line in lines:
-        if not rollback.is_valid(line):
+        if not rollback.accept(line):
             continue
         match line:
             case Iteration():

@@ -33,13 +33,17 @@ from backupsync.trace import (
 from backupsync.wire.messages import SKIPPED_BATCH
 
 UNSEEN: Final = frozenset({"abandoned", "ended", "not-live"})
-"""Reasons for which a mini-batch has no size, loss or compute time of its own."""
+"""The drop reasons of gradients that never arrived in full, so that their mini-batch has no size, loss or
+compute time to count."""
 LOOK_BACK: Final = 256
-"""Iterations after which no more late gradients are expected."""
+"""For how many iterations after its own a late gradient is still expected in the trace. Only then are an
+iteration's arrival times added to the totals."""
 _REMEMBERED_TICKETS: Final = 100_000
-"""How many decided tickets are remembered."""
-_BATCH_SIZE: Final = 512
-"""Gradients counted per batch. Batching is several times faster, and a batch takes a millisecond or two."""
+"""The most indexes of mini-batches with an outcome (accepted, dropped or refused) that are remembered while a
+trace is read, to bound memory."""
+_GRADIENTS_PER_FLUSH: Final = 512
+"""How many gradient lines of a trace are buffered and then added to the totals together. That is several
+times faster than one by one, and takes a millisecond or two."""
 
 
 class Arrivals:
@@ -240,12 +244,12 @@ class Accumulator:
         kind = type(line)
         if self._sums.began is None and isinstance(line, Iteration):
             self._sums.began = line.at - line.seconds
-        if (kind is Resumed or self._filter.edge != math.inf) and not self._filter.is_valid(line):
+        if (kind is Resumed or self._filter.edge != math.inf) and not self._filter.accept(line):
             return
         self.account.take(line)
         if isinstance(line, Gradient):
             self._gradients.append(line)
-            if len(self._gradients) >= _BATCH_SIZE:
+            if len(self._gradients) >= _GRADIENTS_PER_FLUSH:
                 self._flush()
         elif isinstance(line, Iteration):
             self._updates.append(line)

@@ -96,10 +96,11 @@ class RollbackFilter:
     def __init__(self, resumed: Sequence[int]) -> None:
         self._edges: list[float] = list(accumulate(reversed(resumed), min, initial=math.inf))
         self.edge = self._edges.pop()
-        """The current lines are valid only before this iteration."""
+        """The lowest iteration from which the job resumes later in the trace, or infinity. Gradients and
+        updates that are read now for that iteration or a later one were rolled back."""
 
-    def is_valid(self, line: Line) -> bool:
-        """Return whether the next line remains valid."""
+    def accept(self, line: Line) -> bool:
+        """Take the trace's next line, and return False if a later resume from a checkpoint has undone it."""
         if isinstance(line, Resumed):
             self.edge = self._edges.pop() if self._edges else math.inf
             return True
@@ -145,7 +146,7 @@ class History:
         for line in rest:
             if history.began is None and isinstance(line, Iteration):
                 history.began = line.at - line.seconds
-            if rollbacks.is_valid(line):
+            if rollbacks.accept(line):
                 history._take(line)
         return history
 

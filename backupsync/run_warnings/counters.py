@@ -218,8 +218,16 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             recent = self.waiting_since_resume.breakdown() or TimeBreakdown()
         return with_common_delays(self.steps.advise(breakdown, option), job, recent)
 
+    def restart_advice(self) -> None:
+        """Start a new count of the delays that affect all workers alike, such as data loading.
+
+        Advice on them is then based only on the time from now on. Call it after a resume, as the job's
+        settings may have changed.
+        """
+        self.waiting_since_resume = WaitingTotals()
+
     def batch_size(self, rank: int) -> int | None:
-        """Return a rank's latest batch size, if the job balances its batches."""
+        """Return a rank's latest batch size if the job gives slower workers smaller batches; else None."""
         return self.ranks[rank].batch_size if rank in self.ranks else None
 
     def saving(self, backups: int) -> float:

@@ -22,9 +22,12 @@ with suppress(ImportError):  # the command line also imports this module on Wind
     import resource
 
 BASE_FILES: Final = 64
-"""Files that a backend or an aggregator needs regardless of workers: logs, trace, checkpoint, HTTP."""
+"""The file descriptors that the process which manages a job, or its aggregator, needs regardless of the
+number of workers, for logs, the trace, checkpoints and HTTP."""
 EXIT_TIMEOUT_SECONDS: Final = 10.0
-"""Time limit for `atexit` functions, which may block forever."""
+"""How long `fast_exit` lets `atexit` functions and the flushing of files take, as they may block forever."""
+_NO_MEMORY_LIMIT: Final = 1 << 62
+"""The value above which a memory limit of cgroup v1 means that there is none."""
 _BUFFERED: Final = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 _PR_SET_CHILD_SUBREAPER: Final = 36
 

@@ -183,7 +183,7 @@ def encode_final_status(status: AggregatorStatus) -> str:
 def decode_final_status(text: str) -> AggregatorStatus | None:
     """Decode a status from `encode_final_status`, even if truncated; return None for any other text."""
     try:
-        return msgspec.convert(_parse_members(text), AggregatorStatus)
+        return msgspec.convert(_parse_partial_json(text), AggregatorStatus)
     except (msgspec.ValidationError, RecursionError):
         return None
 
@@ -208,7 +208,7 @@ def _shorten_message(status: AggregatorStatus) -> AggregatorStatus:
     return status
 
 
-def _parse_members(text: str) -> dict[str, Any]:
+def _parse_partial_json(text: str) -> dict[str, Any]:
     """Parse a JSON object, or the complete members of a truncated one."""
     members: dict[str, Any] = {}
     decoder = json.JSONDecoder()

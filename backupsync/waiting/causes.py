@@ -28,7 +28,7 @@ CAUSES: Final = {
     ),
     "batches": Wording(
         "uneven batches",
-        "give all workers examples of similar length in the same step, as docs/guide/make-it-faster.md shows",
+        "give all workers examples of similar length in the same step, as docs/advanced/samplers.md shows",
     ),
     "gc": Wording(
         "garbage collection",

@@ -37,7 +37,7 @@ class EvaluationPauses:
         evaluation = self._ended
         self._ended = None
         if update.chief_seconds:
-            return self._chief_pause(update.chief_seconds, has_evaluated=evaluation is not None)
+            return self._measure_chief_pause(update.chief_seconds, has_evaluated=evaluation is not None)
         if evaluation is None or not accepted:
             return 0.0
         last = accepted[-1]
@@ -48,8 +48,13 @@ class EvaluationPauses:
         until_its_end = evaluation.at - (update.at - update.seconds)
         return max(0.0, min(idle_seconds, until_its_end))
 
-    def _chief_pause(self, seconds: float, *, has_evaluated: bool) -> float:
-        """A chief does not time its evaluations, so they are what exceeds its usual step."""
+    def _measure_chief_pause(self, seconds: float, *, has_evaluated: bool) -> float:
+        """Estimate how much of the chief's step, which took `seconds`, went to an evaluation.
+
+        The chief is the copy of the script that runs the optimizer and evaluates. It does not time its
+        evaluations, so this is the excess over its median step. A step without an evaluation is recorded for
+        that median, and gives 0.
+        """
         if has_evaluated and self._chief_steps:
             return max(0.0, seconds - median_low(self._chief_steps))
         self._chief_steps.append(seconds)

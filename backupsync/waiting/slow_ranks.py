@@ -122,7 +122,7 @@ def slow_ranks(
         pairs = [(step, peer[number]) for number, step in own.items() if number in peer]
         was_slow = rank in previously_slow
         slowdown = _slowdown(pairs, exponent, was_slow=was_slow)
-        if slowdown > 1 and _slowdown(_equal_system(pairs), exponent, was_slow=was_slow) > 1:
+        if slowdown > 1 and _slowdown(_without_extra_kernel_time(pairs), exponent, was_slow=was_slow) > 1:
             cause = _bottleneck(pairs)
             if _has_extra_thread(pairs) or (cause == "compute" and _may_do_more_work(pairs, slowdown)):
                 cause = UNEXPLAINED
@@ -168,8 +168,8 @@ def _may_do_more_work(pairs: Sequence[tuple[Step, Step]], slowdown: float) -> bo
     return False
 
 
-def _equal_system(pairs: Sequence[tuple[Step, Step]]) -> Sequence[tuple[Step, Step]]:
-    """Take a rank's extra time in the kernel out of its computing.
+def _without_extra_kernel_time(pairs: Sequence[tuple[Step, Step]]) -> Sequence[tuple[Step, Step]]:
+    """Return pairs of (rank's step, peer's step) with the rank's extra kernel time taken out.
 
     On equal machines, malloc may release its memory after every step in one rank, and keep it in another.
     """

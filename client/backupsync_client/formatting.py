@@ -212,8 +212,11 @@ def fraction_done(status: AggregatorStatus) -> float | None:
 
 
 def with_option(arguments: str, option: str) -> str:
-    """Add an option to the arguments of `run` or `submit`: before a script, which would receive it."""
-    script = re.search(r"\.py'?( |$)| -m ", arguments)
+    """Return the command-line `arguments` of `run` or `submit` with `option` added.
+
+    If they name a script, the option goes first, because everything after the script is passed to it.
+    """
+    script = re.search(r"\.py'?( |$)|(^| )-m ", arguments)
     return f"{option} {arguments}" if script else f"{arguments} {option}"
 
 
@@ -241,11 +244,14 @@ def age(since: datetime | None, now: datetime) -> str:
     return f"{seconds}s"
 
 
-def without_repeated_ending(message: str, earlier: str) -> str:
-    """Refer to `earlier` for the clauses with which both messages end, such as a cause and its remedy."""
+def without_repeated_ending(message: str, earlier: str, reference: str = "the rest is as above") -> str:
+    """Return `message`, with `reference` in place of a long ending that the message `earlier` has too.
+
+    The ending consists of whole clauses, separated by "; ", such as a cause and its remedy.
+    """
     clauses = message.split("; ")
     for kept in range(1, len(clauses)):
         ending = "; ".join(clauses[kept:])
         if len(ending) >= _MIN_REPEATED_LENGTH and earlier.endswith(ending):
-            return "; ".join([*clauses[:kept], "the rest is as above"])
+            return "; ".join([*clauses[:kept], reference])
     return message

@@ -30,7 +30,7 @@ class AdvisedJob:
                 )
             fields = {"required": n, "accepted": n, "live": len(steps), "seconds": sorted(steps)[n - 1]}
             self.advisor.on(Iteration(at=0, iteration=0, examples=0, **fields), not left)
-        for chosen in self.advisor.due():
+        for chosen in self.advisor.take_due():
             n = self.workers = chosen.workers
             self.advisor.on(Resized(at=0, iteration=0, required=n, backups=chosen.machines - n), False)
         return n

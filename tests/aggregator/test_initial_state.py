@@ -92,7 +92,8 @@ def test_the_trace_starts_with_the_digest_of_the_initial_parameters_and_the_vers
     header = next(read_trace(tmp_path / "trace.jsonl"))
     assert isinstance(header, Header)
     assert len(header.initial_digest) == 64
-    assert set(header.versions) == {"backupsync", "python", "torch", "numpy", "cpu_capability"}
+    libraries = {"backupsync", "python", "torch", "numpy"}
+    assert set(header.versions) == libraries | {"cpu_capability", "data_loading"}
     assert header.manifest["spec"]["aggregation"]["workers"] == 2
 
 

@@ -72,7 +72,7 @@ def test_a_copy_to_the_gpu_that_keeps_failing_is_not_skipped_for_ever():
     for ticket in range(1, 7):
         with pytest.raises(RuntimeError) as raised:
             batches.get(ticket)
-        skipped.append(batches.is_skippable(ticket, raised.value))
+        skipped.append(batches.try_skip(ticket, raised.value))
     assert skipped == [True] * 4 + [False] * 2
 
 

@@ -86,7 +86,7 @@ def run_with_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], Non
         ChiefFiles().install()
         report_thread_errors(lambda: True)
         return _run_chief(launch, spec, script)
-    OVERLAY.install(launch, lambda: CALLS.position)
+    OVERLAY.install(launch, CALLS.update_position)
     WORKER_FILES.install()
     os.environ.setdefault("TQDM_DISABLE", "1")
     try:

@@ -6,7 +6,7 @@ import sys
 import traceback
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import torch
 from msgspec import structs
@@ -161,13 +161,13 @@ def _fork(launch: WorkerLaunch, spec: JobSpec) -> tuple[WorkerLaunch, LocalRank]
         # torch recreates its thread pool after a fork. If autograd's threads race to do it, one aborts.
         torch.set_num_threads(launch.threads)
         launch = structs.replace(launch, metrics_port=None, injection=None)
-        identity = {
+        identity: dict[str, Any] = {
             "job": launch.job,
             "rank": launch.rank,
             "attempt": launch.attempt,
             "process": local_rank.process,
         }
-        logs.configure(launch.log_format, "worker", level=logging.INFO, **identity)
+        logs.configure(launch.log_format, "worker", **identity)
         setproctitle(f"backupsync process {launch.job} {launch.rank}.{local_rank.process}")
         STOP.install()
     return launch, local_rank

@@ -3,7 +3,7 @@
 import logging
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from types import TracebackType
 from typing import Any, Final, Self
@@ -179,6 +179,7 @@ class Session:
         dataset: Any = None,
         evaluate: Callable[[nn.Module], Mapping[str, Any]] | None = None,
         collate: Callable[[list[Any]], Any] | None = None,
+        lengths: Callable[[Any], Iterable[float]] | None = None,
     ) -> nn.Module:
         """Move the model to the job's device and join the job with it. Blocks until the aggregator answers.
 

@@ -135,14 +135,14 @@ class DdpService:
         return 0
 
     def _open_trace(self) -> None:
-        epoch = self._launch.epoch
+        attempt = self._launch.epoch
         iteration = self._server.iteration
-        appends = epoch > 1 and self._recorder.exists
+        appends = attempt > 1 and self._recorder.exists
         self._recorder.open(None if appends else header_of(self._launch, self._clock.started))
-        if epoch > 1:
-            self._record(Resumed(at=self._clock.now(), epoch=epoch, iteration=iteration, next_ticket=0))
+        if attempt > 1:
+            self._record(Resumed(at=self._clock.now(), epoch=attempt, iteration=iteration, next_ticket=0))
             self._record_size(self._desired)  # the manifest may have changed
-        _log.info("aggregator attempt %d serves a DDP job from iteration %d", epoch, iteration)
+        _log.info("aggregator attempt %d serves a DDP job from iteration %d", attempt, iteration)
         _log.info("the script's output is in the workers' logs: pass --rank 0 or --all to `backupsync logs`")
 
     def _serve_once(self) -> None:

@@ -120,7 +120,7 @@ class Dispatcher:
             self._scripts.note(self._handshake.auth.verify(route, message).hello.rank, message)
         elif isinstance(message, wire.FetchWeights):
             self._handshake.on_fetch(route, message)
-        elif peer is not None and self._must_wait(peer, message):
+        elif peer is not None and self._hold_if_early(peer, message):
             peer.held.append(frames)
         elif peer is not None:
             self._from_member[type(message)](peer, message, payload)
@@ -141,8 +141,12 @@ class Dispatcher:
                 peer.held.clear()
         return released
 
-    def _must_wait(self, peer: Peer, message: wire.FromWorker) -> bool:
-        """Whether a message must wait until the shards have the gradient that precedes it."""
+    def _hold_if_early(self, peer: Peer, message: wire.FromWorker) -> bool:
+        """Return whether a worker's message must be held back until the shards have received its gradient.
+
+        A COMMIT that arrives too early marks the worker as waiting, so that its later messages stay in order
+        behind it.
+        """
         if isinstance(message, wire.ShardUnreachable | wire.Noticed):  # that gradient may never arrive
             return False
         if isinstance(message, wire.Commit) and peer not in self._holding:

@@ -31,7 +31,7 @@ class HandshakeConfig:
 
     uid: str
     key: bytes
-    epoch: int
+    aggregator_attempt: int
     wire: WireSpec
     shares_memory: bool = False
     """Whether workers run on this host and may write their gradients to shared memory."""
@@ -95,11 +95,12 @@ class Handshake:
         callbacks: HandshakeCallbacks,
     ) -> None:
         self.desired: frozenset[MemberId] = frozenset()
-        """The (rank, attempt) pairs of the desired state."""
+        """The (rank, attempt) of each worker that may join, as last listed by the operator or `backupsync
+        run`. The attempt number tells a worker from its replacements."""
         self.iteration = 0
-        """Updates applied so far."""
+        """The number of updates that the job has applied so far, which a joining worker is told."""
         self.auth = Authenticator(
-            wire.Hello, identity.uid, identity.key, identity.epoch, UNAUTHENTICATED_LIMIT
+            wire.Hello, identity.uid, identity.key, identity.aggregator_attempt, UNAUTHENTICATED_LIMIT
         )
         self._identity = identity
         self._callbacks = callbacks
@@ -252,7 +253,9 @@ class Handshake:
             self._ask(peer, schema)
         self._peers.admit(peer)
         region = peer.memory.region if peer.memory else None
-        self._sender.send(peer, wire.Welcome(mac, identity.epoch, self.iteration, sends_initial, region))
+        self._sender.send(
+            peer, wire.Welcome(mac, identity.aggregator_attempt, self.iteration, sends_initial, region)
+        )
         self._refuser.clear(peer)
 
     def _memory_for(self, schema: Schema) -> SharedMemory | None:

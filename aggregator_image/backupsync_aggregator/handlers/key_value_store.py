@@ -21,14 +21,20 @@ oldest must authenticate again."""
 
 
 class KeyValueStore:
-    """The values from the chief's newest connection. Readers poll, so no request is kept."""
+    """The aggregator's store of the values that one copy of the user's script shares with the workers.
 
-    def __init__(self, link: Link, chief: ChiefLink, uid: str, key: bytes, epoch: int) -> None:
+    That copy is the chief, which runs the optimizer. Only the values from its newest connection are kept. The
+    workers' processes poll for a missing key, so no request is stored.
+    """
+
+    def __init__(self, link: Link, chief: ChiefLink, uid: str, key: bytes, attempt: int) -> None:
         self.complete = False
-        """Whether the chief has published parameters, which it does after sending its values."""
+        """Whether the store's only writer, the process that runs the script's optimizer (the chief), has sent
+        all its initial values. A worker that asks for an unknown key is then told that it is missing rather
+        than pending. This is set when the chief first publishes parameters."""
         self._link = link
         self._chief = chief
-        self._auth = Authenticator(store.ReaderHello, uid, key, epoch, UNAUTHENTICATED_LIMIT)
+        self._auth = Authenticator(store.ReaderHello, uid, key, attempt, UNAUTHENTICATED_LIMIT)
         self._readers: dict[bytes, None] = {}
         self._values: dict[str, list[bytes]] = {}
         self._parts: list[bytes] = []

@@ -40,20 +40,26 @@ class ChiefPeer:
 
 
 class ChiefLink:
-    """Admits the desired chief on the workers' socket. Sending never raises."""
+    """The aggregator's connection to the chief, the copy of the user's script that runs the optimizer.
+
+    It shares the workers' socket. It admits only the chief that the desired state names, not one that has
+    been replaced, and tracks whether it is alive. Sending never raises.
+    """
 
     def __init__(
-        self, link: Link, wire: WireSpec, uid: str, key: bytes, epoch: int, *, shares_memory: bool
+        self, link: Link, wire: WireSpec, uid: str, key: bytes, attempt: int, *, shares_memory: bool
     ) -> None:
         self.peer: ChiefPeer | None = None
-        """The newest admitted connection."""
+        """The most recently admitted connection from the chief, the process that runs the script's optimizer;
+        None before the first."""
         self.silence = SilenceTimer(time.monotonic())
-        """How long `peer` has sent no message."""
+        """Measures how long the chief, the process that runs the script's optimizer, has sent no message."""
         self.source: ChiefPeer | None = None
-        """The connection from which this aggregator has its parameters."""
+        """The connection over which this aggregator received the model from the chief, the process that runs
+        the script's optimizer; None before that."""
         self._link = link
         self._wire = wire
-        self._auth = Authenticator(chief.ChiefHello, uid, key, epoch, UNAUTHENTICATED_LIMIT)
+        self._auth = Authenticator(chief.ChiefHello, uid, key, attempt, UNAUTHENTICATED_LIMIT)
         self._probe: SharedMemory | None = None
         if shares_memory:
             with suppress(OSError):

@@ -125,7 +125,7 @@ class ShardLinks:
     """
 
     def __init__(
-        self, link: Link, spec: JobSpec, uid: str, key: bytes, epoch: int, *, is_auto: bool = False
+        self, link: Link, spec: JobSpec, uid: str, key: bytes, attempt: int, *, is_auto: bool = False
     ) -> None:
         self.socket = link.socket
         self.count = spec.aggregation.shard_replicas
@@ -146,7 +146,7 @@ class ShardLinks:
         self._first_silent: tuple[tuple[int, int], ...] = ()
         self._link = link
         self._wire = spec.aggregation.wire
-        self._auth = Authenticator(shard.ShardHello, uid, key, epoch, UNAUTHENTICATED_LIMIT)
+        self._auth = Authenticator(shard.ShardHello, uid, key, attempt, UNAUTHENTICATED_LIMIT)
         missed_seconds = max(_MISSED_HEARTBEATS * self._wire.heartbeat_seconds, _MIN_SUSPICION_SECONDS)
         self._suspect_after = min(missed_seconds, self._wire.timeout_seconds)
         self._last_copy_seconds = last_copy_seconds(spec)
@@ -263,9 +263,9 @@ class ShardLinks:
         self.send(link, shard.ForPart(part, shard.Request(number, question)))
         return pending
 
-    def poll(self) -> None:
-        """Wait briefly for messages, and handle them."""
-        self.socket.poll(_POLL_MS)
+    def poll(self, milliseconds: int = _POLL_MS) -> None:
+        """Wait up to `milliseconds` for messages from the shards, and handle them."""
+        self.socket.poll(milliseconds)
         self.receive()
         if self.silence is not None and not self.silence.has_ended:
             self.on_long_wait()

@@ -198,15 +198,17 @@ def _resolved(endpoint: str) -> str:
 
 
 class Sender:
-    """Sends without blocking, and queues each unreachable peer once in `lost`."""
+    """Sends messages to workers without blocking, and adds each unreachable worker once to `lost`."""
 
-    def __init__(self, link: Link, epoch: int, chunk_bytes: int) -> None:
+    def __init__(self, link: Link, aggregator_attempt: int, chunk_bytes: int) -> None:
         self.lost: deque[tuple[Peer, str]] = deque()
         self._link = link
-        self._epoch = epoch
+        self._aggregator_attempt = aggregator_attempt
         self._chunk_bytes = chunk_bytes
         self._version: dict[Section, tuple[object, list[list[Part]]]] = {}
-        """The messages of each section that was sent last, after their iteration and order."""
+        """A cache of the encoded parameters that were sent last, for reuse with other workers. For the
+        trainable ("moving"), frozen and EMA parameters each, it holds their (iteration, chunk order) and the
+        messages."""
 
     def send(self, peer: Peer, message: FromAggregator) -> None:
         """Send one message to a peer."""
@@ -217,10 +219,12 @@ class Sender:
         self._version.pop(section, None)
 
     def send_section(self, peer: Peer, section: Section, iteration: int, data: memoryview) -> None:
-        """Send a section of the parameters in chunks, without copying it."""
+        """Send a worker the trainable, frozen or averaged (EMA) parameters in chunks, without a copy."""
         order = peer.order if section == "moving" else None
         if section not in self._version or self._version[section][0] != (iteration, order):
-            messages = section_messages(self._epoch, section, iteration, data, self._chunk_bytes, order)
+            messages = section_messages(
+                self._aggregator_attempt, section, iteration, data, self._chunk_bytes, order
+            )
             self._version[section] = (iteration, order), messages
         for frames in self._version[section][1]:
             self.send_frames(peer, frames)
@@ -259,15 +263,19 @@ class Sender:
 
 
 def section_messages(
-    epoch: int,
+    aggregator_attempt: int,
     section: Section,
     iteration: int,
     data: memoryview,
     chunk_bytes: int,
     order: ParameterOrder | None = None,
 ) -> list[list[Part]]:
-    """Encode a section of the parameters in chunks, without copying it."""
-    header = Parameters(epoch, iteration, section, 0, len(data))
+    """Encode the trainable, frozen or averaged (EMA) parameters as chunk messages, without a copy.
+
+    Returns each message's frames, in the `order` in which a worker needs the bytes, if given. The headers
+    carry `aggregator_attempt`, which rises with each replacement of the aggregator.
+    """
+    header = Parameters(aggregator_attempt, iteration, section, 0, len(data))
     return _encode(header, section_chunks(data, chunk_bytes, order), order)
 
 
@@ -285,7 +293,7 @@ def section_chunks(data: memoryview, chunk_bytes: int, order: ParameterOrder | N
 
 
 def delta_messages(
-    epoch: int,
+    aggregator_attempt: int,
     iteration: int,
     total: int,
     versions: Sequence[Sequence[SentChunk]],
@@ -301,7 +309,9 @@ def delta_messages(
         message
         for number, version in enumerate(versions, iteration - len(versions) + 1)
         for message in _encode(
-            Parameters(epoch, number, "moving", 0, total), _in_order(version, total, order), order
+            Parameters(aggregator_attempt, number, "moving", 0, total),
+            _in_order(version, total, order),
+            order,
         )
     ]
 

@@ -87,14 +87,14 @@ class ChiefService(Service):
         self._handshake.enter_all()
 
     def _open_trace(self) -> None:
-        """Open the trace after the lines of any earlier aggregator."""
-        epoch = self._launch.epoch
+        """Open the job's trace for this aggregator to write, keeping any earlier aggregator's lines."""
+        attempt = self._launch.epoch
         iteration = self._round.iteration
         line = Resumed(
-            at=self._clock.now(), epoch=epoch, iteration=iteration, next_ticket=self._round.next_ticket
+            at=self._clock.now(), epoch=attempt, iteration=iteration, next_ticket=self._round.next_ticket
         )
-        header = None if epoch > 1 and self._recorder.exists else self._header()
-        if epoch > 1 or iteration:
+        header = None if attempt > 1 and self._recorder.exists else self._header()
+        if attempt > 1 or iteration:
             self._recorder.open(header, line)
         else:
             self._recorder.open(header)

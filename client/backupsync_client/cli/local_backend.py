@@ -295,9 +295,10 @@ class LocalBackend(Struct, frozen=True):
                 f"job {job}: {kind_of(spec).description}, so its script saves the model itself; the script "
                 f"ran in {directory.read_settings().working_directory}"
             )
+        status = directory.read_status()
         if best:
             kind = "best"
-        elif directory.read_status().trained:
+        elif status.trained:
             kind = "finished"
         else:
             kind = "newest"

@@ -32,10 +32,11 @@ _CLI: Final = """# The command line
 ## Where a command works
 
 `run`, `validate`, `plot`, `compare` and `simulate` work on this machine. `submit`, `wait`, `files`,
-`get-files`, `checkpoints` and `nodes` work on a cluster: the current kubeconfig context, unless `--context`
-or `--kubeconfig` selects another.
-All other commands support both backends. `plan` and `export` default to local jobs, and `get-model` defaults
-to the cluster (it ignores `BACKUPSYNC_TARGET`). For the rest, you must select a backend:
+`get-files` and `nodes` work on a cluster: the current kubeconfig context, unless `--context` or
+`--kubeconfig` selects another.
+All other commands support both backends. `plan` and `export` default to local jobs, and `get-model` and
+`checkpoints` default to the cluster (they ignore `BACKUPSYNC_TARGET`).
+For the rest, you must select a backend:
 
 | option | selects |
 |---|---|
@@ -71,7 +72,8 @@ One directory holds the state of all local jobs. It is the one given by `--state
 
 | in `jobs/NAME/` | contents |
 |---|---|
-| `job.json` | the current manifest, which `scale`, `suspend` and `resume` change |
+| `job.json` | the current manifest, which `scale`, `suspend` and `resume` change. To change a running job's \
+`checkpoint.everySeconds` or `checkpoint.everyIterations`, edit them here |
 | `status.json` | the job's state, written before any process is started or stopped |
 | `events.jsonl`, `explanation.json` | the output of `events` and `explain` |
 | `trace.jsonl`, `report.json` | the [trace](trace.md) and the [report](report.md) |

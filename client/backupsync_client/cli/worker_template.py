@@ -105,7 +105,7 @@ class WorkerTemplate:
         )
         if is_reserved or any(PurePosixPath(str(existing.get("mountPath"))) == path for existing in mounts):
             raise BackupSyncError(f"--mount {argument}: the pods already use {path}; choose another path")
-        mount = {"name": self._volume_of(claim, read_only), "mountPath": str(path)}
+        mount = {"name": self._ensure_volume(claim, read_only), "mountPath": str(path)}
         mounts.append(mount | {"readOnly": True} if read_only else mount)
 
     def set_cpus(self, count: str) -> None:
@@ -136,8 +136,11 @@ class WorkerTemplate:
         variables = {variable.get("name"): variable for variable in self.container.get("env") or ()}
         self.container["env"] = list((variables | {name: {"name": name} | source}).values())
 
-    def _volume_of(self, claim: str, read_only: bool) -> str:
-        """Return the name of a claim's volume. A pod with two volumes for one claim may never start."""
+    def _ensure_volume(self, claim: str, read_only: bool) -> str:
+        """Return the name of the pod's volume for a PersistentVolumeClaim, and add one if there is none.
+
+        An existing volume is reused, because a pod with two volumes for one claim may never start.
+        """
         volumes = ensure_field(self._pod, "volumes", [])
         for volume in volumes:
             if (source := volume.get("persistentVolumeClaim") or {}).get("claimName") == claim:

@@ -440,7 +440,14 @@ class Client:
         )
 
     def get_model(
-        self, name: str, out: Path, *, averaged: bool = False, image: str | None = None, best: bool = False
+        self,
+        name: str,
+        out: Path,
+        *,
+        averaged: bool = False,
+        image: str | None = None,
+        best: bool = False,
+        warn: Callable[[str], object] = warnings.warn,
     ) -> Sequence[Path]:
         """Download a job's final model, or the model in its latest checkpoint if it has not finished.
 

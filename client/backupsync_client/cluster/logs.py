@@ -261,10 +261,10 @@ class _Follower:
             yield item
 
     def _poll(self) -> bool:
-        """Start a reader for each new pod, and return True if no more pods will appear."""
+        """List the job's pods, and start a thread for each new log. Returns True if no more will appear."""
         job = self._job
         try:
-            over = self._is_over()
+            over = self._poll_for_end()
             pods = list_pods(self._connection, job.namespace, job.name, job.uid)
         except ClusterError as error:
             self._retry.raise_if_fatal(error)
@@ -275,8 +275,11 @@ class _Follower:
             self._start_reader(replica, pod)
         return over or (self._selection.attempt is not None and bool(self._followed))
 
-    def _is_over(self) -> bool:
-        """Whether the job has ended or was deleted. Checked before listing pods, so that none is missed."""
+    def _poll_for_end(self) -> bool:
+        """Read the job again, and return whether it has ended or was deleted.
+
+        Call this before listing the job's pods, so that a pod that starts just before the end is not missed.
+        """
         if (document := find_job(self._connection, self._job.name)) is None:
             return True
         current = job_of(document)

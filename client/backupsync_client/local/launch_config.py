@@ -280,10 +280,23 @@ class LaunchBuilder:
             threads=aggregator_threads(),
             shard_endpoint=self._shard_endpoint if job.spec.aggregation.shard_replicas else None,
         )
-        return ProcessConfig(launch, self._directory.aggregator_log(epoch))
+        message = self.aggregator_message(epoch)
+        message.write_bytes(b"")
+        variables = {termination_message.VARIABLE: str(message)}
+        return ProcessConfig(launch, self._directory.aggregator_log(epoch), variables)
+
+    def aggregator_message(self, epoch: int) -> Path:
+        """Return the file for an aggregator's termination message, which holds its final status.
+
+        `epoch` is the aggregator's number, which each replacement raises.
+        """
+        return self._runtime / f"termination-aggregator-{epoch}"
 
     def shard(self, job: BackupSyncJob, replica: ReplicaId) -> ProcessConfig:
-        """Return the configuration of a shard process. The shards share the aggregator's threads."""
+        """Return the configuration of a parameter server shard's process.
+
+        The shards divide equally the intra-op threads that a single aggregator would get.
+        """
         index = replica.rank
         attempt = replica.attempt
         aggregation = job.spec.aggregation

@@ -297,11 +297,11 @@ class ProcessTable:
         entry.process.close()
         entry.process = None
         entry.exit_code = code if code >= 0 else 128 - code  # signal N becomes 128 + N, as in a shell
-        entry.exit = self._kind(code)
+        entry.exit = self._classify_exit(code)
         message = tail(entry.termination_log, MAX_BYTES) if entry.termination_log else ""
         entry.error_output = message or error_output(tail(entry.log, LOG_TAIL_LINES))
 
-    def _kind(self, code: int) -> ExitKind:
+    def _classify_exit(self, code: int) -> ExitKind:
         if code != -signal.SIGKILL:
             return kind_of(code)
         before = self._oom_kills

@@ -250,9 +250,12 @@ def _with_traced_shards(job: BackupSyncJob, header: Header) -> BackupSyncJob:
 
 
 def _require_same(job: BackupSyncJob, header: Header) -> None:
-    """Raise ReplayError if the manifest or the software versions differ from the traced run's."""
-    current = _numeric(job.spec)
-    recorded = _numeric(BackupSyncJob.model_validate(header.manifest).spec)
+    """Raise ReplayError if the manifest or the software versions differ from the traced run's.
+
+    Of the manifest, only the fields that affect the trained weights are compared.
+    """
+    current = _fields_affecting_weights(job.spec)
+    recorded = _fields_affecting_weights(BackupSyncJob.model_validate(header.manifest).spec)
     changed = [
         f"{name} is {now}, was {before}" for name, now, before in differences("spec", current, recorded)
     ]
@@ -266,10 +269,11 @@ def _require_same(job: BackupSyncJob, header: Header) -> None:
             )
 
 
-def _numeric(given: JobSpec) -> dict[str, Any]:
-    """Return the parts of the spec that affect the parameters.
+def _fields_affecting_weights(given: JobSpec) -> dict[str, Any]:
+    """Return the fields of a spec that affect the trained weights, and so must match for a `--replay`.
 
-    N, b and the stop condition come from the trace, because they may have changed during the run.
+    The numbers of workers and the stop condition are left out. They come from the trace, because they may
+    have changed during the run.
     """
     spec = given.model_dump(mode="json", by_alias=True)
     relevant = {name: value for name, value in spec.items() if name not in _IRRELEVANT}

@@ -58,12 +58,14 @@ def validate_update(before: BackupSyncJob, after: BackupSyncJob) -> BackupSyncJo
     new = _spec_of(after)
     for spec in (old, new):
         del spec["aggregation"]["workers"], spec["aggregation"]["backupWorkers"], spec["runPolicy"]
+        del spec["checkpoint"]["everySeconds"], spec["checkpoint"]["everyIterations"]
     if after.metadata.name != before.metadata.name:
         raise BackupSyncError(f"metadata.name = {after.metadata.name}: a job cannot be renamed")
     if difference := _describe_changes(old, new):
         raise BackupSyncError(
-            f"{difference}: only workers, backupWorkers and runPolicy can change while a job runs; stop the "
-            "job, edit its manifest and start it again"
+            f"{difference}: only workers, backupWorkers, runPolicy, checkpoint.everySeconds and "
+            "checkpoint.everyIterations can change while a job runs; stop the job, edit its manifest and "
+            "start it again"
         )
     if not before.spec.run_policy.suspend:
         kind_of(before.spec).check_scaling(after.spec)

@@ -42,7 +42,7 @@ class Job:
                 if not isinstance(state, str):
                     beat = Heartbeat(f"n{rank}", self.now * trains, state, self.counts[rank])
                     self.detector.on_heartbeat(rank, beat, self.now)
-        return self.detector.standstill()
+        return self.detector.check_standstill()
 
 
 def unrecorded(started, collective=""):

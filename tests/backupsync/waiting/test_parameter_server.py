@@ -468,3 +468,13 @@ def test_the_wait_for_a_checkpoint_is_no_communication():
     breakdown = job.run(1, slow=range(3), push=13.9).run(10).end()
     assert breakdown.checkpoint_ratio * breakdown.seconds == pytest.approx(14, abs=0.1)
     assert breakdown.communication_ratio * breakdown.seconds == pytest.approx(1.9, abs=0.1)
+
+
+@pytest.mark.parametrize(("has_sizes", "slow"), [(False, True), (True, False)])
+def test_a_worker_that_keeps_getting_the_longest_batch_is_slow_only_by_its_time(has_sizes, slow):
+    sizes = {"size": 12.0} if has_sizes else {}
+    job = Job()
+    plain_gradient = job.gradient
+    job.gradient = lambda rank, **extra: plain_gradient(rank, examples=8, **extra)
+    causes = [cause for cause, _ in job.run(60, compute=0.05, **sizes).named()]
+    assert causes == (["compute"] if slow else ["batches"])

@@ -2,6 +2,7 @@
 
 from typing import get_args
 
+from backupsync.batch_ranges import LengthGrouping
 from backupsync.wire.messages import (
     Abandoned,
     AbortEvaluation,
@@ -123,6 +124,10 @@ FROM_WORKER: dict[str, FromWorker] = {
         epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.5, loss=2.25,
         keyed=True,
     ),
+    "commit/example-size": Commit(
+        epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.5, loss=2.25,
+        example_size=512.0,
+    ),
     "commit/skipped": Commit(
         epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.0, loss=0.0,
         skipped="out of memory",
@@ -202,6 +207,7 @@ FROM_AGGREGATOR: dict[str, FromAggregator] = {
         ),
     ),
     "assign/stream": Assign(2, 7, 42, 43, False, stream_state=b"state", shard_position=14),
+    "assign/grouping": Assign(2, 7, 42, None, False, grouping=LengthGrouping(3200, 8)),
     "assign/legacy-data": Assign(2, 7, 42, None, False, legacy_data=True),
     "stale": Stale(iteration=7),
     "evaluate": Evaluate(iteration=50, averaged=True),

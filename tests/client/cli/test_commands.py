@@ -65,6 +65,19 @@ def manifest(tmp_path, text=MANIFEST):
     return str(path)
 
 
+def test_a_local_jobs_checkpoints_are_listed(call, home, tmp_path):
+    assert mentions(call("checkpoints", "digits", "--local").stdout, "no checkpoints yet")
+    for name in ("checkpoint-00000100-epoch-00000001", "abandoned-checkpoint-00000200-epoch-00000001"):
+        (tmp_path / "checkpoints" / name).mkdir(parents=True)
+        (tmp_path / "checkpoints" / name / "SHA256SUMS").touch()
+    run, current, abandoned = call("checkpoints", "digits", "--local").stdout.splitlines()
+    assert mentions(run, "u-1", "iteration 100")
+    assert mentions(current, "iteration 100", "UTC")
+    assert mentions(abandoned, "iteration 200", "abandoned")
+    refused = call("checkpoints", "digits", "--local", "--remove", "all")
+    assert mentions(refused.stderr, "--remove all", "backupsync delete digits")
+
+
 def page(name: str, command) -> str:
     """Return a command's help text without typer's layout, which differs between versions."""
     lines = [f"backupsync {name}".strip(), f"  {inspect.cleandoc(command.help)}".replace("\n", "\n  ")]

@@ -1,6 +1,5 @@
 """The simulated cluster's slots, quota, competing pods, autoscaler and image pulls."""
 
-from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA, is_permanent
 from backupsync.lifecycle.types import ReplicaId
 from backupsync_client.simulate.cluster.scheduler import Cluster, CompetingPod, Node, Pod, Scheduler
 
@@ -42,8 +41,8 @@ def test_pending_and_terminating_pods_use_quota():
     terminating = create(scheduler, 0, kill_at=10)
     create(scheduler, 1)
     rejection = scheduler.create(worker(2))
-    assert EXCEEDED_QUOTA in rejection.message
-    assert not is_permanent(rejection)
+    assert rejection.quota is not None
+    assert not rejection.is_permanent
     del scheduler.pods[terminating.id]
     assert scheduler.create(worker(2)) is None
 

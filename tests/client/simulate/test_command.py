@@ -1,6 +1,7 @@
 """The command `backupsync simulate`."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 from documents import job_document, manifest_text
@@ -8,6 +9,7 @@ from message_facts import mentions
 from typer.testing import CliRunner
 
 from backupsync_client.cli.app import app
+from backupsync_client.plotting.rule_comparison import rule_label
 
 FEW = ("--jobs", "1", "--hours", "1")
 
@@ -143,7 +145,13 @@ def test_a_plot_is_drawn(tmp_path):
     path = tmp_path / "rules.svg"
     assert run("persistent", "beyond", *FEW, "--plot", str(path)).exit_code == 0
     drawn = path.read_text()
-    for word in ("ours", "dlrover", "False positives vs. detection delay", "more slow worker"):
+    for word in (
+        "break-even",
+        "threshold",
+        "dlrover",
+        "False positives vs. detection delay",
+        "more slow worker",
+    ):
         assert word in drawn
 
 
@@ -268,3 +276,9 @@ def test_an_impossible_cluster_or_an_option_without_effect_is_refused(arguments,
     done = run(*arguments.split())
     assert done.exit_code == 2
     assert mentions(done.stderr, *facts)
+
+
+@pytest.mark.parametrize(("other", "label"), [("threshold", "break-even"), ("break-even", "threshold")])
+def test_the_plot_calls_each_of_our_two_rules_by_its_name(other, label):
+    result = SimpleNamespace(rules={"ours": "", other: ""})
+    assert (rule_label(result, "ours"), rule_label(result, other)) == (label, other)

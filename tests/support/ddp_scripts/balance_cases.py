@@ -15,8 +15,6 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from ddp_scripts.ddp_cases import run_ranks
-from ddp_scripts.pretended_work import RankClock
 from torch import nn
 from torch.distributed.nn.functional import all_reduce
 from torch.nn.parallel import DistributedDataParallel
@@ -25,6 +23,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 import backupsync.ddp
 from backupsync.errors import BackupSyncError
 from backupsync_worker.ddp.start import Rank
+from ddp_scripts.ddp_cases import run_ranks
+from ddp_scripts.pretended_work import RankClock
 
 BATCH, RANKS, MAX_EPOCHS = 8, 2, 30
 SECONDS = 0.002
@@ -454,7 +454,7 @@ def main(directory, backend, rank, *names):
     dist.init_process_group(backend, f"file://{directory}/store", rank=int(rank), world_size=RANKS)
     CLOCK.install()
     connection = Rank(backups=0, node="").connection
-    connection.may_skip = lambda *_: rank == "1"  # as if b had been raised while the job runs
+    connection.poll_skip_permission = lambda *_: rank == "1"  # as if b had been raised while the job runs
     found = {}
     for name in names:
         if name == "misuses":

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from ddp_scripts.ddp_cases import run_ranks
 from torch import nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, DistributedSampler
@@ -21,6 +20,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import backupsync.ddp
 from backupsync.balancing import GUIDE
 from backupsync_worker.ddp.start import Rank
+from ddp_scripts.ddp_cases import run_ranks
 
 BATCH = 8
 RANKS = 2
@@ -33,7 +33,7 @@ balancer keeps the batches equal because of that noise."""
 
 def recipe(heading, **names):
     """Run the code under this heading of the guide, and return the names that it defines."""
-    guide = (Path(__file__).parents[2] / GUIDE).read_text(encoding="utf-8")
+    guide = (Path(__file__).parents[3] / GUIDE).read_text(encoding="utf-8")
     code = re.search(rf"### {heading}\n.*?```python\n(.*?)```", guide, re.DOTALL)[1]
     names |= {"backupsync": backupsync, "DataLoader": DataLoader, "DistributedSampler": DistributedSampler}
     exec(code, names)

@@ -525,7 +525,7 @@ class ScriptedAggregator(Connection):
 
     permitted, skipped, warnings = False, False, None
 
-    def may_skip(self, iteration, index):
+    def poll_skip_permission(self, iteration, index):
         return self.permitted
 
     def warn(self, warning):
@@ -614,7 +614,9 @@ def main(directory, backend, rank, size, *names):
 
 def run_ranks(commands):
     """Run Python with each of these argument lists, and end all once one has failed."""
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    support = str(Path(__file__).parents[1])
+    python_path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), support]))
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": python_path}
     ranks = [forked_python.Popen([sys.executable, *command], env=environment) for command in commands]
     with ThreadPoolExecutor(len(ranks)) as pool:
         try:

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
 
-from ddp_scripts import ddp_cases
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -23,6 +22,7 @@ from backupsync.wire.ddp_messages import Done, Pace, Ready
 from backupsync_worker.ddp.connection import Connection
 from backupsync_worker.ddp.hooks import Hooks
 from backupsync_worker.ddp.reporter import Reporter
+from ddp_scripts import ddp_cases
 
 CASES, EXPECTED, ON_CPUS, ON_GPUS, ON_THE_MOCK = {}, {}, [], [], []
 
@@ -56,7 +56,7 @@ class Rank(Connection):
         self.permitted, self.injected, self.messages, self.warnings = False, None, [], []
         self.reporter = Reporter(self, lambda _: self.injected)
 
-    def may_skip(self, iteration, index):
+    def poll_skip_permission(self, iteration, index):
         return self.permitted
 
     def ask(self, ready):

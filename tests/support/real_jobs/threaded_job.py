@@ -14,7 +14,6 @@ from typing import Any
 import msgspec
 import psutil
 import pytest
-from real_jobs.local_job import WatchedJob
 
 from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
@@ -32,8 +31,9 @@ from backupsync_client.local.job_setup import RunOptions, check_can_start, prepa
 from backupsync_client.local.launch_config import LaunchBuilder
 from backupsync_client.local.outputs import Outputs
 from backupsync_client.local.validation import torch_problems_in_fork
+from real_jobs.local_job import WatchedJob
 
-PROGRAMS = Path(__file__).parents[1] / "acceptance" / "programs"
+PROGRAMS = Path(__file__).parents[2] / "acceptance" / "programs"
 
 
 class ThreadedEngine:

@@ -4,6 +4,7 @@ import itertools
 import math
 
 import pytest
+import torch
 from torch.utils.data import DataLoader
 
 from backupsync import reasons
@@ -60,9 +61,18 @@ def test_a_fingerprint_ignores_rounding_but_not_the_order_or_the_sign(other, is_
     assert matches(fingerprint([1.0, 2.0, math.pi]), fingerprint(other)) is is_same
 
 
-@pytest.mark.parametrize(("changes_every", "warns"), [(2, False), (100, True)])
-def test_a_variable_that_changes_with_most_batches_may_differ_from_the_chiefs(
-    monkeypatch, changes_every, warns
+@pytest.mark.parametrize(
+    ("changes_every", "kind", "has_skipped", "warns"),
+    [
+        (2, int, False, False),
+        (100, int, False, True),
+        (2, int, True, True),
+        (2, float, True, True),
+        (2, torch.tensor, True, False),
+    ],
+)
+def test_a_variable_that_changes_with_most_batches_may_differ_unless_it_is_a_number_after_a_skip(
+    monkeypatch, changes_every, kind, has_skipped, warns
 ):
     warnings = []
     monkeypatch.setattr(variables, "notice", lambda reason, *_: warnings.append(reason))
@@ -73,8 +83,9 @@ def test_a_variable_that_changes_with_most_batches_may_differ_from_the_chiefs(
         return weight
 
     watched.forward = forward
+    watched.has_skipped = has_skipped
     for step in range(12):
-        weight = step // changes_every
+        weight = kind(step // changes_every)
         with watched.on_worker({"weight": fingerprint(-1)}, reasons.STATE_DIFFERS):
             forward()
     assert bool(warnings) is warns

@@ -64,11 +64,11 @@ def test_a_permission_ends_with_its_aggregator_and_the_next_one_permits_again(st
         return slow.pace.slow and slow.ask(wire.Ready(iteration, 0, 50, waits=True))
 
     asyncio.run(until(slow_rank_may_skip))
-    assert slow.may_skip(iteration, 0)
+    assert slow.poll_skip_permission(iteration, 0)
     assert not fast.ask(wire.Ready(iteration, 0, 1, waits=True))
     process.kill()
     process.wait()
-    asyncio.run(until(lambda: not slow.may_skip(iteration, 0)))
+    asyncio.run(until(lambda: not slow.poll_skip_permission(iteration, 0)))
     assert not slow_rank_may_skip()
     start_aggregator(stack, endpoint)
     asyncio.run(until(slow_rank_may_skip))
@@ -133,12 +133,12 @@ def test_a_rank_takes_no_permission_from_a_server_without_the_key(stack):
             welcomes += 1
             router.send_multipart([route, *encode(wire.RankWelcome(bytes(32)))])
             router.send_multipart([route, *encode(wire.Decision(0, 0, skip=True))])
-    assert not rank.may_skip(0, 0)
+    assert not rank.poll_skip_permission(0, 0)
 
 
 def test_a_missing_aggregator_matters_after_the_timeout_or_once_the_rank_has_trained_without_it():
     outage = _Outage(started_at=100, timeout_seconds=10)
-    assert [outage.affects_training(0, now) for now in (109, 111)] == [False, True]
+    assert [outage.check_training(0, now) for now in (109, 111)] == [False, True]
     for progress in (5, 9):
         outage.end()
-        assert [outage.affects_training(progress + steps, 200) for steps in (0, 0, 1)] == [False, False, True]
+        assert [outage.check_training(progress + steps, 200) for steps in (0, 0, 1)] == [False, False, True]

@@ -31,9 +31,9 @@ def test_a_rank_that_announces_itself_for_the_next_step_is_not_counted(launch, f
     from backupsync_worker.ddp.agreement import AgreeingHooks
 
     files = dist.FileStore("order", 2)
-    agree, announce = AgreeingHooks._all_ranks_agree, AgreeingHooks._announce
+    agree, announce = AgreeingHooks._reach_agreement, AgreeingHooks._announce
     if rank == 0:
-        AgreeingHooks._all_ranks_agree = lambda *given: (files.wait(["announced"]), agree(*given))[1]
+        AgreeingHooks._reach_agreement = lambda *given: (files.wait(["announced"]), agree(*given))[1]
     else:
         AgreeingHooks._announce = lambda hooks: (announce(hooks), files.set("announced", "1"))
     model = wrap(static_graph={static_graph})

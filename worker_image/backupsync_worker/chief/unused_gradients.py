@@ -75,7 +75,7 @@ class UnusedGradientCheck:
             self._discarded += 1
         is_due = self._discarded == _FEW_STEPS or self._steps == _MANY_STEPS
         self._checksums = self._checksums or fingerprints(self._parameters)
-        if not is_due or self._has_changed():
+        if not is_due or self._detect_change():
             return
         fact = f"{script_line()}: nothing has updated the model in {self._steps} steps"
         if has_optimizer and not _script_mentions(_USES_GRADIENTS):
@@ -109,8 +109,11 @@ class UnusedGradientCheck:
             self._checksums = fingerprints(self._parameters)
 
     def at_end(self) -> None:
-        """Fail a script that was too short for the check, or has caught its error."""
-        if self._enabled and self._suspicion and not (self._trained or self._has_changed()):
+        """At the script's end, raise ProgramError if its optimizer has only ever stepped without gradients.
+
+        This catches a script that was too short for the check during training, or that caught its error.
+        """
+        if self._enabled and self._suspicion and not (self._trained or self._detect_change()):
             self._fail(self._suspicion)
 
     def _check(self, call: str, optimizer: Optimizer) -> None:
@@ -122,7 +125,7 @@ class UnusedGradientCheck:
             self._checksums = None
             return
         self._empty_calls.setdefault(call, 0)
-        if not self._received or self._has_changed():
+        if not self._received or self._detect_change():
             return
         ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         cleared = not ids.isdisjoint(map(id, self._received))
@@ -140,8 +143,12 @@ class UnusedGradientCheck:
             if cleared and not _script_mentions(re.compile(r"\.grad\b|clip_grad|isnan|isfinite")):
                 notice(reasons.GRADIENTS_UNUSED, fact, remedy)
 
-    def _has_changed(self) -> bool:
-        """Return whether the script has updated a parameter in another way, and if so, stop checking."""
+    def _detect_change(self) -> bool:
+        """Return whether a parameter has changed since its checksum was last taken.
+
+        If so, the script updates its model in some way other than the `optimizer.step()` calls that are
+        watched, and the check for unused gradients is turned off.
+        """
         before = self._checksums
         self._checksums = fingerprints(self._parameters)
         self._enabled = before in (None, self._checksums)

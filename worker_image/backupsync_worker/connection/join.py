@@ -115,7 +115,7 @@ class Joiner:
             try:
                 return attempt()
             except RefusedError as error:
-                if self._is_retryable(error, time.monotonic() - began):
+                if self._prepare_retry(error, time.monotonic() - began):
                     raise ConnectionLost(str(error)) from error
                 raise
 
@@ -139,8 +139,12 @@ class Joiner:
             nonce=secrets.token_bytes(32),
         )
 
-    def _is_retryable(self, error: RefusedError, waited: float) -> bool:
-        """Return whether a retry may help: a worker can connect before the backend has registered it."""
+    def _prepare_retry(self, error: RefusedError, waited: float) -> bool:
+        """After the aggregator has refused to admit this worker, return whether a retry may help.
+
+        It may if the protocol version was the problem, in which case this falls back to an older one. It also
+        may in the first seconds, as a worker can connect before the aggregator has been told to expect it.
+        """
         if error.code == RefusalCode.PROTOCOL and self.protocol > SUPPORTED_PROTOCOLS[0]:
             self.protocol = SUPPORTED_PROTOCOLS[SUPPORTED_PROTOCOLS.index(self.protocol) - 1]
             _log.info(

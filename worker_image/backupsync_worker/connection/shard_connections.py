@@ -89,9 +89,12 @@ class ShardConnections:
             self.fail(index, str(error))
 
     def receive(self, seconds: float = 0.0) -> list[tuple[int, Parameters, Buffer]]:
-        """Return the waiting parameters, each with its shard. Raises ShardConnectionLost."""
+        """Return the chunks of parameters that have arrived, each as (shard, message, payload).
+
+        It waits up to `seconds` for the first. Raises ShardConnectionLost.
+        """
         parameters = []
-        for index in self._readable(seconds):
+        for index in self._poll_shards(seconds):
             try:
                 while index in self.unconfirmed:
                     received = self.links[index].receive()
@@ -108,8 +111,11 @@ class ShardConnections:
                 raise ShardConnectionLost(index, why)
         return parameters
 
-    def _readable(self, seconds: float) -> set[int]:
-        """Return the shards that have a message or a disconnect; mostly none between a gradient's chunks."""
+    def _poll_shards(self, seconds: float) -> set[int]:
+        """Poll for up to `seconds`, and return the shards that have a message or have disconnected.
+
+        Between the chunks of a gradient it polls only now and then, and otherwise returns an empty set.
+        """
         now = time.monotonic()
         can_wait = self._has_sent_chunk and now - self._polled_at < _POLL_SECONDS
         self._has_sent_chunk = False

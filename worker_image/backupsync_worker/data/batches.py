@@ -454,10 +454,11 @@ class Batches:
                 examples = self._read_block(task).data
             return self._collator.seeded(number)(examples)
 
-    def is_skippable(self, ticket: int, error: Exception, *, job_has_trained: bool = False) -> bool:
-        """Whether `error` from `get` affects only this mini-batch, which is never so for a stream.
+    def try_skip(self, ticket: int, error: Exception, *, job_has_trained: bool = False) -> bool:
+        """Record that `get` has raised `error`, and return whether the job may skip this mini-batch.
 
-        In an outage of the storage it does not, so that the worker backs off instead of using up the data.
+        Returns False for a stream. It also does if other mini-batches would fail too, as in an outage of the
+        storage, so that the worker backs off instead of using up the data.
         """
         if isinstance(error, _FATAL) or self._length is None:
             return False

@@ -44,14 +44,16 @@ class AgreeingHooks(Hooks):
         is_passive: Callable[[], bool],
     ) -> None:
         super().__init__(
-            reporter, on_all_reduce, self._all_ranks_agree, on_plain_backward, on_plain_iteration
+            reporter, on_all_reduce, self._reach_agreement, on_plain_backward, on_plain_iteration
         )
         self._on_use = on_use
         self._is_passive = is_passive
-        self._announced = ""
-        """The key under which this rank has last announced itself."""
+        self._announced_key = ""
+        """The key in torch's store under which this rank has last recorded that it has BackupSync's hooks;
+        empty if it has not."""
         self._verdict: bool | None = None
-        """Whether all ranks have DDP mode; None until that is decided."""
+        """Whether all ranks have installed BackupSync's DDP hooks, which may then add collectives; None until
+        that is decided."""
 
     def _run(self, roots: list[Tensor], backward: Callable[[], None], *, skipped: bool = False) -> None:
         if self._verdict is None and not self._is_passive():
@@ -71,7 +73,7 @@ class AgreeingHooks(Hooks):
                 if os.environ.get("MASTER_ADDR") not in ("localhost", "127.0.0.1", "::1"):
                     _store().set("remote", "1")
                 _store().append(key, f"{dist.get_rank()} ")
-                self._announced = key
+                self._announced_key = key
 
     def _report(self, problem: Problem | None) -> None:
         super()._report(problem)
@@ -81,7 +83,7 @@ class AgreeingHooks(Hooks):
     def _is_undecided(self, ddp: Any) -> bool:
         return self._verdict is None and ddp.process_group.size() == dist.get_world_size()
 
-    def _all_ranks_agree(self, ddp: Any) -> bool | None:
+    def _reach_agreement(self, ddp: Any) -> bool | None:
         self._on_use()
         if self._is_passive():
             self._on_plain_iteration()
@@ -93,12 +95,14 @@ class AgreeingHooks(Hooks):
         return bool(self._verdict)
 
     def _decide(self) -> bool:
-        """The first rank to get here decides for all, also for those that turn on DDP mode later.
+        """Return whether all ranks have recorded in torch's store that they have BackupSync's hooks.
 
-        It writes "all" to the store, or its own rank if it misses an announcement, and then also warns.
+        The first rank to get here decides for all, also for those that turn on DDP mode later. It writes
+        "all" to the store. If a rank's record is missing, it writes its own rank instead, and prints a
+        warning.
         """
         try:
-            present = set(_store().get(self._announced).split() if self._announced else ())
+            present = set(_store().get(self._announced_key).split() if self._announced_key else ())
             missing = [rank for rank in range(dist.get_world_size()) if b"%d" % rank not in present]
             proposal = str(dist.get_rank()) if missing else "all"
             verdict: str = _store().compare_set("verdict", "", proposal).decode()

@@ -22,23 +22,28 @@ from backupsync.zmq_client import SLICE, ConnectionLost, Link
 
 _RETRY_SECONDS: Final = 0.25
 _ANSWER_SECONDS: Final = 0.5
-"""How long a slow rank waits for a decision before it computes the pass."""
+"""How long a slow rank waits for the aggregator to say whether it may skip a backward pass. Without an
+answer, it computes the pass."""
 _LINGER_SECONDS: Final = 2.0
-"""How long a closing link tries to deliver its queued messages."""
+"""How long a connection to the aggregator that is being closed still tries to deliver its queued messages."""
 _HEARTBEAT_SECONDS: Final = 1.0
-"""The longest time between two heartbeats."""
+"""The longest time between two heartbeats that a DDP job's process sends to the aggregator."""
 _HEARTBEAT_EARLINESS: Final = 0.9
-"""A heartbeat is due after this part of its interval, so that it does not just miss a turn of the thread."""
-_HEARTBEATS: Final = 3
-"""The first protocol version that has heartbeats and agents."""
-_HEARTBEATS_AT_EXIT: Final = 4
-"""The first protocol version in which heartbeats may follow a `Goodbye`."""
-_SUPERVISORS: Final = 5
-"""The first protocol version that has supervisors."""
+"""A heartbeat is due after this fraction of the heartbeat interval, so that it does not just miss a wake-up
+of the background thread."""
+_HEARTBEATS_VERSION: Final = 3
+"""The first version of the DDP wire protocol in which ranks send heartbeats, and in which each worker's
+torchrun agent connects too."""
+_HEARTBEATS_AT_EXIT_VERSION: Final = 4
+"""The first version of the DDP wire protocol in which a rank may go on sending heartbeats after `Goodbye`,
+its message that the script has finished."""
+_SUPERVISORS_VERSION: Final = 5
+"""The first version of the DDP wire protocol in which a pod's supervisor connects: the process that restarts
+the ranks inside the pod."""
 _FIRST_PROTOCOLS: Final = {
     wire.RankProof: 1,
-    wire.AgentProof: _HEARTBEATS,
-    wire.SupervisorProof: _SUPERVISORS,
+    wire.AgentProof: _HEARTBEATS_VERSION,
+    wire.SupervisorProof: _SUPERVISORS_VERSION,
 }
 _NEVER_ASKS: Final = wire.Pace(slow=False)
 
@@ -83,8 +88,12 @@ class _Outage:
         self._has_connected = True
         self._progress_at_loss = None
 
-    def affects_training(self, progress: int | None, now: float) -> bool:
-        """Call after each failed attempt to connect. `progress` is that of the last heartbeat, if any."""
+    def check_training(self, progress: int | None, now: float) -> bool:
+        """Return whether the rank trains without its aggregator, so that the outage is worth a message.
+
+        Call it after each failed attempt to connect. `progress` is the counter in the rank's last heartbeat,
+        if any, that changes when it communicates or finishes a backward pass. `now` is `time.monotonic()`.
+        """
         if not self._has_connected:  # the aggregator may still be starting
             return now > self._first_connection_due
         if progress is None:
@@ -163,9 +172,9 @@ class Connection:
         return self._link is not None
 
     def send(self, message: wire.FromRank) -> None:
-        """Send a message if there is a connection, and its protocol has such messages."""
+        """Send a message to the aggregator; drop it if there is no connection, or its protocol is too old."""
         with self._lock:
-            if isinstance(message, wire.Heartbeat) and self._protocol < _HEARTBEATS:
+            if isinstance(message, wire.Heartbeat) and self._protocol < _HEARTBEATS_VERSION:
                 return
             if self._link is None:
                 return
@@ -181,8 +190,11 @@ class Connection:
                 self._notices[warning.reason] = notice
                 self.send(notice)
 
-    def may_skip(self, iteration: int, index: int) -> bool:
-        """Whether a permission for this pass has arrived."""
+    def poll_skip_permission(self, iteration: int, index: int) -> bool:
+        """Return whether the aggregator has already permitted skipping backward pass `index` of `iteration`.
+
+        This reads the messages that have arrived, without waiting, and forgets decisions on earlier passes.
+        """
         with self._lock:
             self._receive()
             self._decisions = {
@@ -219,7 +231,7 @@ class Connection:
             if self._link is None and prints:
                 for notice in self._notices.values():
                     say(f"warning: {notice.fact}; {notice.remedy}")
-            if self._protocol < _HEARTBEATS_AT_EXIT:
+            if self._protocol < _HEARTBEATS_AT_EXIT_VERSION:
                 self._disconnect(linger=_LINGER_SECONDS)
 
     def close(self) -> None:
@@ -297,7 +309,7 @@ class Connection:
                     self.is_incompatible = True
                     self._closing.wait()
                 return
-            affects_training = outage.affects_training(self._progress, time.monotonic())
+            affects_training = outage.check_training(self._progress, time.monotonic())
             if affects_training and self.reports_outages and not outage.is_reported and not self._leaving:
                 outage.is_reported = True
                 cause = error.detail if isinstance(error, Refused) else error

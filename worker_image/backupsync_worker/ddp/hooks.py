@@ -123,15 +123,20 @@ class Hooks:
         self._loaders = LoaderHooks(reporter, self.steps, self._unseen_backward, lambda: self.balances)
         self._in_backward = False
         self._observing = False
-        """Whether the current pass is computed to find out if it could have been skipped."""
-        self._reads_activations = ""
-        """The line that has asked for the gradient of an activation since the last backward pass."""
+        """Whether the current backward pass is being monitored, to find out if it would have been safe to
+        skip."""
+        self._activation_reading_line = ""
+        """The script's file and line that has asked for the gradient of an activation since the last backward
+        pass, which makes it unsafe to skip the next one; empty if none has."""
         self._nested: list[Tensor] | None = None
-        """The parameters that backward passes inside the observed one have reached; None if it has none."""
+        """The parameters reached by backward passes nested in the monitored one, as with reentrant
+        checkpointing; None if there was no nested pass."""
         self._activation_hooks: dict[Hashable, str] = {}
-        """Those registered since the last backward pass, which its graph does not show."""
+        """The kinds of hook that the script has registered on activations since the last backward pass, each
+        with a name for messages. They are tracked here because the autograd graph does not show them."""
         self._unscaled: Tensor | None = None
-        """The loss before `GradScaler` has scaled it."""
+        """The loss before `GradScaler` scaled it, which is the one to report; None if no loss was scaled
+        since the last backward pass."""
         self._gradient_watch = ExitStack()
         self._patches = ExitStack()
         self._times_loading = False
@@ -195,7 +200,7 @@ class Hooks:
         self.steps.stop()
         self._unseen_backward.stop()
         self._gradient_watch.close()
-        if self._in_backward or not torch.is_grad_enabled() or not self._supports(ddp):
+        if self._in_backward or not torch.is_grad_enabled() or not self._check_support(ddp):
             return original(ddp, *args, **kwargs)
         buffers = ddp.named_module_buffers if ddp.will_sync_module_buffers() else ()
         first_buffer = next(iter(buffers), "")
@@ -227,7 +232,7 @@ class Hooks:
             if hasattr(owner, name):
                 Patch.DDP_STEPS.wrap(owner, name, _uncompiled(self._collective))
 
-    def _supports(self, ddp: Any) -> bool:
+    def _check_support(self, ddp: Any) -> bool:
         if ddp._use_python_reducer or ddp._delay_all_reduce_all_params:
             self._report(_OTHER_REDUCER)
         elif ddp.device.type not in ("cpu", "cuda"):
@@ -293,14 +298,14 @@ class Hooks:
 
     def _register_hook(self, original: Function, tensor: Tensor, hook: Function) -> Any:
         if not tensor.is_leaf:
-            if not self._reads_activations and _reads_argument(hook):
-                self._reads_activations = script_line()
+            if not self._activation_reading_line and _reads_argument(hook):
+                self._activation_reading_line = script_line()
             self._activation_hooks[kind_of(hook)] = "a hook"
         return original(tensor, hook)
 
     def _retain_grad(self, original: Function, tensor: Tensor) -> None:
-        if not (tensor.is_leaf or self._reads_activations):
-            self._reads_activations = script_line()
+        if not (tensor.is_leaf or self._activation_reading_line):
+            self._activation_reading_line = script_line()
         original(tensor)
 
     def _run_engine(self, original: Function, /, *args: Any, **kwargs: Any) -> Any:
@@ -346,7 +351,7 @@ class Hooks:
         finally:
             self._in_backward = False
             self._observing = False
-            self._reads_activations = ""
+            self._activation_reading_line = ""
             self._unscaled = None
             self._nested = None
             self._activation_hooks.clear()
@@ -389,7 +394,7 @@ class Hooks:
         for model in models:
             if problem := model.before_backward():
                 self._mark(model, problem)
-        permitted = self.reporter.may_skip()
+        permitted = self.reporter.request_skip()
         if self.balances or not (permitted or self._needs_inspection(models)):
             self._run(roots, compute)
             return None
@@ -399,7 +404,9 @@ class Hooks:
         for model in models:
             model.inspections[model.synchronizes] += 1
         reached = [model for model in models if model.is_in(graph)]
-        if not reached or not self._is_safe(reached, graph, has_default_options=backward is not None):
+        if not reached or not self._check_skip_safety(
+            reached, graph, has_default_options=backward is not None
+        ):
             self._run(roots, compute)
             return None
 
@@ -426,7 +433,7 @@ class Hooks:
                 return True
         return False
 
-    def _is_safe(self, models: list[Model], graph: Graph, *, has_default_options: bool) -> bool:
+    def _check_skip_safety(self, models: list[Model], graph: Graph, *, has_default_options: bool) -> bool:
         if len(models) > 1:  # this says nothing about their other passes, such as a discriminator's own
             names = " and ".join(type(model.ddp.module).__name__ for model in models)
             cause = f"the loss depends on several DDP models, which wrap {names}"
@@ -437,8 +444,8 @@ class Hooks:
         problem: Problem | None
         if not has_default_options:
             problem = _OPTIONS
-        elif self._reads_activations:
-            problem = READS_ACTIVATIONS._replace(line=self._reads_activations)
+        elif self._activation_reading_line:
+            problem = READS_ACTIVATIONS._replace(line=self._activation_reading_line)
         else:
             problem = models[0].problem(graph)
         self._mark(models[0], problem)

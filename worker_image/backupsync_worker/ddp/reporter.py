@@ -346,7 +346,7 @@ class Reporter:
         self._collectives_after_forward = count_collectives()
         self._in_forward = False
         self._waited_after_forward = False
-        send_ready = self._sender(self._ready()) if self._communicates else None
+        send_ready = self._sender(self._prepare_ready_message()) if self._communicates else None
         self._end("forward", send_ready)
         self.set_after_model(True)
 
@@ -359,8 +359,11 @@ class Reporter:
         self.timer.after_model = has_returned
         self.host.after_model = has_returned
 
-    def may_skip(self) -> bool:
-        """Call when the backward pass begins. Only a rank that is slow or had late data waits here."""
+    def request_skip(self) -> bool:
+        """Return whether to skip the backward pass that begins now.
+
+        Only a rank that is slow or had late data waits for the aggregator's answer.
+        """
         self.end_forward()  # Lightning's manual optimization calls backward inside forward
         if self._collectives_after_forward in (None, count_collectives()):
             self._end("forward")  # the loss function
@@ -368,8 +371,8 @@ class Reporter:
             self._end_wait("forward", f"before {script_line()}")
         self._communicates = self._waited_after_forward
 
-        permitted = self.connection.may_skip(self.iteration, self.index)
-        ready = self._ready()
+        permitted = self.connection.poll_skip_permission(self.iteration, self.index)
+        ready = self._prepare_ready_message()
         pace = self.connection.pace
         should_ask = pace.slow or (pace.asks_if_late and self._has_recoverable_stall())
         if permitted or not should_ask:
@@ -481,8 +484,11 @@ class Reporter:
         self._wait_counts[place] += 1
         self._waited_after_forward = True
 
-    def _ready(self) -> Ready:
-        """Return the message without its times, which the device may not have yet."""
+    def _prepare_ready_message(self) -> Ready:
+        """Build the message that tells the aggregator that this rank is ready for its backward pass.
+
+        Its times are added later, as the device may not have them yet.
+        """
         limit = self.connection.pace.late_seconds
         has_stalled = limit is not None and self._other_seconds is not None and self._other_seconds() > limit
         if has_stalled:

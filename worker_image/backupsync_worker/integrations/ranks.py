@@ -50,7 +50,7 @@ def patch_framework_ranks() -> None:
 def _patch_accelerate(module: ModuleType) -> None:
     for owner in (module.Accelerator, module.AcceleratorState, module.PartialState):
         _show_ranks(owner, "process_index", "local_process_index")
-        _show(owner, "num_processes", partial(_one_process, "num_processes"))
+        _show(owner, "num_processes", partial(_report_one_process, "num_processes"))
     if is_chief():
         Patch.RANKS.wrap(module.Accelerator, "prepare_scheduler", around(_prepare_scheduler))
         Patch.RANKS.wrap(module.AcceleratedScheduler, "step", around(_step_scheduler))
@@ -80,7 +80,7 @@ def _patch_transformers(module: ModuleType) -> None:
 
 def _patch_fabric(module: ModuleType) -> None:
     _show_ranks(module.Fabric, "global_rank", "local_rank")
-    _show(module.Fabric, "world_size", partial(_one_process, "Fabric's world_size"))
+    _show(module.Fabric, "world_size", partial(_report_one_process, "Fabric's world_size"))
     if not is_chief():
         Patch.RANKS.replace(module.SingleDeviceStrategy, "is_global_zero", False)
         Patch.RANKS.replace(module.Fabric, "print", do_nothing)
@@ -117,10 +117,14 @@ def _on_process(original: Function, state: Any, function: Any = None, process_in
 
 
 def do_nothing(*_arguments: Any, **_keywords: Any) -> None:
-    """Stand in for what only the chief does."""
+    """Ignore the call.
+
+    On a worker, this replaces functions that only rank 0 should run, such as Accelerate's `print`. They run
+    in the chief, the copy of the script that runs the optimizer.
+    """
 
 
-def _one_process(expression: str) -> int:
+def _report_one_process(expression: str) -> int:
     frame = next(script_frames())
     if frame.f_lineno in _scaling_lines(source_of(frame.f_code.co_filename)):
         ranks.warn_of_world_size(expression)

@@ -77,8 +77,11 @@ class MappedParameters:
         trim_memory()
 
     def map(self, section: ReadOnlyMapping) -> None:
-        """Map `section` at the parameters' addresses. Raises OSError."""
-        if section is not self._section or self._written():
+        """Load the parameters by mapping `section`, the aggregator's shared memory, at their addresses.
+
+        Raises OSError if that fails.
+        """
+        if section is not self._section or self._poll_for_writes():
             self._section = None
             section.map_at(self._begin)
             self._section = section
@@ -90,8 +93,11 @@ class MappedParameters:
                 moved.parameter.data = moved.parameter.data.clone()
         self._parameters_moved = []
 
-    def _written(self) -> bool:
-        """Whether the program wrote to the parameters, creating private pages (proc_pid_pagemap(5))."""
+    def _poll_for_writes(self) -> bool:
+        """Return whether the program may have written to the memory-mapped parameters since the last check.
+
+        A write creates a private page, which shows in the kernel's page map (proc_pid_pagemap(5)).
+        """
         faults = _page_faults()
         if faults == self._faults:  # a first write causes a page fault; reading the page map takes 2 ms
             return False

@@ -117,9 +117,13 @@ class ForwardOverlap:
         elif any(isinstance(module, torch.jit.ScriptModule) for module in flat.model.modules()):
             self._disable("the model uses TorchScript", "use the model without torch.jit")
 
-    def can_start(self, iteration: int) -> bool:
-        """Whether forward can begin on incomplete parameters. Raises ConnectionLost."""
-        self._review()
+    def try_start(self, iteration: int) -> bool:
+        """Return whether the forward pass of `iteration` can begin before all its parameters are loaded.
+
+        If necessary, it first asks for the parameters to be sent in the order of their use. Raises
+        ConnectionLost.
+        """
+        self._disable_if_unsafe()
         self._arriving = None
         plan = self._plan
         inbox = self._member.inbox
@@ -371,8 +375,11 @@ class ForwardOverlap:
         )
         self._member.inbox.ordered = False
 
-    def _review(self) -> None:
-        """Stop overlapping if the last ticket has shown that the guard does not suit the program."""
+    def _disable_if_unsafe(self) -> None:
+        """Turn `overlapForward` off, with a warning, if the last mini-batch has shown that it is unsafe.
+
+        For example, the program read a parameter before it had arrived, or it uses torch.compile.
+        """
         task = self._task
         self._task = None
         if task is None or not self._has_run:

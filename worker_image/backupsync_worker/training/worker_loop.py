@@ -51,6 +51,7 @@ from backupsync_worker.runtime.shown_output import SHOWN_OUTPUT
 from backupsync_worker.runtime.signals_and_restart import Stopped
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.local_optimizer import KeptState
+from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 from backupsync_worker.training.evaluation import Evaluator, Interrupted
 from backupsync_worker.training.forward_overlap import ForwardOverlap
 from backupsync_worker.training.gradient_task import JOB_ERRORS, GradientTask, TaskPhase, size_in_mini_batches
@@ -492,7 +493,7 @@ class WorkerLoop:
             self._frozen_key = frozen_key
         if schema.section_bytes(schema.frozen) and self._frozen_key != frozen_key:
             return False
-        if overlap is not None and overlap.can_start(iteration):
+        if overlap is not None and overlap.try_start(iteration):
             return True
         if (moving := inbox.section("moving", iteration)) is None:
             return False
@@ -566,7 +567,7 @@ class WorkerLoop:
             if short is not None and any(map(short.fails_only_if_short, short.parts)):
                 self._skip(assign, error, short.explain(error))
                 return False
-            if self._member.protocol < UNREADABLE or not self._batches.is_skippable(
+            if self._member.protocol < UNREADABLE or not self._batches.try_skip(
                 assign.ticket, error, job_has_trained=assign.iteration > 0
             ):
                 raise

@@ -46,25 +46,29 @@ class TicketAllocator:
 
     def __init__(self, first: int, returned: Iterable[int], max_requeues: int, *, requeues: bool) -> None:
         self.next = first
-        """The first ticket that was never assigned."""
+        """The lowest ticket (mini-batch index) that was never assigned to a worker."""
         self.offset = 0
-        """With `minBatchSize`, how many of its examples other tickets have taken."""
+        """With `minBatchSize`, how many examples of the full mini-batch with the index `self.next` were
+        already handed out as smaller mini-batches."""
         self.per_epoch: int | None = None
-        """The full mini-batches in an epoch, if known."""
+        """The number of full-size mini-batches in an epoch; None while that is unknown."""
         self.limit: int | None = None
-        """The total number of tickets: the dataset's length times the epochs."""
+        """The total number of mini-batches in the job: those of an epoch times the epochs. None if the job
+        does not end by epochs, or the dataset's length is unknown."""
         self.requeues = requeues
-        """Whether the tickets of dropped gradients are requeued."""
+        """Whether a mini-batch whose gradient came too late is computed again, instead of being discarded."""
         self._returned = sorted(returned)
         self._max_requeues = max_requeues
-        self._losses: dict[int, int] = {}
-        """The number of workers lost while computing each ticket."""
-        self._late: dict[int, set[int]] = {}
-        """The ranks that were late with each requeued ticket."""
+        self._failure_counts: dict[int, int] = {}
+        """For each mini-batch index, how often a worker was lost while computing it, or could not read it."""
+        self._tried_ranks: dict[int, set[int]] = {}
+        """For each requeued mini-batch, the ranks that were late with it or could not read it."""
         self.drops: dict[int, int] = {}
-        """For each of these tickets, how often it was late on a worker that is not always late."""
+        """For each requeued mini-batch, by its index, how often its gradient came too late. Gradients of
+        workers that are late with every mini-batch do not count."""
         self.scarce = False
-        """Set once a request found no ticket; from then on none is reserved in advance."""
+        """Whether a worker has ever found no mini-batch left, as happens at the end of the data. From then
+        on, none is reserved for prefetching."""
 
     @property
     def returned(self) -> tuple[int, ...]:
@@ -112,8 +116,8 @@ class TicketAllocator:
         self.next = first
         self.offset = 0
         self._returned = sorted(returned)
-        self._losses = {}
-        self._late = {}
+        self._failure_counts = {}
+        self._tried_ranks = {}
         self.drops = {}
 
     def end_at(self, limit: int) -> None:
@@ -157,8 +161,8 @@ class TicketAllocator:
         return ticket
 
     def has_tried(self, ticket: int, rank: int) -> bool:
-        """Whether the rank was late with a requeued ticket, or could not read it."""
-        return rank in self._late.get(ticket, ())
+        """Whether the rank was late with the requeued mini-batch `ticket`, or could not read it."""
+        return rank in self._tried_ranks.get(ticket, ())
 
     def _suits(self, ticket: int, rank: int) -> bool:
         return not self.has_tried(ticket, rank)
@@ -209,38 +213,49 @@ class TicketAllocator:
         return False
 
     def count_loss(self, ticket: int) -> int:
-        """Count a worker that was lost while it computed examples of `ticket`; return how many were."""
-        self._losses[ticket] = self._losses.get(ticket, 0) + 1
-        return self._losses[ticket]
+        """Count a worker that was lost while computing the mini-batch `ticket`.
+
+        Return how often that mini-batch has now failed, through a lost worker or a read error.
+        """
+        self._failure_counts[ticket] = self._failure_counts.get(ticket, 0) + 1
+        return self._failure_counts[ticket]
 
     def is_last_try(self, ticket: int) -> bool:
-        """Whether one more loss would skip the ticket."""
-        return self._losses.get(ticket, 0) >= self._max_requeues
+        """Whether the mini-batch `ticket` is skipped if one more worker is lost or fails with it."""
+        return self._failure_counts.get(ticket, 0) >= self._max_requeues
 
     def unreadable(self, ticket: int, rank: int, ranks: int, *, requeued: bool) -> bool:
-        """Record that `rank`, one of `ranks`, could not read the mini-batch; this counts as a loss.
+        """Record that `rank` could not read the mini-batch `ticket`, and requeue it unless it already is.
 
-        The other ranks try it first, and then any rank, so that the user is warned soon.
+        Return False if it has used up its retries, and is left out instead.
+
+        The failure counts towards `maxRequeues`, like a lost worker. `ranks` is the number of live ranks. The
+        other ranks try the mini-batch first, and then any rank, so that the user is warned soon.
         """
-        tried = self._late.setdefault(ticket, set())
+        tried = self._tried_ranks.setdefault(ticket, set())
         tried.add(rank)
         if len(tried) >= ranks:
             tried.clear()
         return self.record_loss(ticket, requeued=requeued)
 
     def requeue(self, ticket: int, rank: int, ranks: int = 0, *, by_slow_worker: bool = False) -> None:
-        """Requeue a ticket that `rank`, one of `ranks`, was late with. Other ranks get it first."""
-        late = self._late.get(ticket, set()) | {rank}
+        """Requeue a mini-batch that `rank` was late with, so that other ranks get it first.
+
+        `ranks` is the number of live ranks, or 0 if unknown. Once all have been late with it, only `rank` is
+        still passed over. `by_slow_worker` means that the worker is always late, so the mini-batch's count of
+        dropped gradients does not rise.
+        """
+        late = self._tried_ranks.get(ticket, set()) | {rank}
         # A costly mini-batch is late on every rank, and must not wait for the end of the data.
         was_late_everywhere = 0 < ranks <= len(late)
-        self._late[ticket] = {rank} if was_late_everywhere else late
+        self._tried_ranks[ticket] = {rank} if was_late_everywhere else late
         self.drops.setdefault(ticket, 0)
         if not by_slow_worker:
             self.drops[ticket] += 1
         self.give_back(ticket)
 
     def done(self, ticket: int) -> None:
-        """Forget a ticket that will not be requeued."""
-        self._losses.pop(ticket, None)
-        self._late.pop(ticket, None)
+        """Forget the failures and drops of a mini-batch that will not be assigned again."""
+        self._failure_counts.pop(ticket, None)
+        self._tried_ranks.pop(ticket, None)
         self.drops.pop(ticket, None)

@@ -212,7 +212,7 @@ def simulate(
     )
     cluster.check()
     job_spec = None if manifest is None else _read_spec(manifest)
-    spec, job_workers, job_backups = _job(job_spec)
+    spec, job_workers, job_backups = _straggler_settings_and_sizes(job_spec)
     request = SimulationRequest(
         scenarios=scenarios or [],
         profile=profile,
@@ -400,8 +400,11 @@ def _read_spec(manifest: Path) -> JobSpec:
     return spec
 
 
-def _job(spec: JobSpec | None) -> tuple[StragglerSpec, int | None, int | None]:
-    """Return a manifest's straggler settings, N and b, or the defaults if there is no manifest."""
+def _straggler_settings_and_sizes(spec: JobSpec | None) -> tuple[StragglerSpec, int | None, int | None]:
+    """Return a manifest's straggler settings and its numbers of workers and backup workers.
+
+    Without a manifest, returns the default settings and None for both numbers.
+    """
     if spec is None:
         return StragglerSpec(), None, None
     stragglers = spec.stragglers

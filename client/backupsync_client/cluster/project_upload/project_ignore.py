@@ -53,8 +53,12 @@ class IgnoreRules(NamedTuple):
         return IgnoreRules(top, patterns + _patterns(directory, ".gitignore", ignore_case), ignore_case)
 
     def ignores(self, path: Path, slash: str) -> bool:
-        """Whether an entry is ignored. A link to a directory counts as a directory, and for git as a file."""
-        name = _as_bytes(path.as_posix()) + slash
+        """Whether the gitignore rules ignore `path`. `slash` is "/" for a directory and "" for a file.
+
+        A link to a directory is ignored if a rule matches it as a directory, or as the file that git takes it
+        for.
+        """
+        name = _one_character_per_byte(path.as_posix()) + slash
         matches = (ignores for regex, ignores in reversed(self.patterns) if regex.fullmatch(name))
         last_match_ignores = next(matches, False)
         if last_match_ignores:
@@ -141,13 +145,16 @@ def _repository_rules(top: Path) -> IgnoreRules:
 
 
 def _patterns(directory: Path, file: str | Path, ignore_case: bool) -> _Patterns:
-    """Compile a file's patterns. Each matches only a path itself, and nothing below it."""
+    """Compile the rules of a gitignore file into regular expressions for absolute paths below `directory`.
+
+    The expression for a directory matches only that directory, so callers must skip its contents themselves.
+    """
     patterns = []
-    base = re.escape(_as_bytes(directory.as_posix().rstrip("/")))
+    base = re.escape(_one_character_per_byte(directory.as_posix().rstrip("/")))
     flags = re.ASCII | re.DOTALL
     if ignore_case:
         flags |= re.IGNORECASE
-    for text in re.split(r"\r?\n", _as_bytes(_read(directory / file))):
+    for text in re.split(r"\r?\n", _one_character_per_byte(_read(directory / file))):
         line = re.sub(r"(\\.)| +$", r"\1", text)  # removes trailing spaces that are not escaped
         glob = line.removeprefix("!").removesuffix("/")
         if not glob or line.startswith("#"):
@@ -197,6 +204,6 @@ def _read(file: str | Path) -> str:
     return ""
 
 
-def _as_bytes(text: str) -> str:
-    """Return one character for each byte, since git's wildcards match bytes."""
+def _one_character_per_byte(text: str) -> str:
+    """Re-encode `text` as a string with one character per byte, because git's wildcards match bytes."""
     return os.fsencode(text).decode("latin-1")

@@ -11,25 +11,27 @@ from typing import Final
 from msgspec import Struct
 
 from backupsync import reasons
-from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
 from backupsync.lifecycle.types import Rejection, Replica, ReplicaId
+from backupsync.rejections import EXCEEDED_QUOTA
 
 SCALE_DOWN_SECONDS: Final = 600.0
-"""An added node is removed once it has been empty for this long, which is Cluster Autoscaler's default."""
+"""How long an added node must be empty before it is removed, which is Cluster Autoscaler's default."""
 NODE_DELETION_SECONDS: Final = 50.0
-"""A cloud deletes the node of a lost machine, and its pods, once Kubernetes has marked it as unreachable."""
+"""The time after which a lost machine's node is deleted. A cloud deletes the node of a lost machine, and its
+pods, once Kubernetes has marked it as unreachable."""
 _AGGREGATOR_NODE: Final = "cpu-node"
 
 
 class Node(Struct, frozen=True, rename="camel", omit_defaults=True):
-    """The speed of a node."""
+    """The speed of a simulated node: its `slowdown` multiplies the step times of the workers on it."""
 
     slowdown: float
     cycle: tuple[float, float] | None = None
-    """The seconds for which it is slow and then fast, over and over; None if it is always slow."""
+    """The seconds for which the node is slow, and then those for which it is fast, repeated forever. None if
+    its slowdown is constant."""
 
     def slowdown_at(self, seconds: float) -> float:
-        """Return the factor on step times, this long after training began."""
+        """Return the factor by which this node multiplies step times, `seconds` after training began."""
         if self.cycle is None:
             return self.slowdown
         slow_seconds, fast_seconds = self.cycle
@@ -40,21 +42,24 @@ class CompetingPod(Struct, frozen=True, kw_only=True, rename="camel"):
     """A pod of another job. It preempts nothing, but is scheduled before pods that were created later."""
 
     arrival_seconds: float = 0.0
-    """Counted from when training began."""
+    """When the competing pod is created, in seconds since the simulated job began to train."""
     run_seconds: float = 7200.0
-    """By default longer than `runPolicy.pendingDeadlineSeconds`, so that a job that waits for it fails."""
+    """How long this pod of another job runs once it is scheduled. The default exceeds
+    `runPolicy.pendingDeadlineSeconds`, so that a simulated job that waits for its place on the node fails."""
     shares_quota: bool = False
-    """Whether it is in the job's namespace. It then takes any quota that the job frees."""
+    """Whether this pod of another job is in the simulated job's namespace. It then counts against the same
+    ResourceQuota, and takes any quota that the simulated job frees."""
 
 
 class Cluster(Struct, frozen=True, kw_only=True, rename="camel"):
-    """A cluster. Pods fill its nodes in order."""
+    """The nodes, quota, autoscaler and other jobs' pods of a simulated cluster. Pods fill nodes in order."""
 
     nodes: tuple[Node, ...]
     slots: int = 1
-    """The pods that fit on each node."""
+    """How many worker pods, or pods of other jobs, fit on each node."""
     quota: int | None = None
-    """The slots that the namespace's ResourceQuota allows, if it has one."""
+    """How many pods the namespace's ResourceQuota allows; None without one. Workers count against it, and so
+    do other jobs' pods with `shares_quota`."""
     competing_pods: tuple[CompetingPod, ...] = ()
     add_node_seconds: float | None = None
     """The time in which an autoscaler adds a healthy node for pending pods; None without an autoscaler."""
@@ -64,7 +69,7 @@ class Cluster(Struct, frozen=True, kw_only=True, rename="camel"):
 
 @dataclass(kw_only=True)
 class _Request:
-    """What the scheduler knows of any pod."""
+    """What the simulated scheduler knows of any pod: its age, the nodes to avoid, and where it is placed."""
 
     created: float
     forbidden_nodes: tuple[str, ...] = ()
@@ -84,11 +89,12 @@ class Pod(_Request):
 
     id: ReplicaId
     is_standby: bool = False
-    """In a DDP job, whether it waits for a command before it starts its ranks."""
+    """In a DDP job, whether the pod starts its training processes only when it is told to, rather than as
+    soon as it runs."""
     running_since: float | None = None
     restarts: int = 0
     kill_at: float | None = None
-    """The end of its grace period, once it is terminating."""
+    """The time at which the terminating pod's grace period ends; None if the pod is not terminating."""
     has_trained: bool = False
     node_lost_at: float = math.inf
 
@@ -110,7 +116,10 @@ class Pod(_Request):
 
 
 class Scheduler:
-    """Admits, places and starts pods. A terminating pod keeps its slot and its quota until it is removed."""
+    """Admits, places and starts the pods of a simulated cluster.
+
+    A terminating pod keeps its place on the node and its quota until it is removed.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.pods: dict[ReplicaId, Pod] = {}
@@ -122,12 +131,13 @@ class Scheduler:
         self._pulled_at: dict[str, float] = {}
         self._next_index = len(cluster.nodes)
         self._ready_at: dict[str, float] = {}
-        """The nodes that the autoscaler is adding."""
+        """For each node that the autoscaler is adding, the time at which it becomes ready."""
         self._last_used: dict[str, float] = {}
-        """The nodes that it has added."""
+        """For each node that the autoscaler has added, the simulated time at which it last had a pod, or else
+        became ready."""
 
     def create(self, pod: Pod) -> Rejection | None:
-        """Create a pod, unless it exceeds the quota."""
+        """Create a pod and return None, or return the API server's rejection if it exceeds the quota."""
         if pod.id.role == "aggregator":
             pod.node = _AGGREGATOR_NODE
             pod.running_since = pod.created
@@ -139,14 +149,14 @@ class Scheduler:
         return None
 
     def lose_node(self, node: str, now: float) -> None:
-        """Take a machine away without a notice."""
+        """Remove a node without warning, as when a spot machine is reclaimed. Its pods are deleted later."""
         del self.nodes[node]
         for pod in self.pods.values():
             if pod.node == node:
                 pod.node_lost_at = now
 
     def advance(self, now: float) -> None:
-        """Do all that is due."""
+        """Bring the cluster up to the time `now`: add and remove nodes, and schedule and start pods."""
         for pod in list(self.pods.values()):
             if now >= pod.node_lost_at + NODE_DELETION_SECONDS:
                 del self.pods[pod.id]

@@ -59,28 +59,49 @@ class CallCounter:
 
     @property
     def position(self) -> tuple[int, int]:
-        """The script's step and micro-batch."""
+        """How far the script is: its completed steps, and the micro-batches done in the current step.
+
+        Before its first step, this is `(START, 0)`, where `START` is -1.
+        """
         training = current_training()
-        if training is None:
-            return START, 0
-        training.skip_if_failed()
-        if not training.stepped:
+        if training is None or not training.stepped:
             return START, 0
         return training.steps_done, training.micro_batch
 
     @property
     def within_step(self) -> bool:
-        """Whether the script is between two micro-batches, all of which the workers compute in advance."""
+        """Whether the script is between two micro-batches of one optimizer step.
+
+        Workers compute those before the copy of the script that acts as rank 0 gets there, so its broadcast
+        comes too late for them.
+        """
         return self._accumulating or self.position[1] > 0
 
+    def update_position(self) -> tuple[int, int]:
+        """Skip a micro-batch whose error the script has caught, and return the script's `position` after it.
+
+        That may complete an optimizer step. If training cannot go on after the error, this raises it again.
+        """
+        if (training := current_training()) is not None:
+            training.skip_if_failed()
+        return self.position
+
     def restart(self, *, accumulating: bool = False) -> None:
-        """Count from 0 again, in a loop whose batches are not calls of `micro_step`."""
+        """Reset the counts of broadcast and barrier calls when a new batch begins.
+
+        This is for a framework's loop that does not call `micro_step` for each batch. `accumulating` is
+        whether the script is now between two micro-batches of one optimizer step.
+        """
         self._counts.clear()
         self._accumulating = accumulating
 
     def count(self, kind: str) -> Call:
-        """Count the current call, and return it."""
-        if self.position != self._counted_at:
+        """Count the script's current broadcast or barrier, and return its call site and repeat count.
+
+        `kind` is "broadcast" or "barrier/NAME", and each is counted separately. The count starts at 0 after
+        each micro-batch.
+        """
+        if self.update_position() != self._counted_at:
             self._counts.clear()
             self._counted_at = self.position
         site = call_site()
@@ -192,6 +213,7 @@ def broadcast_object_list(objects: list[Any], source: int = 0) -> list[Any]:
 
 
 def _broadcast(value: T, *, strict: bool) -> T:
+    CALLS.update_position()
     if CALLS.within_step and value is False and decides_exit(call_site()):
         return value  # the chief's last value may be the one that ended the previous phase
     if role() == "worker":
@@ -281,8 +303,16 @@ def _warn(fact: str, remedy: str) -> None:
 
 
 def _barrier_key(name: str | None) -> str | None:
-    """Return the key of the current barrier. After its first step a worker is always behind the chief."""
-    if role() is None or CALLS.position[0] != START:
+    """Count the script's current barrier call, and return its key in the job's key-value store.
+
+    The key includes `name`, the barrier's optional label. Workers wait until the chief, the process that runs
+    the optimizer, sets that key. Returns None if there is no need to wait: outside a job, and after the first
+    step, from when a worker is always behind the chief.
+    """
+    if role() is None:
+        return None
+    step, _ = CALLS.update_position()
+    if step != START:
         return None
     return f"barrier/{name}/{key_of(CALLS.count(f'barrier/{name}'))}"
 

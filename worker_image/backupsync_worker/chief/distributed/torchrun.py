@@ -63,7 +63,7 @@ def patch_distributed() -> None:
     patch.wrap(DistributedSampler, "__init__", around(_with_all_data))
     patch.wrap(dist, "init_process_group", _only_alone)
     functions: dict[str, Function] = {
-        "is_initialized": _is_initialized,
+        "is_initialized": _answer_is_initialized,
         "get_rank": lambda *_, **__: ranks.rank("get_rank()"),
         "get_world_size": _get_world_size,
         "barrier": _barrier,
@@ -128,8 +128,12 @@ def _for_script(function: Function, original: Function) -> Function:
     return patched
 
 
-def _is_initialized(frame: FrameType) -> bool:
-    """Return True only if the script then does nothing but read its rank."""
+def _answer_is_initialized(frame: FrameType) -> bool:
+    """Return the result of the script's `dist.is_initialized()`, in a job without a process group.
+
+    It is True only if the code that depends on it just calls `get_rank()`. Any other script is told False, so
+    that it leaves DDP turned off.
+    """
     calls = guarded_calls(frame, _CONDITIONS)
     if calls == {"get_rank"}:
         return True

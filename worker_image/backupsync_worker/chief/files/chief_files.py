@@ -71,7 +71,7 @@ class ChiefFiles:
                 new_path.replace(target.resolve())
                 os.close(descriptor)
                 descriptor = replacement
-        _take_over(target)
+        _clear_worker_bit(target)
         return descriptor
 
     def _mkdir(self, original: Function, path: Any, *mode: int, **keywords: Any) -> None:
@@ -125,21 +125,25 @@ def _rename(original: Function, src: Any, dst: Any, **keywords: Any) -> None:
     is_result = _record(target)
     original(src, dst, **keywords)
     if is_result:
-        _take_over(target)
+        _clear_worker_bit(target)
         if _has_stepped():
             for path in target.glob("*"):
                 _record(path)
 
 
 def _chmod(original: Function, path: Any, *mode: int, **keywords: Any) -> None:
-    """Keep `shutil.copy` from passing a worker's mark on to the chief's copy."""
+    """Run `os.chmod`, and then clear the sticky bit, with which BackupSync marks files that workers wrote.
+
+    This runs in the process that saves the script's results. `shutil.copy` would otherwise pass that bit on
+    from a worker's file to this process's copy.
+    """
     original(path, *mode, **keywords)
-    _take_over(hooks.absolute(path, keywords.get("dir_fd")))
+    _clear_worker_bit(hooks.absolute(path, keywords.get("dir_fd")))
 
 
 def _connect(connect: Function, path: str, _may_create: bool) -> Any:
     connection = connect(path)
-    _take_over(hooks.absolute(path))
+    _clear_worker_bit(hooks.absolute(path))
     return connection
 
 
@@ -148,7 +152,7 @@ def _save(save: Function, *arguments: Any, **keywords: Any) -> Any:
     is_result = hooks.is_path(file) and _record(hooks.absolute(file))
     result = save(*arguments, **keywords)
     if is_result:
-        _take_over(hooks.absolute(file))
+        _clear_worker_bit(hooks.absolute(file))
     return result
 
 
@@ -163,8 +167,11 @@ def _record(path: Path) -> bool:
     return True
 
 
-def _take_over(path: Path) -> None:
-    """Remove the mark of a worker from a file that the chief has written."""
+def _clear_worker_bit(path: Path) -> None:
+    """Clear a file's sticky bit, with which BackupSync marks the files that workers have written.
+
+    It is for a file written by the chief, the copy of the script whose results are kept.
+    """
     with suppress(OSError):
         status = path.stat()
         if hooks.is_workers(status):

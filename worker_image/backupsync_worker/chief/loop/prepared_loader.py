@@ -109,7 +109,7 @@ class PreparedLoader:
         assert tracker is not None
         read = partial(self._read, training, current, training.micro_batch - current.index)
         try:
-            while tracker.has_next(current):
+            while tracker.prepare_next(current):
                 batch = read() if wrapper is None else wrapper.apply(read)
                 held = LOOP.current
                 if held is None or held.ended or not held.taken or held.number is None:
@@ -171,7 +171,7 @@ class PreparedLoader:
             chief_state().before_batch()
         placeholder = self._placeholder
         placeholder.settle(LOOP.backward_calls)
-        current.has_ticket_batch = LOOP.tracker.wants_ticket_batch(current)
+        current.has_ticket_batch = LOOP.tracker.load_ticket_batch(current)
         if current.has_ticket_batch:
             return placeholder.offer(training.ticket_batch((current.index + offset) % training.accumulate))
         return placeholder.offer(placeholder.choose(training))

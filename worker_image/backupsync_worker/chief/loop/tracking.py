@@ -92,11 +92,16 @@ class ChiefTracker:
     def __init__(self, training: ChiefTraining) -> None:
         self._training = training
         self._read_sites: set[int] = set()
-        """The call sites of the passes since the last step."""
+        """The checksums of the source locations at which the script has begun to iterate over a loader from
+        `prepare` since its last step. They tell workers which loops only read batches, without training."""
         self._second_site = 0
 
-    def has_next(self, current: Pass) -> bool:
-        """Return whether the pass has another batch."""
+    def prepare_next(self, current: Pass) -> bool:
+        """Return whether the loader from `prepare` has another batch left in its `current` pass (epoch).
+
+        This also notes where in the script the batch was requested, to detect loops that only read or
+        prefetch.
+        """
         if current.number is None:
             self._read_sites.add(current.site)
         if current.taken == 1:
@@ -105,8 +110,11 @@ class ChiefTracker:
             current.length = (self._training.passes.steps or 0) * self._training.accumulate
         return current.index < current.length
 
-    def wants_ticket_batch(self, _: Pass) -> bool:
-        """Return False, because the chief computes nothing."""
+    def load_ticket_batch(self, _: Pass) -> bool:
+        """Return False, so that the script's loader yields a placeholder instead of a real mini-batch.
+
+        This process only runs the optimizer, and computes no gradients.
+        """
         return False
 
     def enter_step(self, current: Pass | None) -> bool:
@@ -187,11 +195,18 @@ class WorkerTracker:
 
     @property
     def leaves_out(self) -> bool:
-        """Whether the script is in a loop that the chief has left."""
+        """Whether this worker trains nothing for now, because its script is in a loop that the job has left.
+
+        The job follows the chief, the copy of the script that runs the optimizer.
+        """
         return self._left_out > 0
 
-    def has_next(self, current: Pass) -> bool:
-        """Return whether the pass has another batch."""
+    def prepare_next(self, current: Pass) -> bool:
+        """Return whether the loader from `prepare` should yield another batch to this worker's script.
+
+        The pass over the loader ends where it did in the process that runs the optimizer. If the script went
+        past the previous batch without `backward`, this also leaves that batch out of the mean gradient.
+        """
         training = self._training
         record = self._chief_record(current)
         if record and current.taken and self._has_skipped(current, *record):
@@ -206,14 +221,22 @@ class WorkerTracker:
             if current.number not in (None, step.pass_number):
                 return current.position is None  # `next` would raise StopIteration
             begins_pass = current.number is None
-            if begins_pass and current.position and self._is_behind(current.position, loop, "passes"):
+            if (
+                begins_pass
+                and current.position
+                and self._leave_out_if_behind(current.position, loop, "passes")
+            ):
                 return False
             batches = (step.pass_steps or 0) * training.accumulate
             current.length = current.index + batches - loop.batches_before
         return current.index < current.length
 
-    def wants_ticket_batch(self, current: Pass) -> bool:
-        """Return whether the script may compute the next batch, which it cannot in a step that it missed."""
+    def load_ticket_batch(self, current: Pass) -> bool:
+        """Return whether the loader should yield the mini-batch assigned to this worker, and load it if so.
+
+        The script gets a placeholder batch instead in a step that the job has already passed, or if the
+        script keeps skipping the assigned one.
+        """
         training = self._training
         step = training.history.step(training.chief_step())
         if step is not None and step.loop is not None:
@@ -236,7 +259,7 @@ class WorkerTracker:
             return True
         position, counter = _locate(current)
         is_in_pass = current is not None and current.position is not None
-        if not is_in_pass and self._is_behind(position, record.loop, "steps"):
+        if not is_in_pass and self._leave_out_if_behind(position, record.loop, "steps"):
             return False
         while current is None and record and self._has_continued(position, counter, record.loop):
             training.skip_micro_step()
@@ -332,8 +355,12 @@ class WorkerTracker:
             agreed = {"loader", "outer"} if unit == "passes" else {"loader"}
         return loop.position != self._chief_position and bool(agreed & position.differences(loop.position))
 
-    def _is_behind(self, position: Position, loop: LoopStep, unit: str) -> bool:
-        """Return whether to leave out a pass or step, and count it. Raises ProgramError after too many."""
+    def _leave_out_if_behind(self, position: Position, loop: LoopStep, unit: str) -> bool:
+        """Return whether this worker must leave out an epoch or a step, as the job has left that loop.
+
+        `position` is the worker's place in the script, and `loop` that of the process that runs the
+        optimizer. `unit` is "passes" or "steps". Raises ProgramError after too many in a row.
+        """
         self._left_out = self._left_out + 1 if self._differs(position, loop, unit) else 0
         if self._left_out > _MAX_LEFT_OUT[unit]:
             raise ProgramError(

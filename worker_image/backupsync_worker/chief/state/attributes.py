@@ -14,7 +14,14 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
-from backupsync_worker.chief.state.source import PER_BATCH, SOURCE, batch_methods, is_users_class, usage_of
+from backupsync_worker.chief.state.source import (
+    PER_BATCH,
+    SOURCE,
+    batch_methods,
+    index_class,
+    is_users_class,
+    usage_of,
+)
 from backupsync_worker.chief.state.values import (
     MAX_ITEMS,
     PLAIN,
@@ -290,11 +297,16 @@ class Attributes:
         owner.seen[key] = Seen(value)
         if type(value) in PLAIN or value in self:
             return
+        if owner.depth < _MAX_DEPTH and _is_ordinary_object(path, value):
+            kind: type = type(value)
+            index_class(kind)  # also for an object that cannot be watched, such as one with __slots__
         if owner.depth < _MAX_DEPTH and _has_members(path, value):
             inner = Owner(path, value, owner)
             self.owners[path] = inner
             self._ids.add(id(value))
-            self.classes.update(dict.fromkeys(filter(is_users_class, inner.kind.__mro__)))
+            for base in filter(is_users_class, inner.kind.__mro__):
+                index_class(base)
+                self.classes[base] = None
             if isinstance(value, list):
                 owner.seen[key] = Seen(value, version_of(value))
             yield from self.update(inner)
@@ -343,23 +355,32 @@ def _has_members(path: Path, value: Any) -> bool:
             and not is_simple(value)
             and not any(isinstance(item, Tensor) or is_dense(item) for item in value)
         )
-    if isinstance(value, Dataset) and path[0] != "dataset":
+    if not _is_ordinary_object(path, value):
         return False
     kind: type = type(value)
-    if (
-        kind.__module__ == "builtins"
-        or isinstance(value, Optimizer | DataLoader | Tensor)
-        or is_metric(value)
-    ):
-        return False
     is_watched = path in (("trainer",), ("trainer", "args")) or path[:-1] == ("registered",)
     is_watched = is_watched or is_users_class(kind) or _is_transparent(kind)
     return is_watched and type(getattr(value, "__dict__", None)) is dict
 
 
+def _is_ordinary_object(path: Path, value: Any) -> bool:
+    """Return whether the script's attribute at `path` is an object whose own attributes could be watched.
+
+    Containers, tensors, optimizers, loaders, metrics and datasets outside the training data are not.
+    """
+    if isinstance(value, Dataset) and path[0] != "dataset":
+        return False
+    if isinstance(value, dict | list | tuple | Optimizer | DataLoader | Tensor):
+        return False
+    return type(value).__module__ != "builtins" and not is_metric(value)
+
+
 @cache
 def _is_transparent(kind: type) -> bool:
-    """Return whether all attributes of a class are watched, and not only those that the script assigns."""
+    """Return whether all attributes of this class's objects are watched for changes.
+
+    Otherwise, at most those that the script assigns to are watched.
+    """
     names = [base.__name__ for base in kind.__mro__]
     if {"TrainingArguments", "TrainerState", "TrainerControl"}.intersection(names):
         return False

@@ -360,12 +360,20 @@ def users_function(member: Any) -> FunctionType | None:
 
 @cache
 def is_users_class(kind: type) -> bool:
-    """Return whether the user has written this class, and if so, read its file."""
+    """Return whether the user has written this class, as opposed to a library."""
+    return _users_file_of(kind) is not None or kind.__module__ == "__main__"
+
+
+@cache
+def index_class(kind: type) -> None:
+    """Add the file that defines a class to the index `SOURCE`, if the user has written that file."""
+    if (filename := _users_file_of(kind)) is not None:
+        SOURCE.add(filename)
+
+
+def _users_file_of(kind: type) -> str | None:
     filename = getattr(sys.modules.get(kind.__module__), "__dict__", {}).get("__file__")
-    if filename and is_users_file(filename):
-        SOURCE.add(str(filename))
-        return True
-    return kind.__module__ == "__main__"
+    return str(filename) if filename and is_users_file(filename) else None
 
 
 @cache
@@ -412,7 +420,12 @@ def _written(node: ast.AST) -> Chain:
 
 @cache
 def batch_methods(kind: type, first: tuple[str, ...] = PER_BATCH) -> tuple[FunctionType, ...]:
-    """Return the user's methods of a class that run for each batch, and those that they call."""
+    """Return the user's methods of a class that run for each batch, and the methods that those call.
+
+    `first` has the names to start from, by default `forward`, `__getitem__` and the like.
+    """
+    for base in kind.__mro__:
+        index_class(base)
     bases = [vars(base) for base in kind.__mro__ if is_users_class(base)]
     methods = {}
     pending = list(first)

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from backupsync_worker.chief.state.source import is_users_class
+from backupsync_worker.chief.state.source import index_class, is_users_class
 
 PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes})
 MAX_ITEMS: Final = 256
@@ -191,6 +191,7 @@ def _attributes(value: Any, names: Collection[str]) -> list[Any]:
         return list(value.index[:_SAMPLES])
     if package == "datasets" and members.get("_indices") is not None:
         return list(value._indices.column(0)[:_SAMPLES].to_pylist())
+    index_class(kind)
     if isinstance(value, nn.Module):
         if not value._parameters:
             members = {**members, **value._buffers}

@@ -433,7 +433,10 @@ class _OwnRank(Rank):
                 f"the number of workers, {workers}; start more ranks to use all of them"
             )
         policy = SkipPolicy(options.skip_policy)
-        settings = standalone.Settings(listen, key, workers, backups, processes, options.trace, policy)
+        only_observes = not self._has_ddp_aggregator
+        settings = standalone.Settings(
+            listen, key, workers, backups, processes, options.trace, policy, only_observes
+        )
         command = [sys.executable, "-P", "-m", standalone.__name__]
         try:
             process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)  # noqa: S603

@@ -123,8 +123,8 @@ class RankMonitor:
         self._last_position: Position | None = None
 
     def heartbeat(self) -> Heartbeat:
-        """Return the current state."""
-        if self._host_has_progressed() or self._gpu_has_progressed():
+        """Check the rank's progress, and return a heartbeat. If it is idle, that includes its stack."""
+        if self._poll_host_progress() or self._poll_gpu_progress():
             self._progress += 1
             self.progressed = time.monotonic()
         stack = self._training_stack()
@@ -167,7 +167,7 @@ class RankMonitor:
             started=self._started,
             recorded=recording.complete,
             out_of_data=self._host.out_of_data,
-            exception=self._lasting_exception(stack),
+            exception=self._poll_lasting_exception(stack),
             gpu_phase=self._gpu_phase(),
             still_seconds=self._stillness.seconds,
         )
@@ -176,8 +176,11 @@ class RankMonitor:
             return position
         return structs.replace(position, collective=awaited.name, group=awaited.group, number=awaited.number)
 
-    def _lasting_exception(self, stack: Stack) -> str:
-        """Libraries catch many exceptions in passing, so one counts only when it is seen again."""
+    def _poll_lasting_exception(self, stack: Stack) -> str:
+        """Describe the exception that the thread is handling, if the previous check saw it too; else "".
+
+        Libraries catch many exceptions in passing, so one sighting does not count.
+        """
         before = self._exception
         self._exception = _describe_exception(stack.exception)
         return before if before == self._exception else ""
@@ -190,11 +193,15 @@ class RankMonitor:
         return time.monotonic() - max(self._frames_changed_at, self._host.fetched_at) < IDLE_SECONDS
 
     def is_idle(self) -> bool:
-        """Whether the rank has made no progress for some seconds."""
+        """Whether no collective has started or ended, and no backward pass has ended, for `IDLE_SECONDS`."""
         return time.monotonic() - self.progressed >= IDLE_SECONDS
 
-    def _host_has_progressed(self) -> bool:
-        """Torch's numbers also count the collectives of DDP and of compiled code, which no hook sees."""
+    def _poll_host_progress(self) -> bool:
+        """Whether the rank has started a collective or finished an operation since the last call.
+
+        An operation is a collective, send, receive or backward pass. Starts are read from torch's sequence
+        numbers, which also count the collectives of DDP and of compiled code, which no hook sees.
+        """
         started = started_collectives()
         operations = self._host.progress.operations
         has_started = any(count > self._started.get(group, -1) for group, count in started.items())
@@ -205,8 +212,11 @@ class RankMonitor:
             self._finished_on_gpus = None
         return has_started or has_finished
 
-    def _gpu_has_progressed(self) -> bool:
-        """A host that has run ahead is idle while its GPU works through the queued collectives."""
+    def _poll_gpu_progress(self) -> bool:
+        """Whether a GPU has finished a collective since the last check.
+
+        A host that has run ahead is idle while its GPU works through the queued collectives.
+        """
         if not self.is_idle():
             return False
         before = self._finished_on_gpus

@@ -81,7 +81,7 @@ class UnseenBackwardObserver:
         if torch.compiler.is_compiling() or self._has_failed:
             return
         try:
-            if self._ends_iteration(optimizer):
+            if self._record_step(optimizer):
                 self._report_iteration(optimizer)
         except OBSERVATION_ERRORS as error:
             self._has_failed = True
@@ -89,8 +89,12 @@ class UnseenBackwardObserver:
             self._reporter.host.phase = "other"
             self._reporter.connection.warn(observation_failed("iterations", error))
 
-    def _ends_iteration(self, optimizer: Optimizer) -> bool:
-        """Note a step, and return whether it ends an iteration."""
+    def _record_step(self, optimizer: Optimizer) -> bool:
+        """Note a call of `optimizer.step()`, and return whether it ends an iteration.
+
+        Only one optimizer's steps do, and only if the rank has communicated since its previous step or is the
+        only rank.
+        """
         is_captured = _uses_gpu() and torch.cuda.is_current_stream_capturing()
         if is_captured or is_inside_backward() or not dist.is_initialized():
             return False

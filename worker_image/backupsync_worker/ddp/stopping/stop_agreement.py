@@ -110,9 +110,12 @@ class StopAgreement:
         self.is_impossible = iteration is None
 
     def _agree(self) -> int | None:
-        """Wait for a stop that is not called off, and return the iteration that the ranks have been given."""
+        """Wait until a stop is confirmed, and return the iteration after which all ranks stop.
+
+        Return None if the ranks should get their stop signal at once, without finishing a step.
+        """
         while True:
-            self._wait_until(self._is_requested, _POLL_SECONDS)
+            self._wait_until(self._exchange_requests, _POLL_SECONDS)
             try:
                 return self._agree_on_request()
             except _CalledOffError:
@@ -122,8 +125,11 @@ class StopAgreement:
                 self._optional_stop = None
                 self.number += 1
 
-    def _is_requested(self) -> bool:
-        """Whether any agent has requested a stop. This one does so if it has been told to."""
+    def _exchange_requests(self) -> bool:
+        """Return whether any worker's agent has requested a stop, as torch's store shows.
+
+        If this agent has been told to stop, it first writes its own request there.
+        """
         self._optional_stop = self._files.optional_stop()
         if self._optional_stop is not None:
             self._call_off_at = time.monotonic() + self._optional_stop.seconds

@@ -23,7 +23,7 @@ from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Patch, replaced
 from backupsync_worker import chief
 from backupsync_worker.chief.loaders.training_data import TrainingData
-from backupsync_worker.chief.state.source import is_users_class
+from backupsync_worker.chief.state.source import index_class, is_users_class
 from backupsync_worker.chief.state.sums import encode_sums
 from backupsync_worker.chief.state.sync import chief_state, own_state, worker_state
 from backupsync_worker.integrations.transformers import statistics
@@ -126,6 +126,8 @@ class TrainingLoop(ABC):
         callbacks = [
             callback for callback in trainer.callback_handler.callbacks if is_users_class(callback.__class__)
         ]
+        for callback in callbacks:  # first, as their source shows which attributes of the others to watch
+            index_class(callback.__class__)
         state.watch(model=trainer.model)
         state.watch_data(TrainingData.of(self._loader))
         state.watch(trainer=trainer)

@@ -12,8 +12,12 @@ from backupsync_aggregator.round.trace_lines import warn_once
 from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
 
 
-def _reported(state: State) -> DataShardsState | None:
-    """Return the data shards after a worker has shown that it has one. A chief's script counts for itself."""
+def _ensure_data_shards(state: State) -> DataShardsState | None:
+    """Return the state that tracks a stream's data shards, and create it if there is none yet.
+
+    Return None if the script runs its own optimizer in a chief process, as the script then tracks its
+    position in the data itself.
+    """
     if state.spec.has_chief:
         return None
     return state.streams.shards or data_shards.create(state)
@@ -33,7 +37,7 @@ def on_ready(state: State, worker: WorkerState, event: events.MemberReady) -> No
         return
     state.needs_check = state.needs_check or not state.streams.has_reported_shard
     state.streams.has_reported_shard = True
-    if (shards := _reported(state)) is None:
+    if (shards := _ensure_data_shards(state)) is None:
         return
     own: Obstacle | None = None
     if event.mobility != "movable":
@@ -71,8 +75,8 @@ def _warn_if_estimated(state: State, shards: DataShardsState) -> None:
 
 
 def on_state(state: State, event: events.StreamStateTaken) -> None:
-    """Keep a state that a data shard's present reader has sent."""
-    shards = _reported(state)
+    """Store a data shard's `state_dict`, if the worker that sent it is the one that now reads it."""
+    shards = _ensure_data_shards(state)
     if shards is None:
         return
     shard = event.shard or DataShard(event.member.rank, shards.positions.total)
@@ -87,9 +91,13 @@ def _is_reader(shards: DataShardsState, rank: int, shard: DataShard) -> bool:
 
 
 def on_shard_read(state: State, event: events.ShardRead) -> None:
-    """Bind a ticket to the mini-batch that a worker has chosen itself, as one with an older image does."""
+    """Record which mini-batch of its data shard (part of a stream) a worker has read for its assignment.
+
+    A worker of an older version chooses the mini-batch itself. If that is not the expected one, the
+    aggregator corrects its record of how far the data shard was read.
+    """
     worker = state.roster.get(event.member)
-    shards = None if worker is None else _reported(state)
+    shards = None if worker is None else _ensure_data_shards(state)
     if worker is None or shards is None or worker.assignment is None:
         return
     assignment = worker.assignment
