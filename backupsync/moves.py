@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Final, Literal, NamedTuple
 
+from backupsync.rejections import QuotaRefusal
 from backupsync.spec.stragglers import CooldownSpec, StragglerSpec
 
 RUNNING_FACTOR: Final = 2.0
@@ -86,15 +87,19 @@ class Stage(Enum):
 
 
 class NewPod(NamedTuple):
-    """A pod that is to take over, or a placeholder for one."""
+    """A pod that is to take over from an old one, or a sleeping pod that reserves room on a node for it."""
 
     name: str
-    """What messages call it."""
+    """How messages to the user refer to the pod."""
     stage: Stage
     detail: str = ""
-    """Why it has not started; or, if it is loading or broken, the rest of a sentence after its name."""
+    """Text for messages. Before the pod runs, it says why the pod has not started. If the pod is loading or
+    broken, it is a phrase that follows the pod's name, such as "did not become ready"."""
     running_since: float | None = None
-    """If this is known, the time limit for loading counts from it."""
+    """Since when the replacement pod has been running, or None if that is unknown. If known, its time limit
+    for loading the program counts from then."""
+    quota: QuotaRefusal | None = None
+    """The details of the refusal if a ResourceQuota has refused the pod; else None."""
 
 
 class Move(NamedTuple):

@@ -16,6 +16,8 @@ No step remembers an action. It records in the status which replicas should exis
 starts and stops from that again.
 """
 
+import math
+
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, MemberStatus
 from backupsync.lifecycle import structs
@@ -27,7 +29,9 @@ from backupsync.lifecycle.kinds.job_kinds import job_kind
 from backupsync.lifecycle.moves.relocation import release_placeholders
 from backupsync.lifecycle.moves.straggler_remediation import durable_history
 from backupsync.lifecycle.moves.straggler_rule import choose_rule, time_pod_start
+from backupsync.lifecycle.roles.aggregator import silence_reported_at
 from backupsync.lifecycle.roles.server_memory import check_server_memory
+from backupsync.lifecycle.roles.sharding.shard_nodes import shards_created_at
 from backupsync.lifecycle.roles.sharding.shard_redundancy import report_takeovers
 from backupsync.lifecycle.roles.sharding.shard_silence import report_silence
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
@@ -72,7 +76,17 @@ def plan(job: BackupSyncJob, observed: Observed, status: JobStatus, now: float) 
     time_pod_start(draft)  # again, as the workers may have changed
     refresh_conditions(draft)
     record_time(draft)
+    _requeue_for_deadlines(draft)
     return draft.plan()
+
+
+def _requeue_for_deadlines(draft: PlanBuilder) -> None:
+    """Schedule a reconcile for each deadline that can pass without any change that would trigger one."""
+    if not draft.status.active:
+        return
+    for deadline in (silence_reported_at(draft), shards_created_at(draft), draft.first_workers_deadline):
+        if deadline < math.inf:
+            draft.wait_until(deadline)
 
 
 def is_idle(status: JobStatus, observed: Observed) -> bool:
@@ -219,7 +233,7 @@ def _status_to_store(draft: PlanBuilder, agg: AggregatorStatus) -> AggregatorSta
     if draft.status.chief is not None and old is not None and old.iteration and not agg.iteration:
         # A new aggregator learns the iteration from the chief. Until then the job must not seem untrained.
         agg = structs.replace(agg, **values_of(TrainingMetrics, old))
-    if not draft.observed.pods:
+    if not draft.observed.uses_pods:
         return agg
     if not agg.members and old is not None and old.epoch == agg.epoch:
         agg = structs.replace(agg, members=old.members)

@@ -33,7 +33,7 @@ def check_training_failed(draft: PlanBuilder) -> None:
     """Fail the job when the aggregator reports that training failed."""
     agg = draft.last_aggregator_status
     if agg is not None and agg.phase == "Failed" and not draft.finished:
-        pending_pods = describe_pending(list_pending(draft)) if draft.observed.pods else ""
+        pending_pods = describe_pending(list_pending(draft)) if draft.observed.uses_pods else ""
         parts = [agg.message or "the aggregator reported a failure", pending_pods]
         if agg.reason == reasons.BELOW_QUORUM:
             parts += [describe_missing_gpus(draft), describe_start_failure(draft)]
@@ -60,7 +60,7 @@ def check_deadline(draft: PlanBuilder) -> None:
 def clean_up(draft: PlanBuilder) -> None:
     """Stop the replicas of a finished job, and delete the job once its TTL has passed."""
     since = draft.now if draft.status.completion_time is None else draft.status.completion_time
-    pod_policy = draft.spec.run_policy.clean_pod_policy if draft.observed.pods else None
+    pod_policy = draft.spec.run_policy.clean_pod_policy if draft.observed.uses_pods else None
     timeout = POD_DRAIN_SECONDS if pod_policy == "Running" else DRAIN_SECONDS
     # A finished aggregator stays to tell its workers to exit. One that is still training is stopped at once.
     if not draft.dismissed or not draft.running_replicas("worker") or draft.now >= since + timeout:
@@ -71,7 +71,7 @@ def clean_up(draft: PlanBuilder) -> None:
     else:
         notified = draft.dismissed or draft.aggregator is not None
         drain(draft, since=since, dismissed=notified, reason="the job has ended", timeout=timeout)
-        if draft.observed.pods:
+        if draft.observed.uses_pods:
             remove_sidecar_pods(draft, "the job has ended and only sidecars are still running in the pod")
     if pod_policy == "All":
         remove_exited(draft, "cleanPodPolicy is All, which also deletes finished pods")
@@ -112,17 +112,21 @@ def drain(
         # After its final status an aggregator stops responding, but still needs time to exit.
         notified = draft.aggregator is not None or draft.dismissed
         is_current = replica.id == draft.aggregator_id and notified
-        if is_current and draft.finished and draft.waits_until(until):
+        if is_current and draft.finished and draft.wait_until(until):
             draft.note("waiting for the aggregator to write its final output and exit")
         else:
             draft.stop(replica, reason)
 
 
 def release_chief(draft: PlanBuilder, since: float, reason: str) -> None:
-    """Let the chief save and exit within the grace period from `since`, and then kill it."""
+    """Let the chief, which runs the script's optimizer, save and exit when the job ends or is suspended.
+
+    It is killed once `suspendGraceSeconds` have passed since the Unix time `since`. `reason` goes into the
+    plan's explanation.
+    """
     until = since + draft.spec.run_policy.suspend_grace_seconds
     for replica in draft.running_replicas("chief"):
-        saves = replica.phase == "Running" and not replica.node_lost and draft.waits_until(until)
+        saves = replica.phase == "Running" and not replica.node_lost and draft.wait_until(until)
         if saves and _aggregator_dismisses_chief(draft, replica):
             draft.note("waiting for the chief to save and exit")
         else:
@@ -152,7 +156,7 @@ def _drain_shards(draft: PlanBuilder, reason: str, until: float) -> None:
     is_lost = aggregator is not None and aggregator.node_lost and draft.aggregator is None
     aggregator_runs = draft.is_running(draft.aggregator_id) and not is_lost
     # Deleting a pod deletes its log, so a shard that the aggregator has told to exit may do so on its own.
-    were_dismissed = draft.finished and draft.observed.pods and draft.dismissed
+    were_dismissed = draft.finished and draft.observed.uses_pods and draft.dismissed
     progress = draft.status.progress
     states = {} if progress is None else {(s.index, s.attempt): s.state for s in progress.shards}
     for replica in draft.running_replicas("shard"):
@@ -161,7 +165,7 @@ def _drain_shards(draft: PlanBuilder, reason: str, until: float) -> None:
             draft.stop(replica, reason, grace_seconds=0.0)
         elif aggregator_runs and replica.phase == "Running":
             draft.note("the shards keep running until the aggregator has exited")
-        elif were_dismissed and state is not None and not replica.node_lost and draft.waits_until(until):
+        elif were_dismissed and state is not None and not replica.node_lost and draft.wait_until(until):
             draft.note("waiting for the shards to exit on their own")
         else:
             draft.stop(replica, reason)
@@ -204,8 +208,8 @@ def _apply_ttl(draft: PlanBuilder, since: float) -> None:
         return
     due = since + ttl
     # Pods that cleanPodPolicy leaves running are deleted with the job. Nothing else would stop them.
-    abandoned = draft.observed.pods and draft.spec.run_policy.clean_pod_policy == "None"
-    if draft.waits_until(due):
+    abandoned = draft.observed.uses_pods and draft.spec.run_policy.clean_pod_policy == "None"
+    if draft.wait_until(due):
         draft.note(f"the job will be deleted {ttl} s after it ended")
     elif not abandoned and any(replica.phase != "Exited" for replica in draft.observed.replicas):
         draft.note("the job will be deleted once its replicas have exited")

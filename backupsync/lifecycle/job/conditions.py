@@ -24,7 +24,6 @@ from backupsync.lifecycle.roles.sharding.shard_silence import describe_silence
 from backupsync.lifecycle.state.backoff import RESET_RULE
 from backupsync.lifecycle.state.descriptions import on_node
 from backupsync.lifecycle.state.plan_builder import ConditionValue, PlanBuilder
-from backupsync.lifecycle.state.rejections import is_permanent
 from backupsync.lifecycle.types import JobCondition, RankHistory, Rejection, Role
 from backupsync.lifecycle.types.status import ConditionStatus
 from backupsync.run_warnings.checks import SUMMED_UP
@@ -63,7 +62,7 @@ def set_accepted(draft: PlanBuilder) -> None:
         return _reject(draft, rejections)
     if _may_still_be_rejected(draft) and not draft.finished:
         return None  # keep it until a create succeeds or is rejected again
-    if draft.observed.losing and draft.status.begun and not draft.finished:
+    if draft.observed.checkpoint_loss_cause and draft.status.begun and not draft.finished:
         return _warn_checkpoints_lost(draft, accepted)
     if draft.observed.durable is False and (accepted is None or accepted.status != "True"):
         owner = draft.kind.checkpoint_owner
@@ -97,8 +96,8 @@ def _may_still_be_rejected(draft: PlanBuilder) -> bool:
 
 
 def _permanent_rejections(draft: PlanBuilder) -> list[Rejection]:
-    """Return the rejections that only the user can resolve."""
-    return list(filter(is_permanent, draft.observed.rejections))
+    """Return the API server's refusals to create the job's objects that only the user can resolve."""
+    return [rejection for rejection in draft.observed.rejections if rejection.is_permanent]
 
 
 def _reject(draft: PlanBuilder, rejections: list[Rejection]) -> None:
@@ -110,10 +109,13 @@ def _reject(draft: PlanBuilder, rejections: list[Rejection]) -> None:
 
 
 def _warn_checkpoints_lost(draft: PlanBuilder, accepted: JobCondition | None) -> None:
-    """Warn that the job has no checkpoint to resume from."""
+    """Warn that the job is losing its checkpoint storage, so that training could not resume.
+
+    The warning goes into the condition Accepted, whose previous value is `accepted`, and into one event.
+    """
     message = (
-        f"{draft.observed.losing}. Training cannot resume if the {draft.kind.checkpoint_owner} stops; run "
-        f"`{draft.get_model_command}` before then to save the model"
+        f"{draft.observed.checkpoint_loss_cause}. Training cannot resume if the "
+        f"{draft.kind.checkpoint_owner} stops; run `{draft.get_model_command}` before then to save the model"
     )
     if accepted is None or accepted.reason != reasons.CHECKPOINTS_DOOMED:
         draft.emit_event("Warning", reasons.CHECKPOINTS_DOOMED, message)
@@ -121,8 +123,11 @@ def _warn_checkpoints_lost(draft: PlanBuilder, accepted: JobCondition | None) ->
 
 
 def _describe_rejection(rejection: Rejection) -> str:
-    """Return a rejection's message, prefixed with the rejected object if the API server wrote it."""
-    if rejection.reason == reasons.CLAIM_DIFFERS or rejection.message.startswith("spec."):
+    """Return the message that says why one of the job's Kubernetes objects could not be created.
+
+    The API server's message is prefixed with what it rejected; the operator's own is returned as it is.
+    """
+    if rejection.is_from_operator:
         return rejection.message
     subject = (
         "one of the job's objects" if rejection.replica is None else f"the {rejection.replica.role}'s pod"
@@ -131,9 +136,14 @@ def _describe_rejection(rejection: Rejection) -> str:
 
 
 def refresh_conditions(draft: PlanBuilder) -> None:
-    """Update the conditions from the status. Succeeded and Failed become true where the job finishes."""
+    """Update the job's conditions from its status, once a reconcile has decided on its other changes.
+
+    Succeeded and Failed are only initialized here. The step that finishes the job sets them to True.
+    """
     set_accepted(draft)
-    if draft.status.scripts is None and (ready := _ready(draft)):  # otherwise `wait_for_scripts` has set it
+    if draft.status.scripts is None and (
+        ready := _update_readiness(draft)
+    ):  # otherwise `wait_for_scripts` has set it
         draft.condition("Ready", *ready)
     draft.condition("Suspended", *_suspended(draft))
     _set_straggler_conditions(draft)
@@ -148,7 +158,7 @@ def refresh_conditions(draft: PlanBuilder) -> None:
             draft.condition(kind, "False", reasons.NOT_FINISHED)
 
 
-def _ready(draft: PlanBuilder) -> ConditionValue | None:
+def _update_readiness(draft: PlanBuilder) -> ConditionValue | None:
     if draft.status.phase == "Succeeded":  # ends a `kubectl wait` for Ready
         return "True", reasons.FINISHED, "the job has succeeded"
     if draft.status.phase == "Suspended" and queued(draft):
@@ -181,8 +191,8 @@ def _why_inactive(draft: PlanBuilder) -> tuple[reasons.Reason, str]:
 
 
 def _list_and_describe_pending(draft: PlanBuilder) -> tuple[list[PendingPod], str]:
-    """Return the pods that have not started, and their description."""
-    pending = list_pending(draft) if draft.observed.pods else []
+    """Return the job's pods that have not started, and a text about them for the condition Ready."""
+    pending = list_pending(draft) if draft.observed.uses_pods else []
     return pending, join_clauses(describe_pending(pending), describe_sidecars(draft))
 
 
@@ -207,7 +217,7 @@ def readiness_with_aggregator(draft: PlanBuilder) -> ConditionValue | None:
     if draft.awaits_chief:
         message = join_clauses(_describe_missing_chief(agg), pending_text, _describe_crash_loops(draft))
         return "False", _root_cause(pending, WAITING_FOR_CHIEF), message
-    return _ready_to_train(draft, agg, pending, pending_text)
+    return _assess_training_readiness(draft, agg, pending, pending_text)
 
 
 def _not_responding(draft: PlanBuilder) -> ConditionValue:
@@ -255,10 +265,14 @@ def _describe_missing_chief(agg: AggregatorStatus) -> str:
     return "waiting for the chief's script to reach its next training step"
 
 
-def _ready_to_train(
+def _assess_training_readiness(
     draft: PlanBuilder, agg: AggregatorStatus, pending: list[PendingPod], pending_text: str
 ) -> ConditionValue | None:
-    """Return Ready for a job whose aggregator responds."""
+    """Return the value of the condition Ready for a job whose aggregator responds with the status `agg`.
+
+    `pending` are the job's pods that have not started, and `pending_text` describes them for the message.
+    None means that the condition keeps its last value.
+    """
     needed = agg.required if agg.live_workers >= agg.required > 0 else draft.quorum
     workers = f"{format_count(agg.live_workers, 'live worker')}; an iteration needs {needed}"
     if agg.reason == reasons.REDISTRIBUTED or awaits_data_shard(draft):
@@ -281,7 +295,7 @@ def _ready_to_train(
         else:
             reason = reasons.BELOW_QUORUM if agg.is_training else phase
         # The aggregator's message counts seconds, which would cause an API write on every reconcile.
-        message = summary if draft.observed.pods or not agg.message else agg.message
+        message = summary if draft.observed.uses_pods or not agg.message else agg.message
         return "False", _root_cause(pending, reason), message
     if not agg.is_training:
         return "False", phase, agg.message or summary

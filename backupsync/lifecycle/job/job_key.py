@@ -11,7 +11,7 @@ from backupsync.control_api import SHARD_LOST, AggregatorStatus
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.aggregator import allocate_epoch, can_restart, check_resumable
 from backupsync.lifecycle.roles.chief import allocate_chief
-from backupsync.lifecycle.roles.membership import waits_for_backoff
+from backupsync.lifecycle.roles.membership import wait_for_backoff
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import JobKey, Role, Start
 
@@ -60,12 +60,16 @@ def start_assigned_replicas(draft: PlanBuilder) -> None:
     shards = [shard.id for shard in draft.current_shards if not shard.seen]
     workers = [member.id for member in draft.status.members if not (member.seen or member.candidate)]
     for replica in (*shards, *workers):
-        if not waits_for_backoff(draft, replica):
+        if not wait_for_backoff(draft, replica):
             draft.add_action(Start(replica, "it was assigned before the aggregator refused the operator"))
 
 
-def restarts_with_new_key(draft: PlanBuilder) -> bool:
-    """Switch a job to the operator's key if that is safe. Return whether no replica may start yet."""
+def restart_with_new_key(draft: PlanBuilder) -> bool:
+    """Restart a job whose pods hold another authentication key than the operator's, if it can resume.
+
+    Return True if no replica may start in this plan, because the old pods are still stopping or the job has
+    failed.
+    """
     if not draft.observed.key_id:
         return False
     restarting = draft.status.key.restarts_from is not None
@@ -135,14 +139,17 @@ def _stop_in_order(draft: PlanBuilder, reason: str) -> None:
 
 
 def _why_no_restart(draft: PlanBuilder) -> str:
-    """Return why a restart could lose the job's progress or would not help, or an empty string."""
-    if _renewed_secret_is_refused(draft):
+    """Return why the job is not restarted with a new authentication key, or an empty string.
+
+    A restart is ruled out if it could lose the job's progress, or would not help.
+    """
+    if _was_secret_renewed(draft):
         return "its new pods would get the same Secret"
     owner = draft.kind.checkpoint_owner
     if owner == "worker":
         return _why_ddp_may_not_resume(draft)
     if not can_restart(draft):
-        return draft.observed.losing or "its checkpoints would be deleted with its pods"
+        return draft.observed.checkpoint_loss_cause or "its checkpoints would be deleted with its pods"
     replica = draft.chief_replica if owner == "chief" else draft.replicas.get(draft.aggregator_id)
     if replica is None or replica.phase != "Running" or replica.stopping or replica.node_lost:
         return _FINISHING if draft.script_finished else ""  # it has to resume anyway
@@ -151,8 +158,11 @@ def _why_no_restart(draft: PlanBuilder) -> str:
     return _why_checkpoint_is_unsure(draft, draft.aggregator)
 
 
-def _renewed_secret_is_refused(draft: PlanBuilder) -> bool:
-    """Whether the job has had its one new Secret for this key, so that no response can restart it again."""
+def _was_secret_renewed(draft: PlanBuilder) -> bool:
+    """Whether the job has already been given a new Secret for the operator's current authentication key.
+
+    It gets only one, so that the aggregator's responses cannot make it restart again and again.
+    """
     return draft.status.key.renewed and not _operator_key_changed(draft)
 
 
@@ -164,7 +174,7 @@ def _why_ddp_may_not_resume(draft: PlanBuilder) -> str:
         return ""
     if not draft.spec.program.resumes:
         return "spec.program.resumes does not say that the script resumes from its own checkpoints"
-    return draft.observed.losing
+    return draft.observed.checkpoint_loss_cause
 
 
 def _why_checkpoint_is_unsure(draft: PlanBuilder, agg: AggregatorStatus) -> str:
@@ -239,7 +249,7 @@ def _describe_cause(draft: PlanBuilder) -> str:
 def _describe_remedy(draft: PlanBuilder) -> str:
     if not draft.kind.suspension.allowed(draft):
         restart = f"save the model with `{draft.get_model_command}`, and create the job again"
-    elif _renewed_secret_is_refused(draft):
+    elif _was_secret_renewed(draft):
         restart = "suspend the job, delete its key Secrets, and resume it"
     else:
         restart = "suspend and resume the job, which loses whatever it cannot restore from a checkpoint"

@@ -15,8 +15,11 @@ from backupsync.lifecycle.types.time_account import Activity, TimeAccount
 
 
 def record_time(draft: PlanBuilder) -> None:
-    """Count the time since the last plan, and note what the job does from now on."""
-    account = _with_resume(draft, draft.status.time.with_reported(draft.status.progress))
+    """Add the time since the last reconcile to the job's totals for training and restarts.
+
+    Also record whether the job is now training or restarting, which decides where the next interval is added.
+    """
+    account = _record_resume(draft, draft.status.time.with_reported(draft.status.progress))
     activity = _activity(draft)
     agg = draft.aggregator
     was_unwatched = draft.observed.term != account.term
@@ -42,10 +45,12 @@ def record_time(draft: PlanBuilder) -> None:
     )
 
 
-def _with_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
-    """Report where a new aggregator continues, and count the iterations that it has to repeat.
+def _record_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
+    """Return the job's time totals, with the training time that a new aggregator must repeat added.
 
-    A DDP job's aggregator cannot see from which step the script has resumed.
+    That is the time since the checkpoint from which it resumes. An event says from which iteration training
+    continues. Nothing is counted in a DDP job, whose aggregator cannot see from which step the script has
+    resumed.
     """
     agg = draft.last_aggregator_status
     latest = agg or draft.status.progress

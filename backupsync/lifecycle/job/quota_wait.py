@@ -16,7 +16,6 @@ from backupsync.lifecycle.roles.sharding.shard_nodes import shards_await_workers
 from backupsync.lifecycle.roles.sharding.shard_room import is_making_room
 from backupsync.lifecycle.roles.sharding.shards import assign_shards
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA, is_permanent, without_details
 from backupsync.lifecycle.types import Replica
 from backupsync.lifecycle.types.actions import DRAIN_SECONDS
 from backupsync.lifecycle.types.quota_order import (
@@ -26,22 +25,28 @@ from backupsync.lifecycle.types.quota_order import (
     occupies_quota,
     retry_at,
 )
+from backupsync.rejections import summarize_quota_refusal
 
 QUOTA_LAG_SECONDS: Final = 10.0
-"""How long a try lasts after a pod has ended. The API server's count of the used quota follows with a delay,
-and the pods of a job end one after the other."""
+"""How long a job keeps trying to fit its pods into a ResourceQuota after a pod in the namespace has ended.
+The API server updates the used quota with a delay, and the pods of a job end one after the other."""
 SHORTEST_TRY_SECONDS: Final = 1.0
-"""Jobs that were created together get this long to notice each other, so that the oldest keeps its pods."""
+"""The least time for which a job that does not fit a ResourceQuota keeps the pods that it could create. Jobs
+that were created together get this long to notice each other, so that the oldest keeps its pods."""
 RECHECK_SECONDS: Final = 5.0
-"""How often a job checks whether the job before it has timed out. Any other change causes a plan."""
+"""How often a job that waits for a ResourceQuota checks whether another job may still use the quota first.
+That precedence can expire with time alone, whereas any other change triggers a reconcile by itself."""
 _QUOTA_FIELDS: Final = ("resources", "priorityClassName", "runtimeClassName", "activeDeadlineSeconds")
 """The fields of a pod, besides its containers' resources, that decide what it uses of which quota."""
 
 
 def wait_for_quota(draft: PlanBuilder) -> None:
-    """Begin, continue or end the wait of a job for a ResourceQuota."""
+    """Make a job that has never trained wait without pods while it does not fit a ResourceQuota.
+
+    Each call begins, continues or ends that wait, during which the job retries creating its pods.
+    """
     wait = draft.status.quota_wait
-    may_wait = draft.observed.pods and draft.status.phase == "Pending" and not draft.status.begun
+    may_wait = draft.observed.uses_pods and draft.status.phase == "Pending" and not draft.status.begun
     if wait is None and not may_wait:
         return
     if _has_enough_pods(draft):
@@ -117,15 +122,19 @@ def _job_ahead(draft: PlanBuilder, wait: QuotaWait) -> NamespaceJob | None:
 
 
 def _refusal(draft: PlanBuilder) -> str:
-    """Return how a quota refused a pod that the job still lacks; empty if waiting would not help."""
+    """Return the API server's message if a ResourceQuota has refused a pod that the job still lacks.
+
+    The result is empty if there is no such refusal, or if another rejection means that waiting would not
+    help.
+    """
     rejections = draft.observed.rejections
-    if any(map(is_permanent, rejections)):
+    if any(rejection.is_permanent for rejection in rejections):
         return ""
     missing = set(draft.intended(candidates=False)) - draft.replicas.keys()
     if draft.observed.shards_follow_workers and _has_enough_workers(draft):
         missing = {id_ for id_ in missing if id_.role != "worker"}  # the shards may fit without a backup
     for rejection in rejections:
-        if rejection.replica in missing and EXCEEDED_QUOTA in rejection.message:
+        if rejection.replica in missing and rejection.quota is not None:
             return rejection.message
     return ""
 
@@ -146,7 +155,7 @@ def _begin_waiting(draft: PlanBuilder) -> None:
     wait = QuotaWait(refusal="", demand=_demand(draft), since=draft.now)
     ahead = _job_ahead(draft, wait)
     if ahead is not None and ahead.wait is not None:
-        _await_turn(draft, structs.replace(wait, refusal=without_details(ahead.wait.refusal)))
+        _await_turn(draft, structs.replace(wait, refusal=summarize_quota_refusal(ahead.wait.refusal)))
 
 
 def _continue_try(draft: PlanBuilder, wait: QuotaWait) -> None:
@@ -165,14 +174,14 @@ def _continue_try(draft: PlanBuilder, wait: QuotaWait) -> None:
     draft.update(quota_wait=wait)
     until = max(wait.since + SHORTEST_TRY_SECONDS, namespace.pod_ended_at + QUOTA_LAG_SECONDS)
     if not refusal:  # either the answer is outstanding, or something else keeps the job from starting
-        permanent = any(map(is_permanent, draft.observed.rejections))
-        if permanent or not draft.waits_until(wait.since + QUOTA_LAG_SECONDS):
+        permanent = any(rejection.is_permanent for rejection in draft.observed.rejections)
+        if permanent or not draft.wait_until(wait.since + QUOTA_LAG_SECONDS):
             draft.update(quota_wait=None)
     elif _job_ahead(draft, wait) is not None:
         _end_try(draft, structs.replace(wait, freed_at=None))
     elif any(occupies_quota(job, draft.now) for job in namespace.others):
         draft.requeue_at(draft.now + RECHECK_SECONDS)
-    elif not draft.waits_until(until):
+    elif not draft.wait_until(until):
         failed = structs.replace(wait, failed_tries=wait.failed_tries + 1, freed_at=namespace.freed_at)
         _end_try(draft, failed)
 
@@ -182,10 +191,10 @@ def _end_try(draft: PlanBuilder, wait: QuotaWait) -> None:
 
 
 def _await_turn(draft: PlanBuilder, wait: QuotaWait) -> None:
-    """Keep the job without pods until it is its turn to try."""
+    """Keep a job from having any pods until it may try again to fit them into the ResourceQuota."""
     draft.update(quota_wait=wait)
     _give_pods_back(draft)
-    if draft.waits_until(retry_at(wait, draft.observed.namespace)):
+    if draft.wait_until(retry_at(wait, draft.observed.namespace)):
         return
     if occupies_quota(_as_namespace_job(draft, wait), draft.now) or _job_ahead(draft, wait) is not None:
         draft.requeue_at(draft.now + RECHECK_SECONDS)

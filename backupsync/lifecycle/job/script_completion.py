@@ -55,9 +55,9 @@ def wait_for_scripts(draft: PlanBuilder) -> None:
     reported = set() if agg is None else set(agg.after_loop or ())
     for member in draft.status.members:
         _track_script(draft, member, reported=(member.rank, member.attempt) in reported)
-    if awaited := [member for member in draft.status.members if _is_awaited(draft, member)]:
+    if awaited := [member for member in draft.status.members if _wait_for_script(draft, member)]:
         _wait(draft, awaited)
-    elif _has_final_status(draft):
+    elif _collect_final_status(draft):
         _finish(draft)
     if draft.finished:
         draft.update(scripts=None)
@@ -114,7 +114,7 @@ def _record_failure(draft: PlanBuilder, member: MemberIntent, replica: Replica |
         cause = f"{_FAILED_AFTER_LOOP} {who}: {_cause(replica)}"
     if state.failure is None:
         draft.update(scripts=structs.replace(state, failure=(reason, cause)))
-        if any(_is_awaited(draft, other) for other in draft.status.members):
+        if any(_wait_for_script(draft, other) for other in draft.status.members):
             message = f"the job will fail once the script has exited on the other workers, because {cause}"
             draft.emit_event("Warning", reason, message)
 
@@ -125,7 +125,7 @@ def _cause(replica: Replica) -> str:
     return describe_exit(replica)
 
 
-def _is_awaited(draft: PlanBuilder, member: MemberIntent) -> bool:
+def _wait_for_script(draft: PlanBuilder, member: MemberIntent) -> bool:
     replica = draft.replicas.get(member.id)
     if replica is None or replica.phase != "Running" or replica.node_lost or replica.frozen:
         return False
@@ -134,7 +134,7 @@ def _is_awaited(draft: PlanBuilder, member: MemberIntent) -> bool:
     progress = draft.status.progress
     iteration_seconds = 1 / progress.rate if progress is not None and progress.rate > 0 else 0.0
     until = _script_wait(draft).since + DRAIN_SECONDS + _LATE_ITERATIONS * iteration_seconds
-    return draft.state_of(member) != "Lost" and draft.waits_until(until)
+    return draft.state_of(member) != "Lost" and draft.wait_until(until)
 
 
 def _wait(draft: PlanBuilder, awaited: list[MemberIntent]) -> None:
@@ -145,18 +145,18 @@ def _wait(draft: PlanBuilder, awaited: list[MemberIntent]) -> None:
     draft.condition("Ready", "True", reasons.SCRIPT_RUNNING, waiting)
     draft.note(waiting)
     draft.update(scripts=structs.replace(state, closing_since=None))
-    if not state.announced and not draft.waits_until(state.since + _EVENT_DELAY_SECONDS):
+    if not state.announced and not draft.wait_until(state.since + _EVENT_DELAY_SECONDS):
         draft.update(scripts=structs.replace(_script_wait(draft), announced=True))
         draft.emit_event("Normal", reasons.SCRIPT_RUNNING, waiting)
     if running := [member.rank for member in awaited if member.after_loop]:
-        if limit is not None and not draft.waits_until(state.since + limit):
+        if limit is not None and not draft.wait_until(state.since + limit):
             cause = f"after {limit:g} s; raise or remove spec.runPolicy.afterLoopSeconds"
             _fail(
                 draft,
                 reasons.SCRIPT_TIMED_OUT,
                 f"the script was stopped on {name_workers(running)} {cause}",
             )
-        elif requested_suspension(draft) and not draft.waits_until(state.since + _EVENT_DELAY_SECONDS):
+        elif requested_suspension(draft) and not draft.wait_until(state.since + _EVENT_DELAY_SECONDS):
             _suspend(draft, name_workers(running))
     check_deadline(draft)
     if draft.finished:
@@ -197,8 +197,12 @@ def _suspend(draft: PlanBuilder, workers: str) -> None:
         )
 
 
-def _has_final_status(draft: PlanBuilder) -> bool:
-    """Whether the aggregator has responded since the last script exited, which may have sent a warning."""
+def _collect_final_status(draft: PlanBuilder) -> bool:
+    """Ask the aggregator for a fresh status once the last script has exited.
+
+    Return True when the job need not wait for it any longer. The status matters because a script may have
+    sent a warning just before it exited.
+    """
     if draft.aggregator is None:
         return True
     since = _script_wait(draft).closing_since
@@ -207,7 +211,7 @@ def _has_final_status(draft: PlanBuilder) -> bool:
         draft.update(scripts=structs.replace(_script_wait(draft), closing_since=since))
         bump_generation(draft)
     send_desired(draft)
-    return draft.desired_applied or not draft.waits_until(since + EXIT_GRACE_SECONDS)
+    return draft.desired_applied or not draft.wait_until(since + EXIT_GRACE_SECONDS)
 
 
 def _finish(draft: PlanBuilder) -> None:
@@ -242,7 +246,7 @@ def _kill_remaining(draft: PlanBuilder) -> None:
     """
     deletes = draft.spec.run_policy.clean_pod_policy != "None"
     for replica in draft.running_replicas("worker"):
-        if not draft.observed.pods or (deletes and draft.state_of(replica.id) == "Lost"):
+        if not draft.observed.uses_pods or (deletes and draft.state_of(replica.id) == "Lost"):
             draft.stop(replica, _NOT_AWAITED, grace_seconds=0.0)
 
 

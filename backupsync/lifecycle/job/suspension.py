@@ -45,8 +45,11 @@ def queued(draft: PlanBuilder) -> bool:
 
 
 def suspend_if_requested(draft: PlanBuilder) -> bool:
-    """Suspend the job or keep it suspended, if requested. Return whether the job must not run."""
-    wanted = _allowed_suspension(draft, requested_suspension(draft))
+    """Suspend the job or keep it suspended, if its spec, its queue or Ctrl-C asks for that.
+
+    Returns whether the job must not run.
+    """
+    wanted = _accept_or_refuse_suspension(draft, requested_suspension(draft))
     status = draft.status
     if wanted and wanted != status.halt:
         draft.update(halt=wanted)
@@ -62,8 +65,11 @@ def suspend_if_requested(draft: PlanBuilder) -> bool:
     return bool(wanted)
 
 
-def _allowed_suspension(draft: PlanBuilder, wanted: Halt) -> Halt:
-    """Refuse a suspension from which the job could not resume. An explicit stop is always honoured."""
+def _accept_or_refuse_suspension(draft: PlanBuilder, wanted: Halt) -> Halt:
+    """Return the suspension `wanted`, or "" with a warning if the job could not resume from it.
+
+    A stop by the user and an eviction by a queue are always honoured.
+    """
     in_progress = draft.status.halting_since is not None or draft.status.phase == "Suspended"
     allowed = draft.kind.suspension.allowed(draft) or draft.observed.evicted
     refused = wanted == "Suspended" and not in_progress and not allowed
@@ -77,7 +83,7 @@ def _allowed_suspension(draft: PlanBuilder, wanted: Halt) -> Halt:
 
 def why_refused(draft: PlanBuilder) -> str:
     """Return why the job is not suspended although its spec requests it."""
-    if losing := draft.observed.losing:
+    if losing := draft.observed.checkpoint_loss_cause:
         return f"spec.runPolicy.suspend is true, but training continues: {losing}"
     return SUSPEND_REFUSED.replace("aggregator", draft.kind.checkpoint_owner)
 
@@ -138,7 +144,7 @@ def _discard_progress(draft: PlanBuilder) -> str:
     if chief is not None:
         draft.update(chief=structs.replace(chief, iteration=0))
     why = (
-        draft.observed.losing
+        draft.observed.checkpoint_loss_cause
         or f"the {lost_iterations} iterations completed before the suspension were not kept"
     )
     return f"training restarts from the beginning: {why}"
@@ -196,7 +202,7 @@ def _wait_for_aggregator(draft: PlanBuilder, since: float) -> None:
         finish_suspending(draft, "the aggregator had not started")
     elif not runs:
         finish_suspending(draft, "the aggregator had already exited; its latest checkpoint remains valid")
-    elif not draft.waits_until(until):
+    elif not draft.wait_until(until):
         message = (
             "no checkpoint was written within spec.runPolicy.suspendGraceSeconds; the previous checkpoint "
             "remains valid"
@@ -219,14 +225,13 @@ def _wait_for_chief(draft: PlanBuilder, since: float) -> None:
     replica = draft.chief_replica
     agg = draft.aggregator
     aggregator_trains = agg is not None and (agg.is_training or agg.phase == "Joining")
-    if saving or (aggregator_trains and not draft.desired_applied and draft.waits_until(until)):
+    if saving or (aggregator_trains and not draft.desired_applied and draft.wait_until(until)):
         draft.note("waiting for the chief's checkpoint before stopping the other replicas")
         send_desired(draft)
     elif not draft.status.begun:
         finish_suspending(draft, "training had not started")
-    elif replica is not None and SAVE_FAILED in replica.message:
-        failure = replica.message[replica.message.index(SAVE_FAILED) :].splitlines()[0]
-        message = f"it had reached iteration {draft.iteration}, but {failure}"
+    elif replica is not None and (failure := replica.save_failure) is not None:
+        message = f"it had reached iteration {draft.iteration}, but {SAVE_FAILED}: {failure.cause}"
         finish_suspending(draft, message, lossless=False)
     elif draft.now >= until and (replica is None or replica.exit_code != Exit.RESTART):
         message = (
@@ -269,7 +274,7 @@ def _stay_suspended(draft: PlanBuilder) -> None:
     draft.note("the job is suspended, so no replica is started")
     since = draft.now if draft.status.halted_at is None else draft.status.halted_at
     drain(draft, since=since, dismissed=draft.dismissed, reason="the job is suspended")
-    if draft.observed.pods:
+    if draft.observed.uses_pods:
         remove_exited(draft, "a suspended job keeps no pods")
 
 

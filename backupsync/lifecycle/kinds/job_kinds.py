@@ -9,7 +9,7 @@ from backupsync.lifecycle.job import completion
 from backupsync.lifecycle.job.conditions import is_editable, readiness_with_aggregator, readiness_with_ddp
 from backupsync.lifecycle.job.job_key import (
     membership_is_frozen,
-    restarts_with_new_key,
+    restart_with_new_key,
     start_assigned_replicas,
 )
 from backupsync.lifecycle.job.quota_wait import wait_for_quota
@@ -64,7 +64,7 @@ def _reconcile_with_aggregator(draft: PlanBuilder) -> None:
         wait_for_scripts(draft)
     else:
         completion.check_completion(draft)
-    if _keeps_running(draft):
+    if _end_or_continue(draft):
         _run(draft, resume, completion.check_deadline, _set_start_time, *_STEPS)
     _stop_if_finished(draft)
 
@@ -72,7 +72,9 @@ def _reconcile_with_aggregator(draft: PlanBuilder) -> None:
 def _reconcile_with_chief(draft: PlanBuilder) -> None:
     completion.check_training_failed(draft)  # only the chief's exit makes the job succeed
     # The chief is checked before the aggregator, which is replaced with it.
-    if _keeps_running(draft) and _run(draft, resume, completion.check_deadline, _set_start_time, check_chief):
+    if _end_or_continue(draft) and _run(
+        draft, resume, completion.check_deadline, _set_start_time, check_chief
+    ):
         if draft.script_finished:  # the other replicas are exiting, as they should
             draft.note("the script has finished; the job is waiting for the chief to exit")
         else:
@@ -85,7 +87,7 @@ def _reconcile_ddp(draft: PlanBuilder) -> None:
     report_failed_saves(draft)
     ddp_workers.report_downtime(draft)
     outcome = ddp_shutdown.decided_outcome(draft) or ddp_failures.check_success(draft)
-    if not draft.finished and outcome is None and not _is_stopping(draft):
+    if not draft.finished and outcome is None and not _stop_if_requested(draft):
         ddp_shutdown.resume(draft)
         refund_restarts(draft)
         ddp_stragglers.restart_after_step(draft)
@@ -98,15 +100,18 @@ def _reconcile_ddp(draft: PlanBuilder) -> None:
         ddp_shutdown.stop_finished(draft)
 
 
-def _keeps_running(draft: PlanBuilder) -> bool:
-    """End or suspend the job if that is due, and return whether it should train instead."""
+def _end_or_continue(draft: PlanBuilder) -> bool:
+    """Add the job's end or suspension to the plan `draft` if due; return True if it should go on training."""
     ending = end_with_chief(draft) or draft.status.scripts is not None
-    return not draft.finished and not ending and not _is_stopping(draft)
+    return not draft.finished and not ending and not _stop_if_requested(draft)
 
 
-def _is_stopping(draft: PlanBuilder) -> bool:
-    """Stop all replicas if a suspension or a new key requires it, and return whether none may start."""
-    return suspend_if_requested(draft) or restarts_with_new_key(draft)
+def _stop_if_requested(draft: PlanBuilder) -> bool:
+    """Plan to stop all replicas if the job must be suspended, or restarted with a new authentication key.
+
+    Return True if no replica may start in this reconcile.
+    """
+    return suspend_if_requested(draft) or restart_with_new_key(draft)
 
 
 def _run(draft: PlanBuilder, *steps: _Step) -> bool:

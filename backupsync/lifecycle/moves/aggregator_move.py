@@ -21,7 +21,7 @@ from backupsync.moves import Cause
 
 def why_aggregator_stays(draft: PlanBuilder) -> str:
     """Return why this job's aggregator cannot be moved, or an empty string."""
-    if draft.observed.losing:
+    if draft.observed.checkpoint_loss_cause:
         return "the job's PVC is being deleted"
     owns_checkpoints = draft.kind.checkpoint_owner == "aggregator"
     if owns_checkpoints and not (draft.observed.shared_storage and durable(draft)):

@@ -26,15 +26,17 @@ def observe_pod(draft: PlanBuilder, id_: ReplicaId, name: str, *, was_seen: bool
     if pod is None:
         if was_seen:
             return NewPod(name, Stage.BROKEN, "was deleted")
-        rejection = next((r.message for r in draft.observed.rejections if r.replica == id_), "")
-        return NewPod(name, Stage.REFUSED if rejection else Stage.REQUESTED, rejection)
+        for rejection in draft.observed.rejections:
+            if rejection.replica == id_:
+                return NewPod(name, Stage.REFUSED, rejection.message, quota=rejection.quota)
+        return NewPod(name, Stage.REQUESTED)
     if problem := _describe_problem(pod):
         return NewPod(name, Stage.BROKEN, problem)
     if pod.phase == "Running":
         return NewPod(name, Stage.LOADING)
     if pod.reason == reasons.UNSCHEDULABLE:
         return NewPod(name, Stage.UNSCHEDULED, pod.message)
-    has_node = bool(pod.node) or not draft.observed.pods
+    has_node = bool(pod.node) or not draft.observed.uses_pods
     return NewPod(name, Stage.STARTING if has_node else Stage.REQUESTED, pod.message)
 
 
@@ -67,14 +69,18 @@ def follow(draft: PlanBuilder, move: Move) -> Wait | TakeOver | Withdraw:
     return decision
 
 
-def backs_off(draft: PlanBuilder, cause: Cause, tries: int, since: float) -> bool:
-    """Whether the pause after so many failed tries, which began at `since`, lasts. If so, requeue for it."""
-    return draft.waits_until(since + POLICIES[cause].backoff.after_tries(tries))
+def back_off(draft: PlanBuilder, cause: Cause, tries: int, since: float) -> bool:
+    """Return whether a pod's move to another node must still pause after `tries` failed tries.
+
+    `cause`, the reason for the move, selects the backoff policy. The pause began at the Unix time `since`.
+    While it lasts, a reconcile is scheduled for its end.
+    """
+    return draft.wait_until(since + POLICIES[cause].backoff.after_tries(tries))
 
 
 def exceeds_quota(draft: PlanBuilder) -> bool:
-    """Whether one more new pod, of a worker or a shard, would be too many for a queued job."""
-    if not draft.observed.quota:
+    """Whether one more worker or shard pod would exceed what the job's Kueue queue allows it to run."""
+    if not draft.observed.has_queue_quota:
         return False
     running = (replica.id for replica in draft.replicas.values() if replica.phase != "Exited")
     pods = {id_ for id_ in (*draft.intended(), *running) if id_.role in ("shard", "worker")}

@@ -8,7 +8,7 @@ from backupsync import reasons
 from backupsync.formatting import format_ranks
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.new_pods import (
-    backs_off,
+    back_off,
     describe_blocked_pod,
     exceeds_quota,
     follow,
@@ -93,7 +93,7 @@ def _start_migrations(draft: PlanBuilder) -> None:
         if replica is None or rank in surging:
             continue
         earlier = moves.get(rank)
-        if (earlier and backs_off(draft, Cause.NOTICE, earlier.tries, earlier.at)) or exceeds_quota(draft):
+        if (earlier and back_off(draft, Cause.NOTICE, earlier.tries, earlier.at)) or exceeds_quota(draft):
             continue
         draft.status = with_candidate(draft.status, rank, nodes_to_avoid(draft, member))
         successor = draft.history(rank).attempts

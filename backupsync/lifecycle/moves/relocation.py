@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.moves.new_pods import backs_off, describe_blocked_pod, follow
+from backupsync.lifecycle.moves.new_pods import back_off, describe_blocked_pod, follow
 from backupsync.lifecycle.roles.recovery.failures import node_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Placeholder, Relocation, Replica, ReplicaId, Role
@@ -47,7 +47,7 @@ def reserve_room(draft: PlanBuilder, role: Role, request: MoveRequest | None, *,
     can_stop = can_stop and not _has_stopped_replicas(draft)
     if relocation is not None and relocation.stage == "Reserving":
         return _await_placeholders(draft, relocation, request, can_stop=can_stop)
-    if relocation is not None and backs_off(draft, request.policy, relocation.tries, relocation.since):
+    if relocation is not None and back_off(draft, request.policy, relocation.tries, relocation.since):
         return False
     if can_stop and not describe_blocked_pod(draft):
         tries = 1 if relocation is None else relocation.tries + 1
@@ -160,7 +160,7 @@ def _await_placeholders(
         _enter_stage(draft, relocation, "Stopping")
     elif isinstance(decision, Withdraw):
         cancel_relocation(draft, relocation, decision.why)
-        backs_off(draft, request.policy, relocation.tries, draft.now)
+        back_off(draft, request.policy, relocation.tries, draft.now)
     else:
         has_room = all(pod.stage is Stage.READY for pod in pods)
         awaited = "training can be interrupted safely" if has_room else "a placeholder pod has found room"
@@ -187,7 +187,9 @@ def _observe_placeholders(draft: PlanBuilder, relocation: Relocation) -> list[Ne
             stage = Stage.READY
         else:
             stage = Stage.STARTING
-        pods.append(NewPod("a placeholder pod", stage, placeholder.problem or placeholder.message))
+        detail = placeholder.problem or placeholder.message
+        quota = None if placeholder.rejection is None else placeholder.rejection.quota
+        pods.append(NewPod("a placeholder pod", stage, detail, quota=quota))
     return pods
 
 

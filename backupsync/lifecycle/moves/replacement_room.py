@@ -14,8 +14,8 @@ from backupsync.lifecycle.roles.membership import replace_worker
 from backupsync.lifecycle.roles.recovery.start_failures import has_start_failures
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA, fits_after_deletion, without_details
 from backupsync.lifecycle.types import MemberIntent, ReplicaId
+from backupsync.rejections import QuotaRefusal
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.spec import StragglerRule
 from backupsync.stragglers.break_even_records import STANDS_OUT
@@ -43,10 +43,13 @@ def describe_wait(draft: PlanBuilder, candidate: MemberIntent) -> str:
     return ""
 
 
-def describe_quota_wait(refusal: str, obstacle: str) -> str:
-    """Describe the wait for a quota. `obstacle` says why the slow pod is not deleted first."""
+def describe_quota_wait(refusal: QuotaRefusal, obstacle: str) -> str:
+    """Return text that says which quota a straggler's new pod is waiting for, and how to provide it.
+
+    `obstacle` says why the slow pod is not deleted first to free its own quota.
+    """
     return (
-        f"quota for one more worker ({without_details(refusal)}); raise the ResourceQuota; the slow pod is "
+        f"quota for one more worker ({refusal.summary}); raise the ResourceQuota; the slow pod is "
         f"not deleted first, because {obstacle}"
     )
 
@@ -73,17 +76,20 @@ def free_quota_for_replacements(draft: PlanBuilder) -> None:
         replace_worker(draft, slow)
         message = (
             f"the slow {name_of(slow.id)} is deleted before its replacement starts, because there is no "
-            f"quota for both ({without_details(refusal)}); the other workers train meanwhile, and the new "
+            f"quota for both ({refusal.summary}); the other workers train meanwhile, and the new "
             "pod prefers another node"
         )
         draft.emit_event("Normal", reasons.STRAGGLER_DELETED, message)
 
 
-def _quota_refusal(draft: PlanBuilder) -> str:
-    """Return how a quota has refused a worker's pod. The operator then tries none of the others."""
+def _quota_refusal(draft: PlanBuilder) -> QuotaRefusal | None:
+    """Return a ResourceQuota's refusal of any missing worker pod, or None.
+
+    It applies to all of them, because the operator tries no further worker pod after one is refused.
+    """
     missing = {member.id for member in draft.status.members} - draft.replicas.keys()
-    messages = (rejection.message for rejection in draft.observed.rejections if rejection.replica in missing)
-    return next((message for message in messages if EXCEEDED_QUOTA in message), "")
+    refusals = (rejection.quota for rejection in draft.observed.rejections if rejection.replica in missing)
+    return next(filter(None, refusals), None)
 
 
 def _awaits_other_pod(draft: PlanBuilder) -> bool:
@@ -102,9 +108,13 @@ def _awaits_other_pod(draft: PlanBuilder) -> bool:
     return any(pod.id not in wanted and pod.node_ready for pod in draft.running_replicas("worker"))
 
 
-def _why_slow_pod_stays(draft: PlanBuilder, rank: int, refusal: str) -> str:
-    """Return why deleting this rank's slow pod could harm the job, or an empty string."""
-    if not fits_after_deletion(refusal):
+def _why_slow_pod_stays(draft: PlanBuilder, rank: int, refusal: QuotaRefusal) -> str:
+    """Return why a slow worker's pod is not deleted early to free quota for its replacement.
+
+    `refusal` is the ResourceQuota's refusal of the replacement. The result is empty if the pod may be
+    deleted.
+    """
+    if not refusal.fits_after_deletion:
         return OVER_QUOTA
     if has_start_failures(draft) or _has_failed_candidate(draft):
         return "new workers fail to load the program"

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.new_pods import (
-    backs_off,
+    back_off,
     blocked_replica,
     describe_blocked_pod,
     exceeds_quota,
@@ -50,8 +50,8 @@ def move_shards(draft: PlanBuilder) -> None:
         blocked = _describe_rival(draft, reason)
         candidate = candidate_for(draft, shard)
         if candidate is None:
-            current = _without_old_tries(draft, shard, reason)
-            if reason is not None and _may_move(draft, current, reason, is_blocked=bool(blocked)):
+            current = _reset_outdated_backoff(draft, shard, reason)
+            if reason is not None and _check_move_limits(draft, current, reason, is_blocked=bool(blocked)):
                 _start_move(draft, current, reason)
         elif candidate.requires_target:
             draft.note(f"{name_of(shard.id)} is moving to a worker on node {candidate.target}")
@@ -86,8 +86,13 @@ def _describe_rival(draft: PlanBuilder, reason: _Reason | None) -> str:
     return describe_blocked_pod(draft)
 
 
-def _without_old_tries(draft: PlanBuilder, shard: ShardIntent, reason: _Reason | None) -> ShardIntent:
-    """End the backoff once the need to move is long past, or a slow shard has a more urgent one."""
+def _reset_outdated_backoff(draft: PlanBuilder, shard: ShardIntent, reason: _Reason | None) -> ShardIntent:
+    """Reset the backoff between a shard's moves if it no longer applies, and return the updated shard.
+
+    It no longer applies if the shard need not move (`reason` is None) and its last try began at least
+    `MAX_RETRY_SECONDS` ago, or if a slow shard whose new pod found no node or quota now has a more urgent
+    reason to move.
+    """
     if reason is None:
         is_over = bool(shard.moves) and draft.now >= (shard.moved_at or 0.0) + MAX_RETRY_SECONDS
     else:
@@ -127,20 +132,29 @@ def _reason_to_move(draft: PlanBuilder, shard: ShardIntent) -> _Reason | None:
     return _Reason(Cause.SLOW, "it is slow") if is_enforcing(draft) and shard.told else None
 
 
-def _may_move(draft: PlanBuilder, shard: ShardIntent, reason: _Reason, *, is_blocked: bool) -> bool:
-    """Whether the backoff, the quota and the limits for slow shards allow a move now."""
+def _check_move_limits(draft: PlanBuilder, shard: ShardIntent, reason: _Reason, *, is_blocked: bool) -> bool:
+    """Return whether a shard may begin to move now, given its backoff and the limits on moves.
+
+    A reconcile is scheduled for the end of a backoff. A move that can wait does so if it would exceed the
+    quota, or if a pod that training needs finds no node or quota (`is_blocked`). A slow shard must also keep
+    within the straggler settings' limits on how often shards move.
+    """
     can_wait = POLICIES[reason.cause].yields
     if can_wait and is_blocked:
         return False
-    if shard.moved_at is not None and backs_off(draft, reason.cause, shard.moves, shard.moved_at):
+    if shard.moved_at is not None and back_off(draft, reason.cause, shard.moves, shard.moved_at):
         return False
     if can_wait and exceeds_quota(draft):
         return False
-    return reason.cause is not Cause.SLOW or _within_budget(draft, shard)
+    return reason.cause is not Cause.SLOW or _check_budget(draft, shard)
 
 
-def _within_budget(draft: PlanBuilder, shard: ShardIntent) -> bool:
-    """Whether a slow shard may move: one at a time, and within the cooldown and the budget of stragglers."""
+def _check_budget(draft: PlanBuilder, shard: ShardIntent) -> bool:
+    """Return whether a slow shard may move to another node now, and report a limit that prevents it.
+
+    It waits while another shard is moving. `stragglers.cooldown` sets the pause between one shard's moves,
+    and `stragglers.budget` limits the number of moves in a sliding period.
+    """
     settings = draft.spec.stragglers
     moves = draft.status.slow_shard_moves
     own_moves = [at for index, at in moves if index == shard.index]

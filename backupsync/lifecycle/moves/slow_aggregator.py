@@ -59,7 +59,7 @@ def handle_slow_aggregator(draft: PlanBuilder) -> str:
     progress = draft.status.progress
     timing = progress.timing if progress is not None and draft.has_responded else None
     replica = draft.replicas.get(draft.aggregator_id)
-    if replica is None or replica.phase != "Running" or not draft.observed.pods:
+    if replica is None or replica.phase != "Running" or not draft.observed.uses_pods:
         return ""
     if timing is not None and timing.cause is not None:
         return _handle_slowdown(draft, replica, timing)

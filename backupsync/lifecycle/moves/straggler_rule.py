@@ -38,7 +38,7 @@ def _rule_and_reason(draft: PlanBuilder, choice: RuleChoice) -> tuple[StragglerR
     settings = draft.spec.stragglers
     if settings.rule is StragglerRule.THRESHOLD:
         return settings.rule, "spec.stragglers.rule selects it"
-    if why := _why_no_losses(draft, choice):
+    if why := _why_lost_time_is_unknown(draft, choice):
         return StragglerRule.THRESHOLD, why
     if settings.rule is not None:
         return settings.rule, "spec.stragglers.rule selects it"
@@ -52,8 +52,11 @@ def _rule_and_reason(draft: PlanBuilder, choice: RuleChoice) -> tuple[StragglerR
     return StragglerRule.BREAK_EVEN, "it is the default"
 
 
-def _why_no_losses(draft: PlanBuilder, choice: RuleChoice) -> str:
-    """Return why the job does not measure what slow workers cost, or an empty string."""
+def _why_lost_time_is_unknown(draft: PlanBuilder, choice: RuleChoice) -> str:
+    """Return why the job cannot measure the time that slow workers cost it, or an empty string if it can.
+
+    `choice` says whether the aggregator's metrics lack that time.
+    """
     if draft.spec.aggregation.mode is Mode.ASYNC:
         return "no worker waits for another in aggregation.mode Async"
     if choice.lacks_metrics:

@@ -9,14 +9,15 @@ from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, TERMINATED
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.aggregator_desired_state import is_asked_to_leave, is_removed_without_sigterm
-from backupsync.lifecycle.roles.membership import waits_for_backoff
+from backupsync.lifecycle.roles.membership import wait_for_backoff
 from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.server_memory import describe_server_exit
 from backupsync.lifecycle.state.backoff import FailureKind
 from backupsync.lifecycle.state.descriptions import name_of, on_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import NODE_RESTARTED, Replica, ReplicaId, Start
-from backupsync.runtime.exit_codes import NO_CHECKPOINT, Exit, ExitKind
+from backupsync.lifecycle.types.replica_messages import Fact
+from backupsync.runtime.exit_codes import Exit, ExitKind
 from backupsync.spec import WireSpec
 
 SILENCE_SECONDS = 30.0
@@ -50,9 +51,14 @@ def allocate_epoch(draft: PlanBuilder) -> None:
 
 
 def briefly_silent(draft: PlanBuilder) -> bool:
-    """Whether the aggregator stopped responding too recently to be reported."""
+    """Whether the aggregator has stopped responding, but too recently for the job's status to say so."""
+    return draft.now < silence_reported_at(draft)
+
+
+def silence_reported_at(draft: PlanBuilder) -> float:
+    """Return the Unix time from which to report that the aggregator does not respond; 0 if not silent."""
     since = draft.status.aggregator.history.lost_since
-    return draft.aggregator is None and since is not None and draft.waits_until(since + POLL_GRACE_SECONDS)
+    return 0.0 if draft.aggregator is not None or since is None else since + POLL_GRACE_SECONDS
 
 
 def overdue_seconds(wire: WireSpec) -> float:
@@ -75,8 +81,11 @@ def stopped_responding(draft: PlanBuilder) -> bool:
 
 
 def durable(draft: PlanBuilder) -> bool:
-    """Whether checkpoints outlive their owner as it was started, regardless of later spec edits."""
-    return not draft.observed.losing and draft.kind.keeps_checkpoints(draft)
+    """Whether the job's checkpoints would survive the loss of the replica that writes them.
+
+    This depends on the storage that the replica was started with, and not on later edits of the spec.
+    """
+    return not draft.observed.checkpoint_loss_cause and draft.kind.keeps_checkpoints(draft)
 
 
 def has_durable_storage(draft: PlanBuilder) -> bool:
@@ -97,7 +106,11 @@ def _durable_next(draft: PlanBuilder) -> bool:
 
 
 def start_replica(draft: PlanBuilder, id_: ReplicaId, reason: str) -> None:
-    """Start an aggregator or a chief. If it owns the checkpoints, record whether they will outlive it."""
+    """Add the start of an aggregator, or of a chief (which runs a script's optimizer), to this reconcile.
+
+    `reason` says in words why it is started. If that replica writes the job's checkpoints, record whether
+    their storage will outlive it.
+    """
     if id_.role == draft.kind.checkpoint_owner:
         draft.update_aggregator(durable=_durable_next(draft))
     draft.add_action(Start(id_, reason))
@@ -121,10 +134,13 @@ def _can_replace(draft: PlanBuilder) -> bool:
 
 
 def check_resumable(draft: PlanBuilder, why: str = "") -> bool:
-    """Return whether a new aggregator can resume; otherwise fail the job. `why` is how the last one ended."""
+    """Return whether a new aggregator can resume training, and fail the job if it cannot.
+
+    `why` says how the previous aggregator ended, for the failure message.
+    """
     if _can_replace(draft):
         return True
-    remedy = draft.observed.losing or (
+    remedy = draft.observed.checkpoint_loss_cause or (
         "set spec.checkpoint.path (or spec.checkpoint.storage on a cluster), then delete this job and run "
         "it again"
     )
@@ -139,15 +155,19 @@ def check_resumable(draft: PlanBuilder, why: str = "") -> bool:
 
 
 def check_checkpoints_exist(draft: PlanBuilder) -> None:
-    """Fail a job whose checkpoints are lost, unless their owner has started. Its pod could never start."""
-    if not draft.observed.losing or not draft.status.begun:
+    """Fail a job that has trained and lost its checkpoint storage, if no pod can continue training.
+
+    That is so if the pods that hold the training state and write the checkpoints are missing or pending. They
+    could never start without that storage.
+    """
+    if not draft.observed.checkpoint_loss_cause or not draft.status.begun:
         return
     owners = (draft.replicas.get(id_) for id_ in draft.intended() if id_.role == draft.kind.checkpoint_owner)
     if all(owner is None or owner.phase == "Pending" for owner in owners):
         draft.fail(
             reasons.NO_CHECKPOINT,
             f"training stopped at iteration {draft.iteration} and there is no checkpoint to resume from; "
-            f"{draft.observed.losing}",
+            f"{draft.observed.checkpoint_loss_cause}",
         )
 
 
@@ -197,9 +217,9 @@ def start_aggregator(draft: PlanBuilder) -> None:
     """Start the current aggregator once its backoff has passed and its predecessors have exited."""
     if draft.aggregator_id in draft.replicas:
         return
-    if waits_for_backoff(draft, draft.aggregator_id):
+    if wait_for_backoff(draft, draft.aggregator_id):
         return
-    if not draft.observed.pods and draft.running_replicas("aggregator"):
+    if not draft.observed.uses_pods and draft.running_replicas("aggregator"):
         name = name_of(draft.aggregator_id)
         draft.note(f"{name} is waiting for the previous aggregator to release its address")
     else:
@@ -247,7 +267,8 @@ def _complete_move(draft: PlanBuilder, cause: str) -> None:
 def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
     detail = describe_server_exit(draft, replica)
     if replica.exit is ExitKind.PERMANENT and draft.kind.needs_aggregator:
-        failures.fail_permanently(draft, replica, reasons.NO_CHECKPOINT if NO_CHECKPOINT in detail else None)
+        reason = reasons.NO_CHECKPOINT if Fact.NO_CHECKPOINT in replica.facts else None
+        failures.fail_permanently(draft, replica, reason)
     elif replica.disruption == NODE_RESTARTED:
         _replace(draft, "was terminated externally", *failures.describe_disruption(replica))
     elif replica.exit is ExitKind.DISRUPTED:
@@ -278,17 +299,18 @@ def _why_handed_over(draft: PlanBuilder) -> str:
     return draft.kind.why_aggregator_left
 
 
-def _outlives_its_kubelet(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether an aggregator on a lost node stays, as it may still answer and has iterations to lose.
+def _keep_on_lost_node(draft: PlanBuilder, replica: Replica) -> bool:
+    """Return whether an aggregator should be kept although Kubernetes has lost its node.
 
-    It stays until Kubernetes evicts it, and then while it tries to save, for at most a grace period.
+    It is kept if it may still answer, and replacing it would lose iterations. That lasts until Kubernetes
+    evicts it, and then while it tries to save, for at most a grace period.
     """
     agg = draft.aggregator
     if draft.kind.checkpoint_owner != "aggregator":
         return False
     if agg is None:
         is_unknown = draft.observed.awaits_first_poll and draft.has_responded
-        return is_unknown and draft.waits_until(draft.now + _REPORT_SECONDS)  # failed polls cause no plan
+        return is_unknown and draft.wait_until(draft.now + _REPORT_SECONDS)  # failed polls cause no plan
     if not agg.is_training:
         return False
     leaving_since = failures.track_silence(draft, replica.id, silent=is_removed_without_sigterm(replica))
@@ -297,13 +319,17 @@ def _outlives_its_kubelet(draft: PlanBuilder, replica: Replica) -> bool:
     desired = draft.status.desired
     has_tried = desired is not None and desired.hand_over and draft.desired_applied
     deadline = leaving_since + draft.spec.run_policy.suspend_grace_seconds
-    return is_asked_to_leave(draft) and not has_tried and draft.waits_until(deadline)
+    return is_asked_to_leave(draft) and not has_tried and draft.wait_until(deadline)
 
 
 def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
-    """Replace an aggregator on an unreachable node. The checkpoint directory fences it off if it returns."""
+    """Replace an aggregator whose node Kubernetes has lost, unless waiting may save the job's progress.
+
+    It is kept if it still trains and holds the training state, or if there is no checkpoint to resume from
+    and it is not being terminated. If a replaced one returns, the checkpoint directory rejects its writes.
+    """
     failure = failures.on_lost_node(replica)
-    if _outlives_its_kubelet(draft, replica):
+    if _keep_on_lost_node(draft, replica):
         draft.note(f"{name_of(replica.id)} stays for as long as it answers, although its {failure.detail}")
     elif _can_replace(draft) or replica.stopping:
         _replace(draft, *failure)
@@ -325,7 +351,7 @@ def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
             draft.note(f"{name} is not responding, so its last status may be out of date")
         return
     timeout = max(SILENCE_SECONDS, failures.LOST_TIMEOUTS * draft.spec.aggregation.wire.timeout_seconds)
-    if draft.waits_until(since + timeout):
+    if draft.wait_until(since + timeout):
         draft.note(f"{name} is not responding; it is replaced unless it recovers")
     elif not replica.node_ready:
         draft.note(f"{name} is not replaced yet, because its unreachable node {replica.node} may recover")

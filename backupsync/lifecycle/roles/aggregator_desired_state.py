@@ -44,7 +44,7 @@ def update_desired(draft: PlanBuilder) -> None:
         suspend=False,
         stop=False,
         restart=tuple((r.rank, r.attempt) for r in draft.status.restarts),
-        waiting=_is_waiting_for_pods(draft),
+        waiting=_check_pending_pods(draft),
         notice=_termination_notice(draft),
         hand_over=draft.status.handover is not None or is_asked_to_leave(draft),
         settings=_edited_settings(draft),
@@ -131,10 +131,12 @@ def is_asked_to_leave(draft: PlanBuilder) -> bool:
     return saves and is_removed_without_sigterm(replica)
 
 
-def _is_waiting_for_pods(draft: PlanBuilder) -> bool:
-    """Whether training waits for pending pods, so that pendingDeadlineSeconds replaces belowQuorum's.
+def _check_pending_pods(draft: PlanBuilder) -> bool:
+    """Return whether to tell the aggregator that training waits for pending pods.
 
-    This is delayed because every pod is pending briefly, and each change costs an API write.
+    `pendingDeadlineSeconds` then applies instead of `belowQuorum.deadlineSeconds`, the time limit for having
+    too few workers. The answer becomes true only after a delay, for whose end a reconcile is scheduled,
+    because every pod is pending briefly and each change costs an API write.
     """
     agg = draft.aggregator
     since = draft.status.pending_since
@@ -151,7 +153,7 @@ def _is_waiting_for_pods(draft: PlanBuilder) -> bool:
     delay = min(
         WAITING_SECONDS, _WAITING_DEADLINE_SHARE * draft.spec.aggregation.below_quorum.deadline_seconds
     )
-    return not draft.waits_until(since + delay)
+    return not draft.wait_until(since + delay)
 
 
 def request_shutdown(draft: PlanBuilder, *, suspend: bool = False, stop: bool = False) -> None:

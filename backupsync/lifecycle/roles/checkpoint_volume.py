@@ -42,7 +42,7 @@ def describe_held_volume(draft: PlanBuilder, replica: Replica) -> str:
     if holder is None or replica.id.role not in ROLES_WITH_CLAIM or replica.reason != FAILED_ATTACH:
         return ""
     until = holder.since + DETACH_SECONDS
-    if draft.waits_until(until):
+    if draft.wait_until(until):
         clock_time = f"{datetime.fromtimestamp(until, UTC):%H:%M} UTC"
         duration = f"Kubernetes detaches it after six minutes, at about {clock_time}"
     else:

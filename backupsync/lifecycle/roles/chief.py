@@ -11,7 +11,7 @@ from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.aggregator import allocate_epoch, mark_dismissed, start_replica
 from backupsync.lifecycle.roles.aggregator_desired_state import send_desired
 from backupsync.lifecycle.roles.gpus import fail_without_gpu, has_unusable_gpu, record_unusable_gpu
-from backupsync.lifecycle.roles.membership import aggregator_comes_first, replace_worker, waits_for_backoff
+from backupsync.lifecycle.roles.membership import aggregator_comes_first, replace_worker, wait_for_backoff
 from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.recovery.start_failures import describe_likely_cause
 from backupsync.lifecycle.state.backoff import FailureKind
@@ -19,7 +19,8 @@ from backupsync.lifecycle.state.descriptions import describe_exit, name_of, on_n
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import ChiefIntent, Replica, ReplicaId, RestartIntent
 from backupsync.lifecycle.types.actions import DRAIN_SECONDS
-from backupsync.runtime.exit_codes import CHIEF_STARTS_OVER, Exit, ExitKind, killed_by
+from backupsync.lifecycle.types.replica_messages import Fact
+from backupsync.runtime.exit_codes import Exit, ExitKind, killed_by
 
 _LEAVING_CODES: Final[dict[int | None, str]] = {
     Exit.RESTART: "was terminated",
@@ -62,7 +63,7 @@ def end_with_chief(draft: PlanBuilder) -> bool:
         return False
     if _script_failed(replica):
         _fail(draft, replica)
-    elif _awaits_final_status(draft, replica):
+    elif _wait_for_final_status(draft, replica):
         draft.note(f"{name_of(replica.id)} has exited; the job is waiting for the aggregator's last status")
         send_desired(draft)
         return True
@@ -95,11 +96,11 @@ def _fail(draft: PlanBuilder, replica: Replica) -> None:
     who = name_of(replica.id) + on_node(replica.node)
     detail = describe_exit(replica)
     is_new = replica.id.attempt > 1 and draft.status.begun and not _has_connected(draft, replica)
-    hint = f" ({describe_likely_cause(draft, detail)})" if is_new else ""
+    hint = f" ({describe_likely_cause(draft, replica.facts)})" if is_new else ""
     if replica.exit is not ExitKind.PERMANENT:
         message = f"the script failed on {who} with exit code {replica.exit_code}{hint}: {detail}"
         draft.fail(reasons.SCRIPT_FAILED, message)
-    elif CHIEF_STARTS_OVER in replica.message:
+    elif Fact.CHIEF_STARTS_OVER in replica.facts:
         message = f"the job had reached iteration {draft.iteration}, but {who} did not resume: {detail}"
         draft.fail(reasons.NO_CHECKPOINT, message)
     else:
@@ -121,15 +122,18 @@ def _succeed(draft: PlanBuilder) -> None:
         draft.succeed(reasons.COMPLETED, f"the script finished after {draft.iteration} iterations")
 
 
-def _awaits_final_status(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether the aggregator has yet to report how far the chief got, or that the job has ended."""
+def _wait_for_final_status(draft: PlanBuilder, replica: Replica) -> bool:
+    """Return whether the job's outcome must still wait for the aggregator's last status.
+
+    `replica` is the exited chief, which ran the script's optimizer. That status shows how far it has trained.
+    """
     agg = draft.last_aggregator_status
     if not draft.is_running(draft.aggregator_id) or (agg and agg.phase in ("Suspended", "Succeeded")):
         return False
     since = failures.exited_since(draft, replica.id, refresh=True)
     if replica.exit_code == Exit.SUCCESS and (agg is None or agg.chief is not None):
-        return draft.waits_until(since + DRAIN_SECONDS)
-    return not draft.desired_applied and draft.waits_until(since + failures.EXIT_GRACE_SECONDS)
+        return draft.wait_until(since + DRAIN_SECONDS)
+    return not draft.desired_applied and draft.wait_until(since + failures.EXIT_GRACE_SECONDS)
 
 
 def check_chief(draft: PlanBuilder) -> None:
@@ -210,7 +214,7 @@ def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
     if since is None:
         return
     timeout = failures.lost_timeout(draft)
-    if draft.waits_until(since + timeout):
+    if draft.wait_until(since + timeout):
         draft.note(f"{name_of(replica.id)} is running but not responding; it is replaced unless it recovers")
     else:
         _replace(draft, *failures.hung(replica, timeout))
@@ -290,7 +294,7 @@ def start_chief(draft: PlanBuilder) -> None:
         return
     if predecessors := _predecessors(draft):
         draft.note(f"{name_of(chief.id)} is waiting for {name_of(predecessors[0])} to exit")
-    elif not waits_for_backoff(draft, chief.id):
+    elif not wait_for_backoff(draft, chief.id):
         reason = "the job has no chief yet" if chief.attempt == 1 else "it replaces the previous chief"
         start_replica(draft, chief.id, reason)
 

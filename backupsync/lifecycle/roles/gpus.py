@@ -12,8 +12,9 @@ from backupsync import reasons
 from backupsync.lifecycle.state.descriptions import describe_exit, name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica
+from backupsync.lifecycle.types.replica_messages import Fact, facts_in
 from backupsync.reasons import Remark
-from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED, UNUSABLE_GPU, Exit
+from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import suggestions
 from backupsync.spec.pods import gpus_in
 
@@ -23,21 +24,30 @@ pod."""
 
 
 def has_unusable_gpu(replica: Replica) -> bool:
-    """Whether a replica exited because it cannot use its GPU. A script may use the exit code itself."""
-    return replica.exit_code == Exit.NO_GPU and UNUSABLE_GPU in replica.message
+    """Whether a replica exited because it cannot use its GPU.
+
+    The termination message must say so too, because a script may use the same exit code.
+    """
+    return replica.exit_code == Exit.NO_GPU and Fact.GPU_UNUSABLE in replica.facts
 
 
 def may_lack_gpu_group(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether a replica may not open its GPU, and no training has shown that the template works elsewhere."""
-    return has_unusable_gpu(replica) and GPU_ACCESS_DENIED in replica.message and not draft.status.begun
+    """Whether a replica may have been denied access to its GPU because its pod template lacks a group ID.
+
+    The template is ruled out once the job has trained.
+    """
+    return has_unusable_gpu(replica) and Fact.GPU_ACCESS_DENIED in replica.facts and not draft.status.begun
 
 
 def record_unusable_gpu(draft: PlanBuilder, replica: Replica) -> None:
-    """Remember the replica's node and error, and report them unless the node is already known.
+    """Record the node and the error of a replica that cannot use its GPU, and warn once for each node.
 
-    One node may have other group IDs than the rest. If access is denied again, the template is the cause.
+    Later pods avoid that node. If the pod was denied permission to open the GPU, the node is blamed the first
+    time, as it may have other group IDs than the rest. A repeated denial before the job has trained is blamed
+    on the pod template, so its node is not recorded.
     """
-    is_template_fault = may_lack_gpu_group(draft, replica) and GPU_ACCESS_DENIED in draft.status.gpu_problem
+    was_denied_before = Fact.GPU_ACCESS_DENIED in facts_in(draft.status.gpu_problem)
+    is_template_fault = was_denied_before and may_lack_gpu_group(draft, replica)
     where = f"pod {replica.pod} on node {replica.node}"
     problem = f"{name_of(replica.id)} exited in {where}: {describe_exit(replica)}"
     draft.update(gpu_problem=problem)

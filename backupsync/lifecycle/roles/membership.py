@@ -3,16 +3,12 @@
 An attempt is recorded in the status before its replica starts, and is never reused.
 """
 
-import re
-from typing import Final
-
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
 from backupsync.lifecycle.state.backoff import delay_after, history_of, with_history
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
 from backupsync.lifecycle.types import (
     JobStatus,
     MemberIntent,
@@ -23,15 +19,17 @@ from backupsync.lifecycle.types import (
     Start,
 )
 from backupsync.lifecycle.types.actions import STOP_GRACE_SECONDS
+from backupsync.lifecycle.types.replica_messages import Fact
 from backupsync.runtime.exit_codes import Exit
 from backupsync.stragglers.remediation_history import suspect_nodes
 
-_FULL_NODE: Final = re.compile(r"Insufficient |Too many pods")
-"""The scheduler's messages for a node on which a pod would fit if another one left."""
-
 
 def with_candidate(status: JobStatus, rank: int, avoid: tuple[str, ...] = ()) -> JobStatus:
-    """Return `status` with a surge replica for `rank`. Raises ValueError if the rank has no worker."""
+    """Return `status` with a replacement for worker `rank`, which starts while the old one still runs.
+
+    `avoid` names the nodes that its pod should avoid. The status is unchanged if the rank already has a
+    replacement. Raises ValueError if the rank has no worker.
+    """
     intents = [m for m in status.members if m.rank == rank]
     if not any(not m.candidate for m in intents):
         ranks = sorted({m.rank for m in status.members})
@@ -102,8 +100,12 @@ def give_way(draft: PlanBuilder, spare: MemberIntent, why: str) -> None:
 
 
 def nodes_to_avoid(draft: PlanBuilder, member: MemberIntent) -> tuple[str, ...]:
-    """Return the nodes that the replacement of `member` should avoid."""
-    if not draft.observed.pods:
+    """Return the nodes that the pod that replaces the worker `member` should avoid.
+
+    They are the worker's own node if it is a straggler, the nodes of recent crashes, and those that are
+    suspected of being slow or faulty.
+    """
+    if not draft.observed.uses_pods:
         return ()
     history = draft.status.stragglers
     replica = draft.replicas.get(member.id)
@@ -187,19 +189,23 @@ def start_missing(draft: PlanBuilder) -> None:
     for member in members:
         replica = draft.replicas.get(member.id)
         if replica is not None:
-            has_exited_locally = replica.phase == "Exited" and not draft.observed.pods
+            has_exited_locally = replica.phase == "Exited" and not draft.observed.uses_pods
             restarts_in_place = has_exited_locally and replica.starts < member.starts
             if not restarts_in_place:
                 continue
-        if member.candidate or not waits_for_backoff(draft, member.id):
+        if member.candidate or not wait_for_backoff(draft, member.id):
             start(draft, member)
 
 
 def shards_without_room(draft: PlanBuilder) -> list[ReplicaId]:
-    """Return the shards that training needs, and whose quota or node a backup worker may have taken."""
+    """Return the shards that training needs, but that exceed a ResourceQuota or fit on no node.
+
+    A backup worker may have taken their room. The list is empty unless the operator puts the shards on the
+    workers' nodes, which it does not if a pod template, a queue or a gang scheduler places them.
+    """
     if not draft.observed.shards_follow_workers or (draft.aggregator is None and draft.has_responded):
         return []  # a silent aggregator may be training with the mirrors
-    refused = {r.replica for r in draft.observed.rejections if EXCEEDED_QUOTA in r.message}
+    refused = {r.replica for r in draft.observed.rejections if r.quota is not None}
     for pod in draft.running_replicas("shard"):
         if finds_nodes_full(pod) or (
             pod.reason == reasons.SCHEDULING_GATED and _all_workers_have_nodes(draft)
@@ -210,7 +216,7 @@ def shards_without_room(draft: PlanBuilder) -> list[ReplicaId]:
 
 def finds_nodes_full(pod: Replica) -> bool:
     """Whether an unschedulable pod would fit on some node if another pod left it."""
-    return pod.reason == reasons.UNSCHEDULABLE and _FULL_NODE.search(pod.message) is not None
+    return pod.reason == reasons.UNSCHEDULABLE and Fact.NODES_FULL in pod.facts
 
 
 def _all_workers_have_nodes(draft: PlanBuilder) -> bool:
@@ -222,19 +228,25 @@ def _all_workers_have_nodes(draft: PlanBuilder) -> bool:
     return all(pod.node for pod in draft.running_replicas("worker"))
 
 
-def waits_for_backoff(draft: PlanBuilder, replica: ReplicaId) -> bool:
-    """Whether a replica must not start yet. If so, explain it and requeue."""
+def wait_for_backoff(draft: PlanBuilder, replica: ReplicaId) -> bool:
+    """Return whether a replica must still wait for its restart backoff.
+
+    If so, note that in the plan, and schedule a reconcile for the end of the backoff.
+    """
     history = draft.history(replica.rank, replica.role)
-    if not draft.waits_until(history.retry_at):
+    if not draft.wait_until(history.retry_at):
         return False
-    delay = delay_after(history, pods=draft.observed.pods)
+    delay = delay_after(history, pods=draft.observed.uses_pods)
     draft.note(f"{name_of(replica)} is waiting for its restart backoff of {delay:g} s")
     return True
 
 
 def aggregator_comes_first(draft: PlanBuilder) -> bool:
-    """Whether the aggregator's pod is being replaced. A pod that is started now could take its quota."""
-    if not draft.observed.pods:
+    """Whether other pods must not start yet, because the aggregator's pod is being replaced.
+
+    A pod that is started now could take the quota that the new aggregator needs.
+    """
+    if not draft.observed.uses_pods:
         return False
     replica = draft.replicas.get(draft.aggregator_id)
     if replica is None:
@@ -265,8 +277,8 @@ def stop_unwanted(draft: PlanBuilder) -> None:
 
 
 def prune_exited_pods(draft: PlanBuilder) -> None:
-    """Delete exited pods, except the latest of each rank, which is kept for its log."""
-    if not draft.observed.pods:
+    """Delete the exited pods that were replaced. The latest of each rank is normally kept for its log."""
+    if not draft.observed.uses_pods:
         return
     wanted = set(draft.intended())
     ranks_by_role = {"shard": len(draft.current_shards), "worker": draft.spec.aggregation.total}

@@ -1,6 +1,5 @@
 """Pods that cannot start: reporting why, enforcing the pending deadline, and freeing quota."""
 
-import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -16,26 +15,22 @@ from backupsync.lifecycle.roles.gpus import describe_missing_gpus
 from backupsync.lifecycle.roles.membership import give_way
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
 from backupsync.lifecycle.types import Rejection, Replica, ReplicaId
 from backupsync.lifecycle.types.quota_order import describe_wait
+from backupsync.lifecycle.types.replica_messages import Fact, without_preemption
 from backupsync.stragglers.surges import follow_ups_in_progress
 
 _MAX_LISTED = 3
 """Maximum number of pods or reasons that a message lists."""
-_USUAL_MESSAGES: Final = re.compile(
-    r"unbound immediate PersistentVolumeClaims|persistentvolumeclaim \".*\" not found|VolumeBinding"
-    r"|failed to sync \w+ cache|object \".*\" not registered"
-)
-"""The scheduler's messages for a PVC that is not bound yet, and the kubelet's while its caches fill."""
-_PREEMPTION: Final = re.compile(r"\.? (no new claims to deallocate, )?preemption: .*")
-"""The end of the scheduler's message, which only repeats that no node has room."""
 _RETRIED_REASONS: Final = (FAILED_ATTACH, "FailedCreatePodSandBox", "NetworkNotReady", "Unhealthy")
-"""Warnings that are common on a new or busy node, and that a retry usually resolves."""
+"""The reasons of pod warning events that are common on a new or busy node, and that the kubelet's retries
+usually resolve."""
 TRANSIENT_REASONS: Final = (reasons.STILL_THERE, reasons.CLAIM_ENDING)
-"""The operator's reasons for conflicts with objects that are about to be deleted."""
+"""The reasons that the operator gives when it cannot create an object yet, because an old one of that name is
+still being deleted."""
 SETTLING_SECONDS: Final = 30.0
-"""Problems that are usually transient are not reported for this long."""
+"""How long a pod may be pending for a usually transient reason, such as an unbound PVC, before that reason is
+reported."""
 SLOW_REASONS: Final = (reasons.INITIALIZING, reasons.PULLING)
 """Reasons of a pod that may only be slow: an init container is running, or an image is being pulled."""
 _SIDECAR: Final = reasons.SIDECAR_NOT_RUNNING
@@ -59,6 +54,7 @@ class PendingPod(NamedTuple):
     message: str
     pod: str = ""
     created: float | None = None
+    facts: frozenset[Fact] = frozenset()
 
     @property
     def cause(self) -> str:
@@ -87,12 +83,10 @@ def _not_started(draft: PlanBuilder) -> list[PendingPod]:
     if (wait := draft.status.quota_wait) is not None:  # one entry, both during and between its tries
         message = describe_wait(draft.job.metadata.name, wait, draft.observed.namespace)
         pending.append(PendingPod("the job", reasons.FORBIDDEN, message))
-        rejected = {id_: r for id_, r in rejected.items() if id_ is None or EXCEEDED_QUOTA not in r.message}
+        rejected = {id_: r for id_, r in rejected.items() if id_ is None or r.quota is None}
     if not draft.kind.cannot_train(draft):  # the replacement has its own events about a quota
         new_pods = _straggler_replacements(draft)
-        rejected = {
-            id_: r for id_, r in rejected.items() if id_ not in new_pods or EXCEEDED_QUOTA not in r.message
-        }
+        rejected = {id_: r for id_, r in rejected.items() if id_ not in new_pods or r.quota is None}
     # A shard that cannot follow its worker stays where it is, which needs no warning.
     optional = {shard.id for shard in draft.status.shards if shard.candidate and shard.requires_target}
     for id_ in draft.intended():
@@ -131,35 +125,38 @@ def _waits_only_for_replacements(draft: PlanBuilder) -> bool:
 def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
     if held := describe_held_volume(draft, replica):
         return PendingPod(name_of(replica.id), reasons.CHECKPOINT_VOLUME_STUCK, held, replica.pod)
-    message = ": ".join(filter(None, (replica.container, _PREEMPTION.sub("", replica.message))))
+    message = ": ".join(filter(None, (replica.container, without_preemption(replica.message))))
     role_spec = getattr(draft.spec, replica.id.role)
     template = getattr(role_spec, "template", None) or {}
-    if "free ports" in message and (template.get("spec") or {}).get("hostNetwork"):
+    if Fact.PORTS_TAKEN in replica.facts and (template.get("spec") or {}).get("hostNetwork"):
         fits = "one shard" if replica.id.role == "shard" else "one worker and one aggregator"
         message = f"{message.rstrip('.')}; {_HOST_PORTS} {fits}"
     claim = draft.spec.checkpoint.volume_claim_template
     mounts_claim = replica.id.role in (*ROLES_WITH_CLAIM, draft.kind.checkpoint_owner)
-    if mounts_claim and claim is not None and "unbound immediate" in message:
+    if mounts_claim and claim is not None and Fact.CLAIM_UNBOUND in replica.facts:
         storage_class = (claim.get("spec") or {}).get("storageClassName")
         if not storage_class:
             message = f"{message.rstrip('.')}; {_NO_CLASS}"
-    return PendingPod(
-        name_of(replica.id), reasons.Reason(replica.reason), message, replica.pod, replica.created
-    )
+    reason = reasons.Reason(replica.reason)
+    return PendingPod(name_of(replica.id), reason, message, replica.pod, replica.created, replica.facts)
 
 
 def _hide_transient_reason(draft: PlanBuilder, pod: PendingPod) -> PendingPod:
-    """Hide a reason that a healthy start can also have at first, such as a PVC that is not bound yet."""
+    """Return a pending pod without its reason, if a healthy start can also have that reason at first.
+
+    An example is a PVC that is not bound yet. The reason is hidden only for `SETTLING_SECONDS`, by the time
+    and the job's status in `draft`, the current reconcile's plan.
+    """
     since = draft.now if draft.status.pending_since is None else draft.status.pending_since
     since = min(since, pod.created or since)  # a backup worker can be pending while training runs
-    if not _is_usual(pod) or not draft.waits_until(since + SETTLING_SECONDS):
+    if not _is_usual(pod) or not draft.wait_until(since + SETTLING_SECONDS):
         return pod
     return pod._replace(reason=reasons.NONE, message="")
 
 
 def _is_usual(pod: PendingPod) -> bool:
     if pod.reason in (reasons.UNSCHEDULABLE, reasons.FAILED_MOUNT):
-        return _USUAL_MESSAGES.search(pod.message) is not None
+        return Fact.USUAL_AT_START in pod.facts
     if not pod.reason:
         return bool(pod.message)
     return pod.reason in (*TRANSIENT_REASONS, *SLOW_REASONS, *_RETRIED_REASONS)
@@ -206,8 +203,11 @@ def describe_sidecars(draft: PlanBuilder) -> str:
 
 
 def watch_pending(draft: PlanBuilder) -> None:
-    """Report why pods are pending, and fail the job at the deadline, which runs only while training waits."""
-    if not draft.observed.pods:
+    """Report why pods are pending, and fail the job once `pendingDeadlineSeconds` has passed.
+
+    That deadline runs only while training waits for the pods.
+    """
+    if not draft.observed.uses_pods:
         return
     record_volume_holder(draft)
     pending = list_pending(draft)
@@ -227,7 +227,7 @@ def watch_pending(draft: PlanBuilder) -> None:
         since = draft.now
         draft.update(pending_since=since)
     limit = draft.spec.run_policy.pending_deadline_seconds
-    if not draft.waits_until(since + limit + _seconds_to_begin_with_fewer(draft)):
+    if not draft.wait_until(since + limit + _seconds_to_begin_with_fewer(draft)):
         message = (
             f"training has waited {draft.now - since:.0f} s for pods to start "
             f"(spec.runPolicy.pendingDeadlineSeconds is {limit:g}): "
@@ -323,10 +323,13 @@ def _emit_pending_events(draft: PlanBuilder, pending: list[PendingPod]) -> None:
 
 
 def aggregator_over_quota(rejection: Rejection) -> bool:
-    """Whether a ResourceQuota rejected the pod of the aggregator, the chief or a shard."""
+    """Whether a ResourceQuota rejected a pod other than a worker's.
+
+    That is the aggregator, a parameter server shard, or the chief, which runs the script's optimizer.
+    """
     if rejection.replica is None or rejection.replica.role == "worker":
         return False
-    return EXCEEDED_QUOTA in rejection.message
+    return rejection.quota is not None
 
 
 def free_quota_for_aggregator(draft: PlanBuilder) -> None:
@@ -350,7 +353,7 @@ def free_quota_for_aggregator(draft: PlanBuilder) -> None:
     if len(holding) <= kept:
         return
     due = max(since, *(history.retry_at for history in draft.status.ranks)) + OVER_QUOTA_SECONDS
-    if draft.waits_until(due):
+    if draft.wait_until(due):
         return
     # Prefer a surge replica, then a worker that has not started, then the highest rank.
     spare = max(holding, key=lambda m: (m.candidate, replicas[m.id].phase == "Pending", m.rank))

@@ -6,6 +6,7 @@ from backupsync import reasons
 from backupsync.lifecycle.state.descriptions import describe_exit
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica
+from backupsync.lifecycle.types.replica_messages import Fact
 from backupsync.memory_needs import MemoryNeeds
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import ExitKind
@@ -27,7 +28,7 @@ def check_server_memory(draft: PlanBuilder) -> None:
     if needs is None:
         return
     draft.update(memory_needs=needs)
-    if not draft.observed.pods or not draft.status.active:
+    if not draft.observed.uses_pods or not draft.status.active:
         return
     pods = [draft.replicas[id_] for id_ in draft.intended() if id_ in draft.replicas]
     if needs.by_role.keys() <= {pod.id.role for pod in pods}:  # a role may be between two attempts
@@ -35,9 +36,12 @@ def check_server_memory(draft: PlanBuilder) -> None:
 
 
 def describe_server_exit(draft: PlanBuilder, replica: Replica) -> str:
-    """Describe the exit of an aggregator or a shard, with the values to set if it lacked memory."""
+    """Describe the exit of an aggregator or a shard, and how much memory to give it if it ran out.
+
+    The advice uses the estimate of memory needs in the job's status, which `draft` holds.
+    """
     needs = draft.status.memory_needs
-    if needs is None or not draft.observed.pods or not was_killed_for_memory(replica):
+    if needs is None or not draft.observed.uses_pods or not was_killed_for_memory(replica):
         return describe_exit(replica)
     what = "it ran out of memory"
     if replica.exit is ExitKind.DISRUPTED:
@@ -46,7 +50,7 @@ def describe_server_exit(draft: PlanBuilder, replica: Replica) -> str:
     if _lacks_memory(needs, replica):
         return f"{fact}; {needs.describe()}; {_remedy(needs)}"
     if replica.exit is ExitKind.DISRUPTED:
-        if _ABOVE_REQUEST.format(replica.id.role) not in replica.message:
+        if not replica.exceeded_memory_request:
             return (
                 f"{fact}; that request is enough, as {needs.describe()}; look for other containers on the "
                 "node that use more memory than they request"
@@ -61,7 +65,7 @@ def describe_server_exit(draft: PlanBuilder, replica: Replica) -> str:
 def was_killed_for_memory(replica: Replica) -> bool:
     """Whether the kernel or the kubelet has ended the replica's own container for lack of memory."""
     if replica.exit is ExitKind.DISRUPTED:
-        return _MEMORY_PRESSURE in replica.message
+        return Fact.MEMORY_PRESSURE in replica.facts
     return replica.exit is ExitKind.OUT_OF_MEMORY and not replica.container
 
 
@@ -74,7 +78,7 @@ def _reported_needs(draft: PlanBuilder) -> MemoryNeeds | None:
     if status is not None and status.memory_needs is not None:
         return status.memory_needs
     replica = draft.replicas.get(draft.aggregator_id)
-    return None if replica is None else MemoryNeeds.parse(replica.message)
+    return None if replica is None else replica.reported_memory_needs
 
 
 def _lacks_memory(needs: MemoryNeeds, pod: Replica) -> bool:

@@ -119,7 +119,7 @@ class PlanBuilder:
         if not self.kind.needs_aggregator:
             return aggregation.total
         shrinks = aggregation.below_quorum.policy is BelowQuorum.SHRINK
-        if shrinks or (self.may_redistribute and not self._awaits_first_workers()):
+        if shrinks or (self.may_redistribute and self.now >= self.first_workers_deadline):
             return min(aggregation.below_quorum.minimum, aggregation.workers)
         return aggregation.workers
 
@@ -136,15 +136,18 @@ class PlanBuilder:
         progress = self.status.progress
         return progress is None or bool(progress.fewest_workers) or not progress.is_training
 
-    def _awaits_first_workers(self) -> bool:
-        """Whether a job that has never trained still waits for N workers. If so, requeue for the deadline.
+    @property
+    def first_workers_deadline(self) -> float:
+        """The Unix time until which a new job waits for N workers before it begins with fewer.
 
-        The aggregator cannot time this, because each turn under a ResourceQuota has a new one.
+        It is 0 once the job has trained, or if it cannot redistribute the work of missing workers. The
+        aggregator cannot time this, because it is restarted whenever a job retries to fit its pods into a
+        ResourceQuota.
         """
-        if self.status.begun:
-            return False
+        if self.status.begun or not self.may_redistribute:
+            return 0.0
         since = self.now if self.status.start_time is None else self.status.start_time
-        return self.waits_until(since + self.spec.aggregation.below_quorum.deadline_seconds)
+        return since + self.spec.aggregation.below_quorum.deadline_seconds
 
     @property
     def quorum(self) -> int:
@@ -473,8 +476,8 @@ class PlanBuilder:
         """Reconcile again at the Unix time `at`, at the latest."""
         self._requeue_at = at if self._requeue_at is None else min(self._requeue_at, at)
 
-    def waits_until(self, at: float) -> bool:
-        """Whether the Unix time `at` is still ahead. If so, requeue for it."""
+    def wait_until(self, at: float) -> bool:
+        """Return whether the Unix time `at` is still ahead, and if so schedule a reconcile for it."""
         if self.now < at:
             self.requeue_at(at)
         return self.now < at
@@ -531,7 +534,9 @@ class PlanBuilder:
 
     def fail(self, reason: reasons.Reason, message: str) -> None:
         """Mark the job as Failed. `message` should tell the user what to do."""
-        has_checkpoint = self.status.begun and not self.observed.losing and reason != reasons.NO_CHECKPOINT
+        has_checkpoint = (
+            self.status.begun and not self.observed.checkpoint_loss_cause and reason != reasons.NO_CHECKPOINT
+        )
         if has_checkpoint and self.observed.resume_advice:
             separator = "\n" if "\n" in message else ". "  # not in the last line of a traceback
             message = f"{message.rstrip().removesuffix('.')}{separator}{self.observed.resume_advice}"

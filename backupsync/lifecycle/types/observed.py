@@ -6,9 +6,13 @@ from msgspec import Struct
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus
+from backupsync.lifecycle.types import replica_messages
 from backupsync.lifecycle.types.quota_order import NamespaceJobs
-from backupsync.memory_needs import ContainerMemory
+from backupsync.lifecycle.types.replica_messages import Fact, SaveFailure
+from backupsync.memory_needs import ContainerMemory, MemoryNeeds
+from backupsync.rejections import QuotaRefusal, needs_an_edit, parse_quota_refusal
 from backupsync.runtime.exit_codes import ExitKind
+from backupsync.runtime.termination_message import RankFailure, parse_rank_failure
 from backupsync.stragglers import Samples
 
 Role = Literal["aggregator", "chief", "shard", "worker"]
@@ -81,7 +85,77 @@ class Replica(Struct, frozen=True, kw_only=True):
     cpu_limit: str = ""
     """The CPU limit of an aggregator's container, such as `500m`; empty if it has none."""
     memory: ContainerMemory = ContainerMemory()
-    """As the pod has it, so with the defaults of a LimitRange."""
+    """The container's memory request and limit, including the defaults of a LimitRange."""
+
+    @property
+    def facts(self) -> frozenset[Fact]:
+        """The known situations, such as full nodes, that the termination or pending message reports."""
+        return replica_messages.facts_in(self.message)
+
+    @property
+    def rank_failure(self) -> RankFailure | None:
+        """The first failure among a DDP worker's ranks; None unless its termination message has one."""
+        return parse_rank_failure(self.message)
+
+    @property
+    def save_failure(self) -> SaveFailure | None:
+        """Why the replica's script may not have saved a checkpoint when it was stopped.
+
+        It is None unless the termination message reports a failed save.
+        """
+        return replica_messages.parse_save_failure(self.message)
+
+    @property
+    def reported_memory_needs(self) -> MemoryNeeds | None:
+        """The aggregator's estimate of the memory that it and the shards need.
+
+        It is read from the replica's termination message, and is None if that has no estimate.
+        """
+        return MemoryNeeds.parse(self.message)
+
+    @property
+    def exceeded_memory_request(self) -> bool:
+        """Whether the eviction message says that the main container used more than it requested."""
+        return self.id.role in replica_messages.containers_over_request(self.message)
+
+    @property
+    def error_digest(self) -> str:
+        """A digest of the termination message that is equal for two crashes with the same error."""
+        return replica_messages.error_digest(self.message)
+
+
+class Rejection(Struct, frozen=True, kw_only=True):
+    """The API server's refusal to create one of a job's objects.
+
+    The refusal is reported to the user, and the object is retried and counts as pending. `message` may be
+    quoted, but decisions use only the properties that classify it, such as `quota`.
+    """
+
+    replica: ReplicaId | None = None
+    """The refused pod; None for any other object, such as the job's PVC."""
+    reason: reasons.Reason
+    """The API server's reason, such as Invalid or Forbidden."""
+    message: str
+
+    @property
+    def quota(self) -> QuotaRefusal | None:
+        """How a ResourceQuota has refused the object; None if the rejection has another cause."""
+        return parse_quota_refusal(self.message)
+
+    @property
+    def is_permanent(self) -> bool:
+        """Whether only a change of the manifest, or of the cluster's rules, can resolve the rejection."""
+        if self.reason == reasons.FORBIDDEN:
+            return needs_an_edit(self.message)
+        return self.reason in (reasons.INVALID, reasons.CLAIM_DIFFERS)
+
+    @property
+    def is_from_operator(self) -> bool:
+        """Whether the operator, not the API server, has written the rejection's message.
+
+        The operator's messages already name the object or field that is wrong.
+        """
+        return self.reason == reasons.CLAIM_DIFFERS or self.message.startswith("spec.")
 
 
 class Placeholder(Struct, frozen=True, kw_only=True):
@@ -89,23 +163,18 @@ class Placeholder(Struct, frozen=True, kw_only=True):
 
     number: int
     node: str = ""
-    """Empty until it is scheduled."""
+    """The node on which the placeholder pod reserves room; empty until it is scheduled."""
     running: bool = False
-    """It has started, so its node has mounted the replica's volumes and pulled its image."""
+    """Whether the placeholder pod has started. That shows that its node has mounted the volumes and pulled
+    the image of the replica that is to move there."""
     problem: str = ""
-    """Why it is useless: it was rejected, it has ended, or its node has a notice or is unreachable."""
+    """Why the placeholder pod cannot reserve room on a node: it was rejected, it has ended, or its node is
+    unreachable or about to be removed. Empty if there is no problem."""
     message: str = ""
-    """Why it is pending."""
-
-
-class Rejection(Struct, frozen=True, kw_only=True):
-    """An object that the API server refused to create. It is reported, retried and counted as pending."""
-
-    replica: ReplicaId | None = None
-    """None for an object other than a pod, such as the job's PVC."""
-    reason: reasons.Reason
-    """The API server's reason, such as Invalid or Forbidden."""
-    message: str
+    """Why the placeholder pod, which reserves room on a node, is still pending."""
+    rejection: Rejection | None = None
+    """The API server's refusal to create the placeholder pod, which `problem` then quotes; None if it was not
+    refused."""
 
 
 class Observed(Struct, frozen=True, kw_only=True):
@@ -166,22 +235,47 @@ class Observed(Struct, frozen=True, kw_only=True):
     namespace: NamespaceJobs = NamespaceJobs()
     """The jobs with which this one may share a ResourceQuota."""
     samples: Samples | None = None
-    """Metrics for straggler detection; None without a metrics source."""
+    """The latest metrics on the workers' speed, for straggler detection; None without a source of metrics,
+    such as Prometheus."""
     suspect_nodes: tuple[str, ...] = ()
-    """Nodes from which stragglers of other jobs were recently moved, most suspected first."""
+    """The nodes that any of the operator's jobs has recently found slow or faulty, most suspected first. New
+    pods avoid them."""
     single_node: bool = False
-    """The cluster has only one node for jobs."""
+    """Whether the cluster has only one node for jobs."""
     spreads_gpu_workers: bool = False
-    """The workers have GPUs, and the operator's default spreads them over several nodes."""
+    """Whether the workers have GPUs, and the operator's default spreads them over several nodes."""
     workers_on_karpenter: bool = False
-    """Karpenter has provisioned the node of some worker."""
+    """Whether Karpenter has provisioned the node of some worker."""
     shards_follow_workers: bool = False
-    """The planner chooses the shards' nodes, because no template, queue or gang scheduler does."""
+    """Whether BackupSync places the parameter server's shards on the workers' nodes. It does unless a pod
+    template, a queue or a gang scheduler decides where they run."""
     samples_interval: float = 0.0
-    """Seconds between two queries to Prometheus; 0 for the local backend."""
+    """Seconds between two of the operator's queries to Prometheus for the workers' step times; 0 in a local
+    run."""
     untried: bool = False
-    """The backend has just started and has created nothing yet, so earlier rejections may still apply."""
+    """Whether the operator has just started, and has not yet tried to create any of the job's objects. The
+    API server may then still refuse them, although `rejections` is empty."""
     key_id: str = ""
-    """Identifies the key that the operator derives for the job; empty for the local backend."""
+    """An ID of the authentication key that the operator derives for the job; empty in a local run."""
     key_accepted: bool | None = None
-    """Whether the current aggregator accepted that key in the latest request; None before the first."""
+    """Whether the current aggregator accepted the job's authentication key in the operator's latest request;
+    None before the first request."""
+
+    # `pods`, `quota` and `losing` are arguments of a public class, so they keep their names.
+    @property
+    def uses_pods(self) -> bool:
+        """Whether the replicas are pods rather than local processes."""
+        return self.pods
+
+    @property
+    def has_queue_quota(self) -> bool:
+        """Whether a Kueue queue has reserved quota for exactly the job's workers and shards."""
+        return self.quota
+
+    @property
+    def checkpoint_loss_cause(self) -> str:
+        """Why the job's checkpoints will be lost although its spec asks for durable storage.
+
+        For example, its PVC is being deleted. The text is normally empty.
+        """
+        return self.losing

@@ -9,7 +9,6 @@ from typing import Final
 from backupsync import reasons
 from backupsync.kube import names
 from backupsync.lifecycle.roles.pending_pods import TRANSIENT_REASONS, aggregator_over_quota
-from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
 from backupsync.lifecycle.types import (
     Action,
     Delete,
@@ -206,7 +205,7 @@ class Executor:
             rejected.reason in TRANSIENT_REASONS or aggregator_over_quota(rejected) for rejected in rejections
         ):
             pause_seconds = min(pause_seconds, SHORT_BACKOFF_SECONDS)
-        if record.memory.pending_since is not None and all(EXCEEDED_QUOTA in r.message for r in rejections):
+        if record.memory.pending_since is not None and all(r.quota is not None for r in rejections):
             pause_seconds = min(pause_seconds, SHORT_BACKOFF_SECONDS)
         if record.memory.quota_wait is not None:
             pause_seconds = min(pause_seconds, TURN_BACKOFF_SECONDS)

@@ -60,12 +60,13 @@ class GarbageCollector:
         self._sweep_seconds = sweep_seconds
         self._resync_requested = asyncio.Event()
         self._failures: dict[str | None, int] = {}
-        """Consecutive failed lists by namespace."""
-        self._untracked: set[str] = set()
-        """Uids of the claims that were patched once, so as not to fight a tool that sets the labels again."""
+        """By namespace (None: the whole cluster), how many relists in a row have failed."""
+        self._patched_claims: set[str] = set()
+        """The uids of the PVCs from which Argo CD's tracking labels were already removed. Each is patched
+        only once, so as not to fight a tool that sets the labels again."""
 
     def request_resync(self) -> None:
-        """Request a relist, because deletions may have been missed."""
+        """Have all watched objects listed again now, because the watches may have missed deletions."""
         self._resync_requested.set()
 
     async def run(self) -> None:
@@ -160,11 +161,11 @@ class GarbageCollector:
         for claim in list(self._store.objects(CLAIMS)):
             meta = claim["metadata"]
             labels = checkpoint_claims.tracking_labels(claim)
-            if labels and meta["uid"] not in self._untracked:
+            if labels and meta["uid"] not in self._patched_claims:
                 patch = {"metadata": {"labels": dict.fromkeys(labels)}}
                 with _ignore_rejection(), contextlib.suppress(NotFound):
                     await self._api.patch(CLAIMS, meta["namespace"], meta["name"], patch)
-                self._untracked.add(meta["uid"])
+                self._patched_claims.add(meta["uid"])
 
     async def _uid(self, key: Key) -> str:
         """Read a job's uid from the API server, as the cache may lag; empty if the job does not exist."""

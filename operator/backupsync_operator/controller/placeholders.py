@@ -115,8 +115,10 @@ class Placeholders:
             try:
                 await self._children.ensure(record, placeholder_pod(context, relocation, number))
             except Invalid as error:
-                problem = f"was rejected: {rejection(error).message}"
-                record.rejected_placeholders[number] = Placeholder(number=number, problem=problem)
+                rejected = rejection(error)
+                record.rejected_placeholders[number] = Placeholder(
+                    number=number, problem=f"was rejected: {rejected.message}", rejection=rejected
+                )
                 return False
         return True
 

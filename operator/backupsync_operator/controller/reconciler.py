@@ -436,9 +436,12 @@ class Reconciler:
     # The state that is kept between reconciles.
 
     def _record(self, key: Key, resource: Object) -> JobRecord:
-        """Return the job's record. It is a new one if the job or its stored state was replaced."""
+        """Return what the operator keeps in memory about a job between reconciles.
+
+        The record is created anew if the job was recreated, or someone else has changed its stored state.
+        """
         record = self._records.get(key)
-        if record is None or not record.matches(resource):
+        if record is None or not record.adopt_version(resource):
             self._forget(key)
             record = JobRecord(key, resource)
             self._records[key] = record

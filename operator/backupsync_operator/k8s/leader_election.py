@@ -170,12 +170,12 @@ class LeaderElector:
             _log.warning("could not read the leader election Lease %s: %s", self._name, error)
             return False
         spec = lease.get("spec") or {}
-        if not self._is_free(spec):
+        if not self._check_expiry(spec):
             return False
         # An empty Lease that was created in advance also starts at the Unix time.
         return await self._take(lease, int(spec.get("leaseTransitions") or int(time.time())) + 1)
 
-    def _is_free(self, spec: Object) -> bool:
+    def _check_expiry(self, spec: Object) -> bool:
         holder = spec.get("holderIdentity")
         if not holder or holder == self._identity:  # free, or held by this pod before a restart
             return True

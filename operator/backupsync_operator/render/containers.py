@@ -1,5 +1,6 @@
 """Renders the main container of a pod, with its launch configuration and volumes."""
 
+import json
 import math
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

@@ -125,11 +125,15 @@ class JobRecord:
 
     @property
     def rejections(self) -> tuple[Rejection, ...]:
-        """The API server's rejections in the last attempts."""
+        """The API server's refusals to create the job's objects in the latest tries, with the reasons."""
         return self.tries.rejections + self.surges.rejections
 
-    def matches(self, resource: Object) -> bool:
-        """Whether `resource` still has this record's uid and state; if so, adopt its resourceVersion."""
+    def adopt_version(self, resource: Object) -> bool:
+        """Return whether this record of a job is still valid for `resource`; if so, take its resourceVersion.
+
+        It is not if the job has another uid, or if someone else has changed `status.memory`, the state that
+        each reconcile leaves for the next.
+        """
         meta = resource["metadata"]
         if meta["uid"] != self.uid:
             return False

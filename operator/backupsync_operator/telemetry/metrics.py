@@ -266,7 +266,7 @@ def _pending(observed: Observed) -> Iterator[tuple[Role, WaitsFor]]:
             yield replica.id.role, "room" if replica.reason in _NO_CAPACITY else "other"
     for refusal in observed.rejections:
         if refusal.replica is not None:
-            yield refusal.replica.role, "room" if "exceeded quota" in refusal.message else "other"
+            yield refusal.replica.role, "room" if refusal.quota is not None else "other"
 
 
 def _series(values: JobValues) -> Iterator[_Series]:

@@ -8,8 +8,9 @@ from simulations.simulated_supervisors import SAVES, SupervisedWorld
 from simulations.slow_workers import RULE, SlowWorkers, begin, message
 
 from backupsync import reasons
-from backupsync.lifecycle.types import Placeholder, Stop
+from backupsync.lifecycle.types import Placeholder, Rejection, Stop
 from backupsync.reasons import Remark
+from backupsync.runtime.exit_codes import ExitKind
 
 PENDING_SECONDS = RULE["surge"]["pendingSeconds"]
 
@@ -83,6 +84,18 @@ def test_a_slow_pod_that_is_in_the_way_of_its_replacement_stays(settings, missin
     world.run_for(PENDING_SECONDS + 30)
     assert (is_undisturbed(world), world.taken) == (True, set())
     assert missing in message(world, "SurgeCancelled")
+
+
+def test_a_new_pod_that_prints_the_words_of_a_quota_gets_no_quota_blamed():
+    world = with_straggler(loading=True)
+    output = "init container fetch: the download exceeded quota for this bucket"
+    pod = world.replicas[_new_pod(world)]
+    world.replicas[pod.id] = structs.replace(
+        pod, phase="Exited", exit=ExitKind.RETRYABLE, message=output, container="init container fetch"
+    )
+    world.reconcile()
+    assert output in message(world, "SurgeCancelled")
+    assert "ResourceQuota" not in message(world, "SurgeCancelled")
 
 
 def test_a_try_that_may_get_no_quota_is_not_announced_as_certain():
@@ -264,7 +277,10 @@ def test_a_job_with_an_old_image_keeps_its_pods_if_no_placeholder_finds_room():
 def test_a_job_with_an_old_image_reserves_room_for_all_pods_and_keeps_them_under_a_full_quota():
     world = old_image_with_straggler().world
     assert (len(world.placeholders), world.status.relocation("worker").nodes) == (5, ("n-2-1",))
-    world.placeholders[1] = Placeholder(number=1, problem="was rejected: exceeded quota: q")
+    rejection = Rejection(reason=reasons.FORBIDDEN, message="exceeded quota: q")
+    world.placeholders[1] = Placeholder(
+        number=1, problem="was rejected: exceeded quota: q", rejection=rejection
+    )
     world.reconcile()
     assert (world.events("WorkersRestarted"), world.placeholders) == ([], {})
     assert "exceeded quota" in message(world, "MoveCancelled")

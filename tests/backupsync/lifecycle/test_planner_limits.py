@@ -8,7 +8,7 @@ from simulations.simulated_chief import ChiefWorld
 from backupsync.lifecycle.kinds.job_kinds import job_kind
 from backupsync.lifecycle.moves.straggler_rule import time_pod_start
 from backupsync.lifecycle.roles.aggregator import overdue_seconds
-from backupsync.lifecycle.roles.ddp.hangs import has_lasted
+from backupsync.lifecycle.roles.ddp.hangs import check_duration
 from backupsync.lifecycle.roles.recovery.worker_failures import join_timeout, response_timeout
 from backupsync.lifecycle.state.backoff import restart_delay, with_history
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
@@ -73,7 +73,7 @@ def test_the_second_crash_is_a_crash_loop(role, crashes, status):
 @pytest.mark.parametrize(("seconds", "requeue_after"), [(20, 10), (29.9, 1)])
 def test_a_hang_is_checked_again_at_its_limit_but_not_within_a_second(world, seconds, requeue_after):
     draft = draft_of(world)
-    assert not has_lasted(draft, seconds, limit=30)
+    assert not check_duration(draft, seconds, limit=30)
     assert draft.plan().requeue_after == requeue_after
 
 

@@ -4,15 +4,15 @@ from dataclasses import replace
 
 import pytest
 from documents import Object, terminated
+from kubernetes_fakes.pod_rendering import container, context_of, environment, render, repelled_by, resource
 from message_facts import mentions
 from msgspec import structs
-from kubernetes_fakes.pod_rendering import container, context_of, environment, render, repelled_by, resource
 from pydantic import ValidationError
 
 from backupsync.control_api import AggregatorStatus, PartStatus, ShardStatus
 from backupsync.kube import names
 from backupsync.kube.template_validation import check_fields, template_warnings
-from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
+from backupsync.launch_config import DECLINED_ANNOTATION, AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.lifecycle.types import (
     AggregatorIntent,
     JobStatus,
@@ -24,7 +24,8 @@ from backupsync.lifecycle.types import (
     ShardIntent,
 )
 from backupsync.runtime.exit_codes import ExitKind
-from backupsync.spec import BackupSyncJob
+from backupsync.spec import BackupSyncJob, suggestions
+from backupsync_aggregator.launch_settings import effective_manifest
 from backupsync_operator.controller.aggregator_poller import relevant_fields
 from backupsync_operator.controller.job_spec import InvalidSpec, job_of
 from backupsync_operator.k8s import pod_observer
@@ -78,7 +79,12 @@ def test_pods_get_the_number_of_shards_but_not_their_template():
 
 def test_one_shard_gives_the_objects_of_a_job_without_the_field():
     spec = sharded(1, shard={"nodeSelector": {"pool": "stable"}})
-    assert [render(one, spec) for one in (WORKER, AGGREGATOR)] == [render(WORKER), render(AGGREGATOR)]
+    assert render(WORKER, spec) == render(WORKER)
+    launch, usual = (
+        environment(pod, AggregatorLaunch) for pod in (render(AGGREGATOR, spec), render(AGGREGATOR))
+    )
+    launch.manifest["metadata"]["annotations"].pop(DECLINED_ANNOTATION)
+    assert launch == usual
     assert services(context_of(spec), 1) == services(context_of(), 1)
     assert [one["name"] for one in pod_sets(context_of(spec))] == ["aggregator", "worker"]
 
@@ -89,6 +95,17 @@ def test_pods_get_a_field_that_older_images_reject_only_if_it_is_true(field, val
     spec = {"aggregation": sharded()["aggregation"] | {field: value}}
     for replica, kind in ((SHARD, ShardLaunch), (WORKER, WorkerLaunch), (AGGREGATOR, AggregatorLaunch)):
         assert (field in environment(render(replica, spec), kind).manifest["spec"]["aggregation"]) is value
+
+
+@pytest.mark.parametrize(
+    "declined", [{}, {"shards": 1}, {"adaptiveWait": False}, {"overlapForward": False, "mirrorShards": False}]
+)
+def test_the_aggregator_learns_which_speed_settings_the_job_has_declined(declined):
+    aggregation = {"workers": 2, "backupWorkers": 1} | declined
+    launch = environment(render(AGGREGATOR, {"aggregation": aggregation}), AggregatorLaunch)
+    assert not declined.keys() & launch.manifest["spec"]["aggregation"].keys()
+    spec = BackupSyncJob.model_validate(effective_manifest(launch)).spec
+    assert suggestions.speedups(spec) == suggestions.speedups({"aggregation": aggregation})
 
 
 def test_a_worker_is_not_told_the_policy_redistribute_which_older_images_would_reject():

@@ -12,7 +12,7 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import Exit, ExitKind
-from backupsync.runtime.termination_message import LOST_PEER, SAVE_FAILED, parse_rank_failure
+from backupsync.runtime.termination_message import LOST_PEER, SAVE_FAILED
 
 STEPS_MAY_BE_LOST: Final = "the steps since the script's latest checkpoint may be lost"
 _KILLED: Final = Exit.OUT_OF_MEMORY
@@ -67,10 +67,8 @@ def expect_no_save(draft: PlanBuilder) -> None:
 def _find_failed_save(draft: PlanBuilder, worker: Replica) -> _FailedSave | None:
     attempt = worker.id.attempt
     who = name_of(worker.id)
-    _, has_failed, error = worker.message.partition(f"{SAVE_FAILED}: ")
-    if has_failed and worker.phase == "Exited":
-        cause = error.partition("\n")[0]
-        return _FailedSave(attempt, cause, _CORRECT_THE_ERROR, is_consequence=cause.endswith(LOST_PEER))
+    if (reported := worker.save_failure) is not None and worker.phase == "Exited":
+        return _FailedSave(attempt, reported.cause, _CORRECT_THE_ERROR, is_consequence=reported.lost_a_peer)
     if not _should_have_saved(draft, worker):
         return None
     if worker.phase != "Exited":
@@ -78,7 +76,7 @@ def _find_failed_save(draft: PlanBuilder, worker: Replica) -> _FailedSave | None
             return None
         cause = f"node {worker.node} became unreachable before {who} had exited"
         return _FailedSave(attempt, cause, "save more often, or make the save faster")
-    if (failure := parse_rank_failure(worker.message)) is not None:
+    if (failure := worker.rank_failure) is not None:
         cause = f"rank {failure.rank} {LOST_PEER if failure.lost_a_peer else failure.cause}"
         return _FailedSave(attempt, cause, _CORRECT_THE_ERROR, is_consequence=failure.lost_a_peer)
     if worker.exit is ExitKind.OUT_OF_MEMORY or worker.reason == "OOMKilled":

@@ -8,7 +8,7 @@ from backupsync import reasons
 from backupsync.control_api import JobOutcome
 from backupsync.formatting import format_ranks
 from backupsync.lifecycle.kinds.ddp.failed_saves import expect_no_save
-from backupsync.lifecycle.kinds.ddp.in_place import unanswering_workers, waits_in_old_pod
+from backupsync.lifecycle.kinds.ddp.in_place import track_unanswering_workers, waits_in_old_pod
 from backupsync.lifecycle.kinds.ddp.restart_refunds import REFUND_SECONDS, REPEATED_CRASHES, remember_crash
 from backupsync.lifecycle.moves.ddp.leaving_nodes import move_during_restart
 from backupsync.lifecycle.roles.ddp import hangs
@@ -35,25 +35,28 @@ from backupsync.lifecycle.state.descriptions import (
 )
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, ReplicaId
+from backupsync.lifecycle.types.replica_messages import Fact, facts_in
 from backupsync.runtime.exit_codes import Exit, ExitKind
-from backupsync.runtime.termination_message import STOPPED_WITH_OTHERS, RankFailure, parse_rank_failure
+from backupsync.runtime.termination_message import STOPPED_WITH_OTHERS, RankFailure
 from backupsync.status_fields import Hang
 
 SETTLE_SECONDS: Final = 10.0
-"""How long to wait for the other workers after a rank fails. The first to fail may not exit first."""
+"""After a DDP rank fails, how long to wait for the other workers to exit before deciding which one is the
+cause. The first to fail may not be the first to exit."""
 CAUSE_SECONDS: Final = 45.0
-"""How long to wait while every failure so far is a lost connection, so that the cause has yet to show. torch
-gives a worker's other ranks 30 s to exit."""
+"""How long to wait for more DDP workers to exit while all failures so far are lost connections, which means
+that the real cause is not known yet. torch gives the other ranks of a failed worker 30 s to exit."""
 FAILED_START_RESERVE: Final = 2
-"""A worker that fails before its first step keeps its pod until only so many restarts are left. The usual
-cause is an outage of something that the script reads, which a new pod would only prolong."""
+"""A DDP worker that keeps failing before its first step gets a new pod only once at most this many restarts
+remain under backoffLimit. The usual cause is an outage of something that the script reads, and a new pod
+would only prolong the downtime."""
 CRASH_RESERVE: Final = 1
-"""A worker that trains and crashes in turn leaves its node even under a full quota once only so many
-restarts are left, so that the job has one for the new pod."""
+"""Once at most this many restarts remain under backoffLimit, a DDP worker that repeatedly trains and then
+crashes leaves its node, even if a full quota means deleting its pod first. The job thus still has a restart
+left for the new pod."""
 _LOST_CONNECTION: Final = 2
-"""The value of `_Failure.consequence` that is least likely to be the cause, as in `RankFailure.order`."""
-_OVER_REQUEST: Final = ("has larger consumption of", "exceeds its request")
-"""How versions of the kubelet say that a pod that they evict for node pressure used more than its request."""
+"""The value of `_Failure.consequence` for a rank that only lost its connection to another. Such a failure is
+the least likely to be the root cause. `RankFailure.order` uses the same value."""
 
 
 class _Failure(NamedTuple):
@@ -87,7 +90,7 @@ def check_success(draft: PlanBuilder) -> JobOutcome | None:
     replicas = current_attempts(draft).values() if has_started else ()
     succeeded = set(draft.status.group.succeeded)
     succeeded.update(replica.id.rank for replica in replicas if _has_succeeded(replica))
-    succeeded.update(_lost_after_finishing(draft))
+    succeeded.update(_track_finished_workers(draft))
     update_group(draft, succeeded=tuple(sorted(succeeded)))
     if members and len(succeeded) == len(members):
         return JobOutcome("Succeeded", reasons.COMPLETED, "the script finished on all workers")
@@ -103,8 +106,11 @@ def _has_succeeded(replica: Replica) -> bool:
     return replica.exit_code == Exit.SUCCESS and not was_stopped
 
 
-def _lost_after_finishing(draft: PlanBuilder) -> Iterator[int]:
-    """Record whose script has finished, and yield those of them that cannot report an exit code any more."""
+def _track_finished_workers(draft: PlanBuilder) -> Iterator[int]:
+    """Yield the ranks of workers whose script has finished, but whose exit code was lost with their pod.
+
+    They count as having succeeded. This also records in the status which workers' scripts have finished.
+    """
     running = {member.rank: member for _, member in hangs.running_workers(draft)}
     finished = set(draft.status.group.finished)
     finished.update(rank for rank, member in running.items() if member.finished)
@@ -120,12 +126,12 @@ def _lost_after_finishing(draft: PlanBuilder) -> Iterator[int]:
         elif replica.phase == "Exited":
             has_failed = (
                 replica.exit_code == Exit.RESTART
-                or parse_rank_failure(replica.message) is not None
+                or replica.rank_failure is not None
                 or replica.exit is ExitKind.OUT_OF_MEMORY
             )
             lost = not has_failed
         elif silent_seconds:
-            lost = hangs.has_lasted(draft, silent_seconds, hangs.silence_limit(draft))
+            lost = hangs.check_duration(draft, silent_seconds, hangs.silence_limit(draft))
         else:
             lost = replica.node_lost
         if lost:
@@ -141,7 +147,7 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
     first = min(all_failures, key=lambda failure: (failure.consequence, failure.time), default=None)
     first = (_overdue_hang(draft) or _stalled_restart(draft)) if first is None else _root_cause(draft, first)
     # Only the failure of a rank has a time, and may have been caused by another worker.
-    if first is None or (first.time and _awaits_other_workers(draft, first)):
+    if first is None or (first.time and _wait_for_other_workers(draft, first)):
         return None
     first = _with_possible_edit(draft, first)
     replica = None
@@ -246,7 +252,7 @@ def _stalled_restart(draft: PlanBuilder) -> _Failure | None:
     group = draft.status.group
     if group.started_at is None or has_trained(draft) or group.finished or group.succeeded:
         return None
-    if unanswering := unanswering_workers(draft):
+    if unanswering := track_unanswering_workers(draft):
         worker = attempt_id(unanswering[0])
         message = f"{_describe_worker(draft, worker)} does not answer"
         return _Failure(worker, message, hung=True, counts=False, silent=tuple(m.rank for m in unanswering))
@@ -254,7 +260,7 @@ def _stalled_restart(draft: PlanBuilder) -> _Failure | None:
         return None
     limit = draft.spec.run_policy.pending_deadline_seconds
     # The script may only be evaluating for a long time, so this must not fail the job.
-    if why_no_restart(draft, counts=False) or draft.waits_until(group.started_at + limit):
+    if why_no_restart(draft, counts=False) or draft.wait_until(group.started_at + limit):
         return None
     message = (
         f"the ranks have completed no iteration within spec.runPolicy.pendingDeadlineSeconds ({limit:g}) of "
@@ -277,20 +283,22 @@ def _with_possible_edit(draft: PlanBuilder, failure: _Failure) -> _Failure:
     if not has_not_trained_again or failure.reason not in (reasons.SCRIPT_FAILED, reasons.PROGRAM_REFUSED):
         return failure
     first_line, newline, rest = failure.message.partition("\n")
-    return failure._replace(
-        message=f"{first_line} ({describe_likely_cause(draft, first_line)}){newline}{rest}"
-    )
+    hint = describe_likely_cause(draft, facts_in(first_line))
+    return failure._replace(message=f"{first_line} ({hint}){newline}{rest}")
 
 
 def _overdue_hang(draft: PlanBuilder) -> _Failure | None:
-    """Return a hang that has lasted too long, although no rank has failed yet."""
-    if hangs.silence_needs_restart(draft):
+    """Return a failure if a DDP job has hung for too long without any rank failing, or else None.
+
+    That is so if a worker has stopped responding, or training has stood still for `hangTimeoutSeconds`.
+    """
+    if hangs.check_silent_workers(draft):
         return _Failure(
             min(hangs.silent_workers(draft)), hangs.describe_silence(draft), hung=True, counts=False
         )
     hang = hangs.standstill_of(draft)
     limit = draft.spec.run_policy.hang_timeout_seconds
-    if hang is None or limit is None or not hangs.has_lasted(draft, hang.seconds, limit):
+    if hang is None or limit is None or not hangs.check_duration(draft, hang.seconds, limit):
         return None
     return _hang_failure(draft, hang, f"spec.runPolicy.hangTimeoutSeconds ({limit:g}) had passed")
 
@@ -338,13 +346,13 @@ def _root_cause(draft: PlanBuilder, first: _Failure) -> _Failure:
     return first._replace(worker=None, message="; ".join(filter(None, parts)))
 
 
-def _awaits_other_workers(draft: PlanBuilder, first: _Failure) -> bool:
+def _wait_for_other_workers(draft: PlanBuilder, first: _Failure) -> bool:
     since = draft.status.group.exited_at or draft.now
     update_group(draft, exited_at=since)
     until = since + (CAUSE_SECONDS if first.consequence == _LOST_CONNECTION else SETTLE_SECONDS)
     running = [worker for worker in current_attempts(draft).values() if worker.phase != "Exited"]
     # A node that is not ready either recovers, or is soon declared lost and is then the cause.
-    waits = any(not r.node_ready or draft.waits_until(until) for r in running)
+    waits = any(not r.node_ready or draft.wait_until(until) for r in running)
     if waits:
         draft.note("a rank has failed; waiting for the other workers, to find out which failed first")
     return waits
@@ -402,14 +410,14 @@ def _failures(draft: PlanBuilder) -> Iterator[_Failure]:
 
 
 def _was_evicted_for_its_usage(replica: Replica) -> bool:
-    return replica.disruption == "Evicted" and any(words in replica.message for words in _OVER_REQUEST)
+    return replica.disruption == "Evicted" and Fact.OVER_REQUEST in replica.facts
 
 
 def _exit_failure(replica: Replica) -> _Failure:
     worker = replica.id
     who = name_of(worker) + on_node(replica.node)
     code = replica.exit_code
-    if (rank_failure := parse_rank_failure(replica.message)) is not None:
+    if (rank_failure := replica.rank_failure) is not None:
         memory = ""
         if replica.reason == "OOMKilled":
             memory = f", which ran out of memory ({memory_remedy(replica, SMALLER_SCRIPT_BATCH)})"
@@ -420,7 +428,7 @@ def _exit_failure(replica: Replica) -> _Failure:
         return _Failure(
             worker, f"{who} failed: {describe_exit(replica)}", consequence=_LOST_CONNECTION, time=math.inf
         )
-    if replica.exit is ExitKind.ASKED and STOPPED_WITH_OTHERS in replica.message:
+    if replica.exit is ExitKind.ASKED and Fact.STOPPED_WITH_OTHERS in replica.facts:
         return _Failure(
             worker, f"{who} {STOPPED_WITH_OTHERS}", consequence=_LOST_CONNECTION, time=math.inf, counts=False
         )

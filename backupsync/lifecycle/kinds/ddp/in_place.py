@@ -30,8 +30,12 @@ def waits_in_old_pod(draft: PlanBuilder, member: MemberIntent) -> bool:
     return group.awaits_start and member.id.attempt <= group.previous_attempt
 
 
-def unanswering_workers(draft: PlanBuilder) -> list[MemberIntent]:
-    """Return the workers whose pod runs, but whose supervisor has been silent for too long."""
+def track_unanswering_workers(draft: PlanBuilder) -> list[MemberIntent]:
+    """Return the DDP workers whose pod runs, but whose supervisor has been silent for too long.
+
+    The supervisor is the process that restarts the ranks inside a pod. This also starts and clears the timers
+    of these silences.
+    """
     can_answer = relaying_aggregator(draft) is not None
     answering = reports(draft)
     overdue = []
@@ -40,16 +44,19 @@ def unanswering_workers(draft: PlanBuilder) -> list[MemberIntent]:
         since = failures.track_silence(draft, member.id, silent=is_silent)
         is_loading = draft.status.group.awaits_start and not waits_in_old_pod(draft, member)
         limit = job_timing(draft).loading_seconds if is_loading else silence_limit(draft)
-        if since is not None and not draft.waits_until(since + limit):
+        if since is not None and not draft.wait_until(since + limit):
             overdue.append(member)
     return overdue
 
 
 def complete_restart(draft: PlanBuilder) -> None:
-    """Tell the supervisors to start their ranks once all of them can."""
+    """Tell the pods of a restarting DDP job to start their new ranks, once all of them are ready.
+
+    Pods that are lost meanwhile are replaced. If the pods cannot be told to start, all of them are replaced.
+    """
     if not draft.status.group.awaits_start:
         return
-    if why := _why_no_start(draft):
+    if why := _check_start_deadlines(draft):
         _replace_all_pods(draft, why)
         return
     _replace_lost_pods(draft)
@@ -60,20 +67,23 @@ def complete_restart(draft: PlanBuilder) -> None:
     phases = {reported[member.id].phase if member.id in reported else "" for member in draft.status.members}
     if phases != {"Waiting"} or earlier_pods(draft):
         draft.note("the ranks start once the old ones have exited and every pod is ready")
-    elif not draft.waits_until(group.retry_at):
+    elif not draft.wait_until(group.retry_at):
         update_group(draft, started_at=draft.now, iteration=draft.iteration)
 
 
-def _why_no_start(draft: PlanBuilder) -> str:
-    """Return why the supervisors cannot be told to start, once that has lasted too long."""
+def _check_start_deadlines(draft: PlanBuilder) -> str:
+    """Return why a DDP job must give up restarting its ranks inside their pods, or an empty string.
+
+    It gives up once no aggregator has been reachable for too long, or a new pod has not answered in time.
+    """
     desired = draft.status.desired
     is_new_backend = desired is not None and desired.term != draft.observed.term
     is_reachable = relaying_aggregator(draft) is not None and draft.desired_applied
     since = draft.now if is_new_backend else draft.status.group.unreachable_since or draft.now
     update_group(draft, unreachable_since=None if is_reachable else since)
-    if not is_reachable and not draft.waits_until(since + AGGREGATOR_WAIT_SECONDS):
+    if not is_reachable and not draft.wait_until(since + AGGREGATOR_WAIT_SECONDS):
         return f"no aggregator could start the ranks for {AGGREGATOR_WAIT_SECONDS:g} s"
-    for member in unanswering_workers(draft):
+    for member in track_unanswering_workers(draft):
         if not waits_in_old_pod(draft, member):
             seconds = job_timing(draft).loading_seconds
             return f"the new pod of worker {member.rank} has not answered within {seconds:g} s"
@@ -87,7 +97,7 @@ def _replace_all_pods(draft: PlanBuilder, why: str) -> None:
 
 
 def _replace_lost_pods(draft: PlanBuilder) -> None:
-    silent = {member.rank for member in unanswering_workers(draft)}
+    silent = {member.rank for member in track_unanswering_workers(draft)}
     leaving = []
     silent_nodes = []
     for member in draft.status.members:
@@ -101,7 +111,7 @@ def _replace_lost_pods(draft: PlanBuilder) -> None:
             what = "does not answer"
             silent_nodes.append(node)
         message = f"worker {member.rank} gets a new pod too, because its pod{on_node(node)} {what}"
-        if not draft.observed.pods:
+        if not draft.observed.uses_pods:
             message = f"worker {member.rank} gets a new process, because its current one {what}"
         draft.emit_event("Normal", reasons.PODS_REPLACED, message)
     if leaving:

@@ -28,12 +28,16 @@ def decided_outcome(draft: PlanBuilder) -> JobOutcome | None:
 
 
 def finish(draft: PlanBuilder, outcome: JobOutcome) -> None:
-    """Finish the job once the aggregator has reported its last iterations and warnings."""
+    """Mark a DDP job as Succeeded or Failed, according to `outcome`.
+
+    The job first waits for a short time, over several reconciles, for the aggregator to report its last
+    iterations and warnings.
+    """
     report_outcome(draft, outcome)
-    if _awaits_aggregator(draft, outcome.phase):
+    if _wait_for_aggregator(draft, outcome.phase):
         return
     agg = draft.last_aggregator_status
-    if draft.observed.pods and agg is not None:
+    if draft.observed.uses_pods and agg is not None:
         forward_warnings(draft, structs.replace(agg, phase="Training"))  # no summary will show them
     if outcome.phase == "Succeeded":
         draft.succeed(outcome.reason, f"{outcome.message} after {draft.iteration} iterations")
@@ -41,13 +45,13 @@ def finish(draft: PlanBuilder, outcome: JobOutcome) -> None:
         draft.fail(outcome.reason, outcome.message)
 
 
-def _awaits_aggregator(draft: PlanBuilder, phase: str) -> bool:
+def _wait_for_aggregator(draft: PlanBuilder, phase: str) -> bool:
     agg = draft.last_aggregator_status
     if not draft.is_running(draft.aggregator_id) or (agg is not None and agg.phase == phase):
         return False
     since = draft.status.group.closing_since or draft.now
     update_group(draft, closing_since=since)
-    if not draft.waits_until(since + DRAIN_SECONDS):
+    if not draft.wait_until(since + DRAIN_SECONDS):
         return False
     draft.note("waiting for the aggregator to complete the trace")
     send_desired(draft)
@@ -63,9 +67,9 @@ def stop_finished(draft: PlanBuilder) -> None:
     if desired is not None and desired.outcome is None:  # a deadline has passed
         failed = next(c for c in draft.status.conditions if c.type == "Failed")
         report_outcome(draft, JobOutcome("Failed", failed.reason, failed.message))
-    if draft.observed.pods and draft.spec.run_policy.clean_pod_policy == "Running":
+    if draft.observed.uses_pods and draft.spec.run_policy.clean_pod_policy == "Running":
         _end_pods(draft)
-    if not draft.observed.pods or draft.spec.run_policy.clean_pod_policy != "None":
+    if not draft.observed.uses_pods or draft.spec.run_policy.clean_pod_policy != "None":
         _stop_workers(draft, "the job has ended")
     clean_up(draft)
 
@@ -79,7 +83,7 @@ def _end_pods(draft: PlanBuilder) -> None:
     until = (draft.status.completion_time or draft.now) + grace + POD_DRAIN_SECONDS
     for replica in draft.running_replicas("worker"):
         reachable = replica.phase == "Running" and replica.node_ready and not replica.stopping
-        if reachable and draft.waits_until(until):
+        if reachable and draft.wait_until(until):
             draft.add_action(Stop(replica.id, "the job has ended", grace, keep_pod=True))
 
 
@@ -89,15 +93,18 @@ def _stop_workers(draft: PlanBuilder, reason: str) -> None:
 
 
 def _describe_loss(draft: PlanBuilder) -> tuple[bool, str]:
-    """Return whether a suspension keeps the job's progress, and what it loses."""
-    if saves_on_sigterm(draft.spec, draft.status) and not draft.observed.losing:
+    """Return whether a DDP job keeps its progress if it is suspended now, and a text on what is lost.
+
+    Resuming from the script's latest checkpoint counts as keeping it, even if later steps are lost.
+    """
+    if saves_on_sigterm(draft.spec, draft.status) and not draft.observed.checkpoint_loss_cause:
         return True, "the script must save before it exits"
-    if draft.spec.program.resumes and not draft.observed.losing:
+    if draft.spec.program.resumes and not draft.observed.checkpoint_loss_cause:
         return True, "the iterations since the script's latest checkpoint are lost"
     lost_iterations = draft.iteration - draft.status.group.iteration
     if not lost_iterations:
         return True, "no iteration has been counted yet"
-    why = draft.observed.losing or "spec.program.resumes is not set"
+    why = draft.observed.checkpoint_loss_cause or "spec.program.resumes is not set"
     return False, f"{why}, so all {lost_iterations} iterations are lost unless the script has saved them"
 
 
@@ -112,7 +119,7 @@ def _wait_for_workers(draft: PlanBuilder, since: float) -> None:
     if draft.running_replicas("worker"):
         return
     request_suspension(draft)
-    if not _awaits_aggregator(draft, "Suspended"):
+    if not _wait_for_aggregator(draft, "Suspended"):
         keeps_progress, loss = _conclude_loss(draft, since)
         finish_suspending(draft, loss, lossless=keeps_progress)
 
@@ -134,7 +141,7 @@ def _conclude_loss(draft: PlanBuilder, since: float) -> tuple[bool, str]:
     keeps_progress, loss = _describe_loss(draft)
     if keeps_progress and group.unsaved_attempt >= trained_attempt:
         return False, f"the workers did not stop cleanly, so {STEPS_MAY_BE_LOST}"
-    if saves and not draft.observed.losing:
+    if saves and not draft.observed.checkpoint_loss_cause:
         return True, "no step is lost, provided that the script has saved before it exited"
     return keeps_progress, loss
 

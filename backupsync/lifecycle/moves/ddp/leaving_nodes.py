@@ -9,23 +9,22 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.ddp import replacement as replacement_pods
 from backupsync.lifecycle.moves.ddp import stragglers
-from backupsync.lifecycle.moves.new_pods import BEYOND_QUOTA, backs_off, follow, notice_text
+from backupsync.lifecycle.moves.new_pods import BEYOND_QUOTA, back_off, follow, notice_text
 from backupsync.lifecycle.moves.relocation import MoveRequest, report_cancellation, reserve_room
 from backupsync.lifecycle.roles.ddp.pods import assign_pods
 from backupsync.lifecycle.roles.ddp.saving import why_stop_loses
 from backupsync.lifecycle.roles.ddp.workers import restart_workers, restarts_left, update_group
 from backupsync.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA, fits_after_deletion, without_details
 from backupsync.lifecycle.types import Replacement
 from backupsync.moves import Cause, Move, NewPod, Stage, TakeOver, Wait, Withdraw
 
 
 def why_workers_stay(draft: PlanBuilder, request: MoveRequest) -> str:
-    """Return why the requested workers cannot be moved, or an empty string."""
-    if why := why_stop_loses(draft.spec, draft.status) or draft.observed.losing:
+    """Return why the DDP workers in `request` cannot move to other nodes, or an empty string if they can."""
+    if why := why_stop_loses(draft.spec, draft.status) or draft.observed.checkpoint_loss_cause:
         return why
-    if draft.observed.quota and len(request.replicas) > BEYOND_QUOTA:
+    if draft.observed.has_queue_quota and len(request.replicas) > BEYOND_QUOTA:
         return (
             f"the move needs {len(request.replicas)} more pods, and a queued job may run only "
             f"{BEYOND_QUOTA} beyond its quota"
@@ -63,7 +62,7 @@ def _move_with_new_pods(draft: PlanBuilder, request: MoveRequest | None) -> None
         update_group(draft, replacement=None)
         return
     if current is None or current.stage == "Backoff":
-        is_due = current is None or not backs_off(draft, Cause.NOTICE, current.tries, current.since)
+        is_due = current is None or not back_off(draft, Cause.NOTICE, current.tries, current.since)
         if not is_due or not replacement_pods.can_stop_together(draft):
             return
         tries = 1 if current is None else current.tries + 1
@@ -85,24 +84,26 @@ def _await_room(draft: PlanBuilder, move: Replacement) -> None:
     elif isinstance(decision, Withdraw):
         report_cancellation(draft, "worker", decision.why, needed=True)
         update_group(draft, replacement=structs.replace(move, pods=(), stage="Backoff", since=draft.now))
-        backs_off(draft, Cause.NOTICE, move.tries, draft.now)
+        back_off(draft, Cause.NOTICE, move.tries, draft.now)
     else:
         draft.note("the workers move once their new pods have nodes and training can stop safely")
 
 
 def move_during_restart(draft: PlanBuilder, failing: Mapping[int, str], *, must_leave: bool) -> None:
-    """Use a restart in place to move the `failing` workers, and those whose nodes have a notice.
+    """Request new pods for some DDP workers while all ranks are restarting inside their pods anyway.
 
-    With `must_leave`, staying would fail the job, so the former may give up their pods without a new one.
+    This moves the workers in `failing`, which maps each rank to the reason, and those whose nodes are about
+    to be removed. `must_leave` says that staying would fail the job, so the failing workers may give up their
+    pods before new ones have a node.
     """
-    has_other_nodes = draft.observed.pods and not draft.observed.single_node
+    has_other_nodes = draft.observed.uses_pods and not draft.observed.single_node
     is_last_resort = must_leave and not restarts_left(draft)
     if not draft.status.group.awaits_start or not (has_other_nodes or is_last_resort):
         return
     pods = {pod.id.rank: pod for pod in draft.replicas_of(draft.status.members)}
     causes = {rank: cause for rank, cause in failing.items() if rank in pods}
     causes |= {rank: notice_text(pod) for rank, pod in pods.items() if pod.notice}
-    if ranks := tuple(causes)[: BEYOND_QUOTA if draft.observed.quota else None]:
+    if ranks := tuple(causes)[: BEYOND_QUOTA if draft.observed.has_queue_quota else None]:
         move = Replacement(
             purpose="Restart",
             cause=" and ".join(dict.fromkeys(causes[rank] for rank in ranks)),
@@ -137,7 +138,7 @@ def settle_move_during_restart(draft: PlanBuilder) -> None:
         obstacle = _describe_obstacle(blocked)
         if pod.stage is Stage.READY:
             leaving.append(rank)
-            what = "pod" if draft.observed.pods else "process"
+            what = "pod" if draft.observed.uses_pods else "process"
             where = " on another node" if move.nodes else ""
             message = f"worker {rank} gets a new {what}{where}, because {move.cause}"
             draft.emit_event("Normal", reasons.PODS_REPLACED, message)
@@ -157,16 +158,20 @@ def settle_move_during_restart(draft: PlanBuilder) -> None:
 
 
 def _would_fit_after_deletion(draft: PlanBuilder, pod: NewPod) -> bool:
-    """Without room elsewhere, it only gets the same node again, which is worth just the last restart."""
+    """Whether deleting a DDP worker's old pod would make room for its new `pod`, and is worth it.
+
+    It is if that frees the quota that the new pod lacks. If the new pod lacks a node instead, it would only
+    get the old pod's node again. That is worth trying only in the last restart that `backoffLimit` allows.
+    """
     if pod.stage is Stage.REFUSED:
-        return fits_after_deletion(pod.detail)
+        return pod.quota is not None and pod.quota.fits_after_deletion
     return pod.stage is Stage.UNSCHEDULED and not restarts_left(draft)
 
 
 def _describe_obstacle(pod: NewPod) -> str:
     match pod.stage:
-        case Stage.REFUSED if EXCEEDED_QUOTA in pod.detail:
-            return f"there is no quota for one more worker ({without_details(pod.detail)})"
+        case Stage.REFUSED if pod.quota is not None:
+            return f"there is no quota for one more worker ({pod.quota.summary})"
         case Stage.REFUSED:
             return f"its new pod was rejected ({pod.detail})"
         case Stage.BROKEN:

@@ -30,7 +30,6 @@ from backupsync.lifecycle.roles.ddp.workers import (
 )
 from backupsync.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA, fits_after_deletion
 from backupsync.lifecycle.state.straggler_status import straggler_ranks
 from backupsync.lifecycle.types import Replacement
 from backupsync.moves import NewPod, TakeOver, Withdraw
@@ -77,7 +76,9 @@ def _why_not_now(draft: PlanBuilder) -> str:
         return why
     # In a queue, each of them costs a restart, and the job gains nothing before the last one has moved.
     slow_workers = (
-        len(straggler_ranks(draft.status)) if draft.observed.quota and replacement_counts(draft) else 0
+        len(straggler_ranks(draft.status))
+        if draft.observed.has_queue_quota and replacement_counts(draft)
+        else 0
     )
     if slow_workers > 1 and slow_workers >= restarts_left(draft):
         return f"moving {slow_workers} workers one at a time would use up spec.runPolicy.backoffLimit"
@@ -173,7 +174,9 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
     decision = follow(draft, move._replace(obstacle=obstacle))
     if isinstance(decision, Withdraw):
         waits_for = _describe_wait(draft, decision.pod)
-        why = "a ResourceQuota refuses its new pod" if EXCEEDED_QUOTA in decision.why else decision.why
+        why = decision.why
+        if decision.pod is not None and decision.pod.quota is not None:
+            why = "a ResourceQuota refuses its new pod"
         cancel_replacement(draft, why, has_failed=decision.uses_budget, waits_for=waits_for)
     elif isinstance(decision, TakeOver):
         stopping = structs.replace(replacement, stage="Stopping", since=draft.now)
@@ -194,9 +197,9 @@ def _describe_wait(draft: PlanBuilder, withdrawn: NewPod | None) -> str:
         return UNTRIED_NODE
     if not withdrawn.stage.has_no_node:
         return ""
-    if EXCEEDED_QUOTA in withdrawn.detail:
-        obstacle = _ROOM_MAY_BE_TAKEN if fits_after_deletion(withdrawn.detail) else OVER_QUOTA
-        return describe_quota_wait(withdrawn.detail, obstacle)
+    if withdrawn.quota is not None:
+        obstacle = _ROOM_MAY_BE_TAKEN if withdrawn.quota.fits_after_deletion else OVER_QUOTA
+        return describe_quota_wait(withdrawn.quota, obstacle)
     return _ROOM_ON_THIS_NODE if draft.observed.single_node else ROOM_ON_ANOTHER_NODE
 
 
@@ -270,8 +273,11 @@ def restart_after_step(draft: PlanBuilder) -> None:
 
 
 def move_with_placeholders(draft: PlanBuilder, replacement: Replacement) -> None:
-    """Replace all pods of a job that cannot restart in place, once a placeholder holds room for each."""
-    if draft.observed.quota:
+    """Replace a DDP job's slow worker by giving all workers new pods, as they cannot restart in place.
+
+    The old pods are stopped only once a placeholder pod has reserved room for each new one.
+    """
+    if draft.observed.has_queue_quota:
         why = (
             "the image is too old to restart in place, and a queued job has no quota for a second set of pods"
         )
@@ -282,7 +288,7 @@ def move_with_placeholders(draft: PlanBuilder, replacement: Replacement) -> None
         pods, replacement.cause, cause_of(draft.status.straggler_rule.rule), replacement.nodes
     )
     can_stop = replacement_pods.can_stop_together(draft)
-    if not draft.observed.pods or reserve_room(draft, "worker", request, can_stop=can_stop):
+    if not draft.observed.uses_pods or reserve_room(draft, "worker", request, can_stop=can_stop):
         restart_workers(draft, replacement.cause, counts=replacement_counts(draft), keeps_pods=False)
     elif (relocation := draft.status.relocation("worker")) is not None and relocation.stage == "Backoff":
         retry_later(draft, replacement.ranks, _ROOM_FOR_ALL)  # its event has given the reason

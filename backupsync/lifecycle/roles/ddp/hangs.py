@@ -56,8 +56,11 @@ def running_workers(draft: PlanBuilder) -> list[tuple[Replica, MemberStatus]]:
     return workers
 
 
-def has_lasted(draft: PlanBuilder, seconds: float, limit: float) -> bool:
-    """Whether a growing duration has reached `limit`. If not, requeue for that."""
+def check_duration(draft: PlanBuilder, seconds: float, limit: float) -> bool:
+    """Return whether `seconds`, the length of an ongoing hang or silence, has reached `limit`.
+
+    If it has not, schedule a reconcile for the time at which it will.
+    """
     if seconds < limit:
         draft.requeue_at(draft.now + max(limit - seconds, _RECHECK_SECONDS))
     return seconds >= limit
@@ -98,8 +101,12 @@ def _lost_with_aggregator(draft: PlanBuilder) -> list[ReplicaId]:
     return [worker.id for worker in workers if worker.node == aggregator.node]
 
 
-def silence_needs_restart(draft: PlanBuilder) -> bool:
-    """Whether a silent worker has blocked training for too long. It may have lost only the aggregator."""
+def check_silent_workers(draft: PlanBuilder) -> bool:
+    """Return whether a DDP worker that does not respond has blocked training for too long.
+
+    If it has not yet, schedule a reconcile for the time at which it will. Silence alone is not enough,
+    because the worker may have lost only its connection to the aggregator.
+    """
     if why_no_restart(draft, counts=False):
         return False
     silent = silent_workers(draft)
@@ -108,10 +115,10 @@ def silence_needs_restart(draft: PlanBuilder) -> bool:
     seconds = max(silent.values())
     limit = silence_limit(draft)
     if (standstill := standstill_of(draft)) is None:
-        return bool(_lost_with_aggregator(draft)) and has_lasted(draft, seconds, limit)
+        return bool(_lost_with_aggregator(draft)) and check_duration(draft, seconds, limit)
     if standstill.workers and not any(worker.rank in standstill.workers for worker in silent):
         return False  # the ranks wait for a worker that is not silent, and may be evaluating
-    return has_lasted(draft, min(standstill.seconds, seconds), limit)
+    return check_duration(draft, min(standstill.seconds, seconds), limit)
 
 
 def describe_silence(draft: PlanBuilder) -> str:

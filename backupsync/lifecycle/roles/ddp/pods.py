@@ -37,7 +37,7 @@ def has_room(draft: PlanBuilder, replacement: MemberIntent) -> bool:
     pod = draft.replicas.get(replacement.id)
     if pod is None or not is_alive(pod):
         return False
-    return not draft.observed.pods or (bool(pod.node) and pod.node_ready and not pod.notice)
+    return not draft.observed.uses_pods or (bool(pod.node) and pod.node_ready and not pod.notice)
 
 
 def assign_pods(

@@ -113,7 +113,7 @@ def why_no_restart(draft: PlanBuilder, *, counts: bool = True) -> str:
     """
     if not draft.spec.program.resumes:
         return "spec.program.resumes does not say that the script resumes from its own checkpoints"
-    return draft.observed.losing or describe_restart_limit(draft, counts=counts)
+    return draft.observed.checkpoint_loss_cause or describe_restart_limit(draft, counts=counts)
 
 
 def restarts_left(draft: PlanBuilder) -> int:
@@ -176,7 +176,7 @@ def restart_workers(
     elif not had_trained:
         interruptions += 1
     used = restarts + interruptions
-    delay = 0.0 if had_trained else restart_delay(restarts, interruptions, pods=draft.observed.pods)
+    delay = 0.0 if had_trained else restart_delay(restarts, interruptions, pods=draft.observed.uses_pods)
     update_group(
         draft,
         restarts=restarts,
@@ -197,7 +197,7 @@ def restart_workers(
 
 def _describe_pods(draft: PlanBuilder) -> str:
     group = draft.status.group
-    if not draft.observed.pods:
+    if not draft.observed.uses_pods:
         return ""
     if not group.in_place:
         return "; all pods are replaced"
@@ -254,7 +254,7 @@ def start_workers(draft: PlanBuilder) -> None:
     busy_ranks = {pod.id.rank for pod in earlier_pods(draft)}
     if (busy_ranks and not group.in_place) or group.exited_at is not None:
         return
-    if draft.waits_until(group.retry_at):
+    if draft.wait_until(group.retry_at):
         draft.note("the workers are waiting for their restart backoff")
         return
     for member in draft.status.members:

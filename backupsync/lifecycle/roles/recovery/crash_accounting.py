@@ -1,7 +1,5 @@
 """Which crashes stop counting against `backoffLimit`, and which show that the program is broken."""
 
-import re
-from hashlib import sha256
 from typing import Final, Literal
 
 from backupsync import reasons
@@ -21,8 +19,6 @@ from backupsync.runtime.exit_codes import Exit, ExitKind
 
 _STOPPED_EXIT_CODES: Final = (Exit.SUCCESS, Exit.HUNG, 128 + 9, 128 + 15)
 """Exit codes of a worker that was stopped: a clean exit, a hang timeout, SIGKILL or SIGTERM."""
-_NUMBERS: Final = re.compile(r"0x[0-9a-f]+|\d+")
-"""Ranks, addresses and times differ between two tracebacks of one error."""
 
 
 def count_commits(draft: PlanBuilder) -> None:
@@ -91,7 +87,7 @@ def _check_stopped_worker(
         discard_evidence(draft, replica.node)
     elif field == "late_attempt" and _crashed(replica):
         return  # it crashed before joining, so it did not hang
-    elif replica.message.strip() and draft.observed.pods:  # a local process keeps its log file
+    elif replica.message.strip() and draft.observed.uses_pods:  # a local process keeps its log file
         who = name_of(replica.id) + on_node(replica.node)
         message = f"{who} hung and its pod was deleted; its log ends with: "
         draft.emit_event(
@@ -136,16 +132,17 @@ def reset_crashes_after_skipped_batch(draft: PlanBuilder) -> None:
             draft.update_history(rank, pardoned=True)
 
 
-def is_broken(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> bool:
-    """Record a crash's error, and return whether it shows that the program cannot work.
+def record_program_error(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> bool:
+    """Record a worker's error, and return whether it shows that the user's program cannot work.
 
-    Before the job's first gradient, the same error twice is final, unless the exit code marks it as
-    transient. After the first gradient only `backoffLimit` applies.
+    That can be so only before the job's first gradient: if the same error occurs twice, its exit code does
+    not mark it as transient, and workers that start together are unlikely to have caused it. After the first
+    gradient only `backoffLimit` applies.
     """
     if replica.exit_code != Exit.BROKEN or not replica.message.strip() or _has_computed_gradient(draft):
         return False
     previous_fault = draft.status.fault
-    fault = _digest(replica.message)
+    fault = replica.error_digest
     draft.update(fault=fault)
     # Workers that start together can interfere, for example by downloading the same data. So a worker that
     # never joined counts only if it has already been restarted.
@@ -171,7 +168,3 @@ def _others_starting(draft: PlanBuilder, member: MemberIntent) -> bool:
         and not draft.history(other.rank).crashes
         for other in draft.status.members
     )
-
-
-def _digest(detail: str) -> str:
-    return sha256(_NUMBERS.sub("0", detail.strip()).encode(errors="replace")).hexdigest()[:16]

@@ -5,27 +5,30 @@ program must be ruled out first: the crashes repeat on one node only, and the sa
 for much longer than it did there.
 """
 
-import re
 from typing import Final
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import CrashNode, JobStatus, MemberIntent, Replica
+from backupsync.lifecycle.types.replica_messages import Fact
 from backupsync.runtime.exit_codes import Exit, ExitKind
 from backupsync.stragglers.remediation_history import MAX_NODES, with_suspicion
 
 _REPEATED_CRASHES: Final = 2
-"""A single crash may be a transient error, which would not have recurred on the same node either."""
+"""The number of worker crashes on one node after which the node may be suspected of being faulty. A single
+crash may be a transient error, which would not have recurred on the same node either."""
 _RECENT_SECONDS: Final = 7200.0
-"""How long a crash affects new pods and the verdict on other nodes: as long as a job avoids a slow node."""
+"""How long a worker's crash counts as recent. For this time, new pods avoid its node. Also, no other node is
+suspected of being faulty for its own crashes, since crashes on several nodes point to the program. The value
+equals the time for which a job avoids a node on which a worker was slow."""
 _STEPS_FACTOR: Final = 10
-"""A rank has recovered after this many times the steps that led to its crash. A program that crashes at
-random gets that far in only one of eleven tries."""
+"""A crashed worker's rank counts as recovered only once it has completed this many times the steps that it
+reached before the crash. If the program itself crashes at random steps, the chance of getting that far is
+only 1 in 11."""
 _RECOVERY_SECONDS: Final = 60.0
-"""It must also train for this long, because the steps between the last poll and a crash are not counted."""
-_OUT_OF_MEMORY: Final = re.compile(r"MemoryError|out of memory|can't allocate memory")
-"""How Python and torch report it. A DDP worker has no exit code for these exceptions."""
+"""The least time that a crashed rank must train again before it counts as recovered. Its number of steps
+alone is not enough, because the steps between the last poll and a crash are not counted."""
 
 
 def record_crash(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
@@ -59,10 +62,13 @@ def record_crash(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> 
 
 
 def _may_be_node_fault(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether neither the program, its memory nor a skipped mini-batch explains a crash or hang."""
+    """Whether a worker's crash or hang may be the fault of its node.
+
+    It is not if the program, a lack of memory or a mini-batch that has since been skipped explains it.
+    """
     if replica.phase == "Exited" and replica.exit is not ExitKind.RETRYABLE:
         return False
-    if replica.reason == "OOMKilled" or _OUT_OF_MEMORY.search(replica.message):
+    if replica.reason == "OOMKilled" or Fact.ALLOCATION_FAILED in replica.facts:
         return False
     return not draft.history(replica.id.rank).pardoned
 

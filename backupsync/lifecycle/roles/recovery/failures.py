@@ -89,8 +89,12 @@ def describe(draft: PlanBuilder, id_: ReplicaId, what: str, kind: FailureKind) -
 
 
 def count(draft: PlanBuilder, id_: ReplicaId, kind: FailureKind) -> None:
-    """Count a failure, and set the backoff before the next attempt."""
-    history = count_failure(draft.history(id_.rank, id_.role), kind, draft.now, pods=draft.observed.pods)
+    """Count a replica's failure in the job's status, and set the backoff before its successor starts.
+
+    `kind` says whether it is a crash, which counts against `backoffLimit`, or a disruption such as an
+    eviction.
+    """
+    history = count_failure(draft.history(id_.rank, id_.role), kind, draft.now, pods=draft.observed.uses_pods)
     if kind == "crash":
         history = structs.replace(history, crash_node=node_of(draft, id_))
     draft.status = with_rank(draft.status, history, id_.role)
@@ -156,9 +160,9 @@ def fail_permanently(
 
 
 def lost_timeout(draft: PlanBuilder) -> float:
-    """Return the seconds that a running replica has to reconnect."""
+    """Return the seconds that a running replica has to reconnect to the aggregator before it is replaced."""
     timeout = LOST_TIMEOUTS * draft.spec.aggregation.wire.timeout_seconds
-    return max(timeout, LOST_POD_SECONDS) if draft.observed.pods else timeout
+    return max(timeout, LOST_POD_SECONDS) if draft.observed.uses_pods else timeout
 
 
 def track_silence(draft: PlanBuilder, id_: ReplicaId, *, silent: bool) -> float | None:

@@ -4,7 +4,6 @@ A new process reads the program's files again, and someone may have edited them 
 stop the workers that still run the good version, so the new one is tried again until the files are corrected.
 """
 
-import re
 from typing import Final
 
 from backupsync import reasons
@@ -15,14 +14,14 @@ from backupsync.lifecycle.state.backoff import delay_after
 from backupsync.lifecycle.state.descriptions import describe_exit, location_first, truncate_middle
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica
+from backupsync.lifecycle.types.replica_messages import Fact
 from backupsync.reasons import Remark
-from backupsync.runtime.exit_codes import NO_DEBUGGER, Exit, ExitKind
+from backupsync.runtime.exit_codes import Exit, ExitKind
 
 _WHAT: Final = "failed before it could train"
-_UNAVAILABLE: Final = re.compile(r"\b(OS|IO|URL|\w*(Connection|HTTP|Timeout)\w*)Error\b")
-"""Errors that point to an outage rather than to an edit."""
 _CAUSE_LENGTH: Final = 400
-"""The status keeps this much of an error. The event has all of it."""
+"""The most characters of a worker's start error that the job's status keeps. The event has the whole
+error."""
 
 
 def is_start_failure(
@@ -38,7 +37,7 @@ def is_start_failure(
         return False
     history = draft.history(member.rank)
     if replica.exit is ExitKind.PERMANENT:
-        return NO_DEBUGGER not in replica.message and (is_restarting or not history.commits_seen)
+        return Fact.BREAKPOINT not in replica.facts and (is_restarting or not history.commits_seen)
     if replica.exit in (ExitKind.ASKED, ExitKind.DISRUPTED) or replica.exit_code == Exit.UNAVAILABLE:
         return False
     # After a crash in training, its successors usually fail on the same mini-batch.
@@ -55,7 +54,7 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
     record_crash(draft, member, replica)
     rank = member.rank
     detail = location_first(describe_exit(replica, draft.kind.memory_advice))
-    hint = describe_likely_cause(draft, detail)
+    hint = describe_likely_cause(draft, replica.facts)
     remedy = f"{hint}; if so, restore or correct it"
     if replica.exit is ExitKind.OUT_OF_MEMORY:  # also the code of a SIGKILL, which says nothing of an edit
         hint = "it was killed, or ran out of memory"
@@ -66,7 +65,7 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
     draft.update_history(rank, start_failures=draft.history(rank).start_failures + 1)
     if _others_can_train(draft, member):
         history = draft.history(rank)
-        retry_at = draft.now + delay_after(history, pods=draft.observed.pods)
+        retry_at = draft.now + delay_after(history, pods=draft.observed.uses_pods)
         draft.update_history(
             rank, crashes_total=history.crashes_total + 1, crash_node=replica.node, retry_at=retry_at
         )
@@ -104,11 +103,15 @@ def describe_start_failure(draft: PlanBuilder) -> str:
     return next((r.message for r in draft.status.remarks if r.reason == reasons.WORKER_CANNOT_START), "")
 
 
-def describe_likely_cause(draft: PlanBuilder, error: str) -> str:
-    """Say why a new process may fail with this error, although the job has trained."""
-    if _UNAVAILABLE.search(error):
+def describe_likely_cause(draft: PlanBuilder, facts: frozenset[Fact]) -> str:
+    """Return the likely reason why a new process fails in a job that has already trained.
+
+    The text blames an unavailable file or server if `facts`, the classification of the error, points to one.
+    Otherwise it blames an edit of the program.
+    """
+    if Fact.RESOURCE_UNAVAILABLE in facts:
         return "a file or server that the program uses may be unavailable"
-    name = draft.spec.program_config_map if draft.observed.pods else None
+    name = draft.spec.program_config_map if draft.observed.uses_pods else None
     source = f"ConfigMap {name}" if name else "the program or its environment"
     return f"{source} may have changed since the job started"
 

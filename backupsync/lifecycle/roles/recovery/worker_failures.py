@@ -8,7 +8,7 @@ from backupsync.lifecycle.roles.gpus import fail_if_too_few_gpus, has_unusable_g
 from backupsync.lifecycle.roles.membership import promote, replace_worker
 from backupsync.lifecycle.roles.pending_pods import below_quorum
 from backupsync.lifecycle.roles.recovery import failures
-from backupsync.lifecycle.roles.recovery.crash_accounting import is_broken
+from backupsync.lifecycle.roles.recovery.crash_accounting import record_program_error
 from backupsync.lifecycle.roles.recovery.crash_nodes import record_crash
 from backupsync.lifecycle.roles.recovery.start_failures import (
     describe_likely_cause,
@@ -124,9 +124,9 @@ def _check_worker(draft: PlanBuilder, member: MemberIntent) -> None:
         _handle_unusable_gpu(draft, member, replica)
     elif member.candidate:
         _handle_surge_exit(draft, member, replica)
-    elif replica.starts < member.starts and not draft.observed.pods:
+    elif replica.starts < member.starts and not draft.observed.uses_pods:
         draft.note(f"{name_of(replica.id)} will restart in place")
-    elif _may_have_finished(draft, member, replica):
+    elif _wait_for_end_of_loop(draft, member, replica):
         draft.note(
             f"{name_of(replica.id)} has exited; the job is asking the aggregator whether training is over"
         )
@@ -152,8 +152,11 @@ def _check_live_worker(draft: PlanBuilder, member: MemberIntent, replica: Replic
         _handle_unresponsive(draft, member, replica)
 
 
-def _may_have_finished(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> bool:
-    """Whether a script may have failed after its loop. A replacement would only hide that failure."""
+def _wait_for_end_of_loop(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> bool:
+    """Return whether to put off replacing an exited worker until it is clear whether training is over.
+
+    Its script may have failed after the training loop, and a replacement would only hide that failure.
+    """
     if draft.spec.program.target is None or replica.exit in (ExitKind.SUCCEEDED, ExitKind.ASKED):
         return False
     if draft.aggregator is not None and (member.rank, member.attempt) in (draft.aggregator.after_loop or ()):
@@ -164,7 +167,7 @@ def _may_have_finished(draft: PlanBuilder, member: MemberIntent, replica: Replic
         timeout = failures.EXIT_GRACE_SECONDS
     else:
         timeout = draft.spec.aggregation.wire.stall_seconds
-    return not draft.desired_applied and draft.waits_until(since + timeout)
+    return not draft.desired_applied and draft.wait_until(since + timeout)
 
 
 def _handle_exit(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
@@ -182,7 +185,7 @@ def _handle_exit(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> 
             _handle_fenced(draft, member, replica)
         case ExitKind.ASKED:
             _restart_in_place(draft, member, replica)
-        case _ if is_broken(draft, member, replica):
+        case _ if record_program_error(draft, member, replica):
             message = (
                 f"{name_of(replica.id)}{on_node(replica.node)} failed with the same error as an earlier "
                 "worker, and no gradient was ever computed; retrying will not help, so fix the program: "
@@ -196,7 +199,7 @@ def _handle_exit(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> 
             unreachable = replica.exit_code == Exit.UNAVAILABLE and unserved
             what = "hung" if replica.exit_code == Exit.HUNG else "crashed"
             detail = describe_exit(replica, draft.kind.memory_advice)
-            if draft.observed.pods:
+            if draft.observed.uses_pods:
                 detail = location_first(detail)
             _replace(draft, member, what, detail, "loss" if requested or unreachable else "crash")
 
@@ -222,7 +225,7 @@ def _handle_clean_exit(
     if member.dismissed:
         _replace(draft, member, "was told to exit", "its aggregator was terminated externally", "loss")
         return
-    if draft.waits_until(failures.exited_since(draft, member.id) + failures.EXIT_GRACE_SECONDS):
+    if draft.wait_until(failures.exited_since(draft, member.id) + failures.EXIT_GRACE_SECONDS):
         draft.note(f"{name_of(member.id)} exited with code 0; waiting to see whether the job has ended")
     elif failed_to_start:
         retry_start(draft, member, replica)
@@ -286,7 +289,7 @@ def _count_restart(draft: PlanBuilder, member: MemberIntent, replica: Replica, a
 
 
 def _restart_in_place(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
-    if draft.observed.pods:  # a finished pod cannot restart, so start a new attempt
+    if draft.observed.uses_pods:  # a finished pod cannot restart, so start a new attempt
         requested = _restart_requested(draft, member) or _follows_chief(draft, member)
         message = (
             "it was asked to restart, and signalled that with exit code 75"
@@ -312,7 +315,7 @@ def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Repl
     if since is None:
         return
     timeout = join_timeout(draft, member) if not_joined else response_timeout(draft, member)
-    if draft.waits_until(since + timeout):
+    if draft.wait_until(since + timeout):
         state = "has not connected to the aggregator yet" if not_joined else "is running but not responding"
         draft.note(f"{name_of(replica.id)} {state}; it is replaced unless it connects in time")
     elif not_joined:
@@ -334,7 +337,7 @@ def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Repl
 def _handle_surge_exit(draft: PlanBuilder, candidate: MemberIntent, replica: Replica) -> None:
     detail = describe_exit(replica, draft.kind.memory_advice)
     if replica.exit is ExitKind.PERMANENT or replica.exit_code == Exit.BROKEN:
-        detail = f"{describe_likely_cause(draft, detail)}: {detail}"
+        detail = f"{describe_likely_cause(draft, replica.facts)}: {detail}"
     has_crashed = replica.exit in (ExitKind.RETRYABLE, ExitKind.OUT_OF_MEMORY) and not replica.stopping
     if has_crashed and replica.exit_code != Exit.UNAVAILABLE:
         record_crash(draft, candidate, replica)

@@ -110,7 +110,7 @@ def _await_return(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> N
     timeout = failures.lost_timeout(draft)
     if replica.node_lost:
         _replace(draft, shard, *failures.on_lost_node(replica))
-    elif draft.waits_until(since + timeout) or not replica.node_ready:
+    elif draft.wait_until(since + timeout) or not replica.node_ready:
         draft.note(f"{name_of(shard.id)} is silent, and is kept because it may return with its weights")
     elif is_aggregator_cut_off(draft, draft.aggregator.shard_silence):
         where = on_node(failures.node_of(draft, draft.aggregator_id))
@@ -130,7 +130,7 @@ def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) ->
     if agg is None or since is None:
         return
     timeout = _timeout(draft, shard, lost=state == "Lost")
-    if draft.waits_until(since + timeout):
+    if draft.wait_until(since + timeout):
         draft.note(f"{name_of(shard.id)} is running but is not connected to the aggregator")
     elif state == "Lost":
         detail = next(
@@ -159,9 +159,12 @@ def _replace_lost(draft: PlanBuilder, shard: ShardIntent, replica: Replica, deta
 
 
 def _timeout(draft: PlanBuilder, shard: ShardIntent, *, lost: bool) -> float:
-    """Return the seconds for which a running shard may be without a connection."""
+    """Return the seconds that a running shard may lack a connection to the aggregator until replaced.
+
+    The time is short if the aggregator already reports the shard as `lost`.
+    """
     if lost:
-        return POD_EXIT_SECONDS if draft.observed.pods else failures.EXIT_GRACE_SECONDS
+        return POD_EXIT_SECONDS if draft.observed.uses_pods else failures.EXIT_GRACE_SECONDS
     timeout = failures.lost_timeout(draft)
     return timeout if shard.joined else max(timeout, draft.spec.stragglers.surge.pending_seconds)
 

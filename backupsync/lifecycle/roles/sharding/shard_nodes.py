@@ -20,20 +20,29 @@ provisioned."""
 
 
 def shards_await_workers(draft: PlanBuilder) -> bool:
-    """Whether the job's first shards must not be created yet, because its workers have no nodes."""
+    """Whether a starting job must delay creating its shard pods until more of its workers have nodes."""
+    return draft.now < shards_created_at(draft)
+
+
+def shards_created_at(draft: PlanBuilder) -> float:
+    """Return the Unix time from which the job's first shard pods may be created; 0 if they need not wait.
+
+    They wait for the workers to get nodes, so that they can be placed beside them. The result is infinite
+    while too few workers for training are scheduled.
+    """
     shards = draft.status.shards
     if not draft.observed.shards_follow_workers or not shards or any(shard.seen for shard in shards):
-        return False
+        return 0.0
     if draft.status.quota_wait is not None and draft.status.quota_wait.includes_shards:
-        return False
+        return 0.0
     workers = _workers(draft)
     if any(worker.reason == reasons.SCHEDULING_GATED for worker in workers):
-        return False  # the gate may open only once all of the job's pods exist
+        return 0.0  # the gate may open only once all of the job's pods exist
     unscheduled = [worker for worker in workers if worker.phase == "Pending" and not worker.node]
     if len(workers) - len(unscheduled) < draft.required_workers:
-        return True
+        return math.inf
     undecided = (worker for worker in unscheduled if not worker.reason)
-    return any(draft.waits_until((worker.created or 0.0) + SCHEDULER_SECONDS) for worker in undecided)
+    return max(((worker.created or 0.0) + SCHEDULER_SECONDS for worker in undecided), default=0.0)
 
 
 def describe_shard_wait(draft: PlanBuilder) -> str:

@@ -45,7 +45,7 @@ def set_shards_redundant(draft: PlanBuilder) -> None:
         draft.remove_condition(_CONDITION)
         return
     reason, message = _assess_mirrors(draft) if draft.spec.has_mirrors else _assess_with_chief(draft)
-    is_news = old is None or (old.reason != reason and draft.observed.pods)
+    is_news = old is None or (old.reason != reason and draft.observed.uses_pods)
     if reason == reasons.COPIES_ON_ONE_NODE and is_news:
         draft.emit_event("Normal", reason, message)
     if displaced := [part for part in parts if not _is_in_place(draft, part)]:
@@ -57,7 +57,7 @@ def _assess_mirrors(draft: PlanBuilder) -> tuple[reasons.Reason, str]:
     parts = draft.status.parts
     if single := [part for part in parts if part.mirror is None]:
         return reasons.SINGLE_COPY, f"there is only one copy of {_names(single)}"
-    if not draft.observed.pods:
+    if not draft.observed.uses_pods:
         return reasons.COPIES_ON_ONE_NODE, "every part of the model has two copies, both on this machine"
     if together := [part for part in parts if part.same_node]:
         if draft.observed.shards_follow_workers and len(workers_per_node(draft)) == 1:

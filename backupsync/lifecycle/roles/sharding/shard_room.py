@@ -35,7 +35,7 @@ def make_room_for_aggregator(draft: PlanBuilder) -> None:
         return
     due = max(aggregator.created or 0.0, draft.status.aggregator.history.retry_at) + NO_ROOM_SECONDS
     has_tried = any(history.retry_at > due for history in draft.status.shard_histories)
-    if has_tried or draft.waits_until(due):
+    if has_tried or draft.wait_until(due):
         return
     workers = workers_per_node(draft)
     pods = {pod.id: pod for pod in draft.running_replicas("shard") if pod.node not in workers}
@@ -76,10 +76,15 @@ def _has_stopping_worker(draft: PlanBuilder) -> bool:
 
 
 def _free_quota(draft: PlanBuilder, shard: ReplicaId) -> None:
-    """Stop all backup workers at once, and at least one worker per missing shard if the job may shrink."""
+    """Stop workers so that a shard that a ResourceQuota has refused can be created.
+
+    All backup workers are stopped at once. If the job may train with fewer than N workers, at least one is
+    stopped for each missing shard, down to the fewest that training needs. A worker that has already joined
+    the aggregator is never stopped.
+    """
     workers = _workers_by_progress(draft)
     kept = draft.spec.aggregation.workers
-    if draft.required_workers < kept and not draft.waits_until(_last_stop(draft) + NO_ROOM_SECONDS):
+    if draft.required_workers < kept and not draft.wait_until(_last_stop(draft) + NO_ROOM_SECONDS):
         missing = sum(other.id not in draft.replicas for other in draft.current_shards)
         kept = max(draft.required_workers, min(kept, len(workers) - missing))
     for spare in workers[kept:]:
@@ -95,7 +100,7 @@ def _free_node(draft: PlanBuilder, shard: Replica) -> None:
     workers = _workers_by_progress(draft)
     spares = workers[draft.required_workers :]
     since = max(shard.created or 0.0, _last_stop(draft))
-    if not spares or draft.waits_until(since + NO_ROOM_SECONDS):
+    if not spares or draft.wait_until(since + NO_ROOM_SECONDS):
         return
     scheduled = [worker for worker in workers if draft.replicas[worker.id].node]
     leaving = [spare for spare in spares if spare not in scheduled]

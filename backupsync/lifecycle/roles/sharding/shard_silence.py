@@ -30,7 +30,7 @@ def describe_silence(draft: PlanBuilder) -> str:
     agg = draft.aggregator
     if agg is None or agg.shard_silence is None or not draft.silent_shards:
         return ""
-    longer = ", or on an unreachable node until that counts as lost" if draft.observed.pods else ""
+    longer = ", or on an unreachable node until that counts as lost" if draft.observed.uses_pods else ""
     return (
         f"{_describe_cause(draft, agg.shard_silence)}; training waits up to "
         f"{format_duration(lost_timeout(draft))} for the last copy of the model's weights{longer}"

@@ -4,7 +4,7 @@ As for workers, an attempt is recorded in the status before its replica starts, 
 """
 
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.roles.membership import aggregator_comes_first, start, waits_for_backoff
+from backupsync.lifecycle.roles.membership import aggregator_comes_first, start, wait_for_backoff
 from backupsync.lifecycle.roles.sharding.shard_nodes import describe_shard_wait, node_for, workers_per_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import ShardIntent
@@ -26,7 +26,7 @@ def allocate_shard(draft: PlanBuilder, index: int, *, suspect: str = "") -> Shar
     draft.update_history(index, "shard", attempts=attempt)
     avoid = suspect_nodes(draft.status.stragglers, draft.observed.suspect_nodes, draft.now, first=suspect)
     # A first attempt avoids suspected nodes like any other first pod, without a record in the status.
-    replaces_pod = draft.observed.pods and attempt > 1
+    replaces_pod = draft.observed.uses_pods and attempt > 1
     return ShardIntent(index=index, attempt=attempt, avoid=avoid if replaces_pod else ())
 
 
@@ -88,7 +88,7 @@ def start_shards(draft: PlanBuilder) -> None:
     for shard in draft.status.shards:
         if shard.id in draft.replicas:
             continue
-        if shard.candidate or not waits_for_backoff(draft, shard.id):
+        if shard.candidate or not wait_for_backoff(draft, shard.id):
             _choose_node(draft, shard)
             start(draft, shard)
 
