@@ -29,8 +29,13 @@ _LAUNCHERS = (
     "deepspeed",
     "deepspeed.launcher.launch",
 )
-"""These programs and modules have a rank under srun or in a PyTorchJob, but only start the real ranks."""
+"""The programs and modules that only start the real training processes. They have a rank variable under srun
+or in a PyTorchJob, but must not be measured as ranks."""
 _RANK_VARIABLES = ("RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
+_STARTS_OWN_RANKS = (
+    "its ranks were not started by torchrun, srun or mpirun, but for example with spawn; call "
+    "backupsync.ddp.enable(backup_workers=0) in each rank"
+)
 
 
 def observe_after_import() -> None:
@@ -43,6 +48,8 @@ def observe_after_import() -> None:
     is_child = os.environ.get(_LAUNCH_VARIABLE) == _launch()
     if has_rank and not is_child and not _starts_other_processes():
         after_import("torch", _observe)
+    else:
+        after_import("torch", _warn_if_it_becomes_a_rank)
 
 
 def _launch() -> str:
@@ -88,7 +95,41 @@ def _observe(torch: "ModuleType") -> None:
         problem = f"it failed with {error!r:.300}; please report this error"
     local_rank = os.environ.get("LOCAL_RANK") or os.environ.get("SLURM_LOCALID", "0")
     if problem and local_rank == "0":
-        sys.stderr.write(f"backupsync: warning: the script trains without observation, because {problem}\n")
+        _warn(problem)
+
+
+def _warn_if_it_becomes_a_rank(torch: "ModuleType") -> None:
+    """Warn that BackupSync is not measuring the script, if this process turns out to train as rank 0.
+
+    That happens if the script starts its own ranks, as with `spawn`. The check waits for the first optimizer
+    step in a process group, because the script may call `backupsync.ddp.enable()` until then.
+    """
+    register = getattr(sys.modules.get("torch.optim.optimizer"), "register_optimizer_step_post_hook", None)
+    is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", None)
+    is_on = os.environ.get(OBSERVE_VARIABLE, "").lower() in ("1", "true")
+    if register is None or is_compiling is None or not is_on or _belongs_to_our_job():
+        return
+    has_checked = False
+
+    def after_step(*_: object) -> None:
+        nonlocal has_checked
+        distributed = torch.distributed
+        if is_compiling() or has_checked or not (distributed.is_available() and distributed.is_initialized()):
+            return
+        has_checked = True
+        if distributed.get_rank() == 0 and distributed.get_world_size() > 1 and not _has_ddp_mode():
+            _warn(_STARTS_OWN_RANKS)
+
+    register(after_step)
+
+
+def _has_ddp_mode() -> bool:
+    start = sys.modules.get("backupsync_worker.ddp.start")
+    return start is not None and start.Rank.current is not None
+
+
+def _warn(problem: str) -> None:
+    sys.stderr.write(f"backupsync: warning: the script trains without observation, because {problem}\n")
 
 
 def _setup_problem(value: str, torch_version: str) -> str:

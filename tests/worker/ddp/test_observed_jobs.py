@@ -215,3 +215,21 @@ def test_the_ranks_of_our_own_job_do_not_get_the_variable(fork_server, tmp_path)
     variables = os.environ | {"BACKUPSYNC_OBSERVE": "1"}
     done = forked_python.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+WAITS_IN_A_COLLECTIVE = """
+import time
+model = wrap()
+for _ in range(12):
+    time.sleep(0.1 * rank)
+    output = model(torch.ones(1, 1)).sum()
+    dist.all_reduce(torch.ones(1))
+    output.backward()
+"""
+
+
+@pytest.mark.parametrize(("start", "is_advised"), [("observe()", False), ("enable(backup_workers=0)", True)])
+def test_an_observed_job_is_not_told_what_prevents_a_skip(launch, start, is_advised):
+    output = launch(OBSERVE + start + WAITS_IN_A_COLLECTIVE)
+    assert "12 iterations" in output
+    assert ("no skip can save that time" in output) == is_advised

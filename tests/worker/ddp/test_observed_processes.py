@@ -82,6 +82,39 @@ def test_any_obstacle_is_one_line(python, code, variables, facts):
     assert output.count("\n") == 1
 
 
+SPAWNS_ITS_RANKS = """
+import sys, torch, torch.distributed as dist
+
+def train(rank):
+    dist.init_process_group("gloo", init_method=f"file://{__file__}.store", rank=rank, world_size=2)
+    if sys.argv[2] == "enabled":
+        import backupsync.ddp
+        backupsync.ddp.enable(backup_workers=0)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for _ in range(3):
+        model(torch.ones(1, 1)).sum().backward()
+        optimizer.step()
+    dist.barrier()
+    del model
+    dist.destroy_process_group()
+
+if __name__ == "__main__":
+    torch.multiprocessing.start_processes(train, nprocs=2, start_method=sys.argv[1])
+"""
+
+
+@pytest.mark.parametrize(("method", "mode", "lines"), [("spawn", "plain", 1), ("fork", "enabled", 0)])
+def test_ranks_that_a_script_starts_are_told_once_to_call_enable(tmp_path, method, mode, lines):
+    (tmp_path / "train.py").write_text(SPAWNS_ITS_RANKS)
+    environment = os.environ | {"BACKUPSYNC_OBSERVE": "1", "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+    environment["MASTER_ADDR"] = "127.0.0.1"
+    command = [sys.executable, str(tmp_path / "train.py"), method, mode]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.count(TRIED) == done.stderr.count("call backupsync.ddp.enable(") == lines
+
+
 def test_it_supports_the_versions_that_a_worker_does():
     assert (
         tuple(f"{major}.{minor}" for major, minor in observation.PYTHON_VERSIONS) == bootstrap.PYTHON_VERSIONS
