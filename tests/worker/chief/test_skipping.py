@@ -5,7 +5,7 @@ import torch
 from message_facts import mentions
 from real_jobs.threaded_job import failed_with
 
-from backupsync.trace import Gradient
+from backupsync.trace import Gradient, Noticed
 
 from .small_scripts import PRELUDE
 
@@ -65,6 +65,39 @@ if is_chief():
     torch.testing.assert_close(scripts.train(lines), expected)
     assert scripts.warnings == {"MiniBatchesSkipped"}
     assert {(line.attempt, line.outcome) for line in scripts.job.lines(Gradient)} == {(1, "accepted")}
+
+
+def with_step_counter(*, before: str = "", after: str = "") -> str:
+    """A loop whose loss depends on `step`, and which skips its second and third batch."""
+    return f"""{PLANNED}
+PLAN, step = ".cf.......", 0
+for index in prepare(model, range(len(PLAN)))[1]:
+    {before}
+    if PLAN[index] == "c":
+        continue
+    optimizer.zero_grad()
+    try:
+        backward(lambda: forward(index, PLAN[index]) * step / 10)
+    except torch.OutOfMemoryError:
+        continue
+    optimizer.step()
+    {after}
+if is_chief():
+    torch.save(list(model.parameters()), "result.pt")
+"""
+
+
+def test_a_step_counter_that_a_skipping_worker_passes_over_gives_a_warning(scripts):
+    assert run(scripts, with_step_counter(after="step += 1"), workers=1) == 0, scripts.job.explain()
+    (warning,) = {str(line) for line in scripts.job.lines(Noticed) if line.reason == "StateDiffers"}
+    assert mentions(warning, "uses step", "before any `continue`")
+
+
+def test_a_step_counter_before_the_continue_trains_what_the_script_trains_alone(scripts):
+    lines = with_step_counter(before="step += 1")
+    expected = scripts.alone(lines)
+    torch.testing.assert_close(scripts.train(lines), expected)
+    assert scripts.warnings == {"MiniBatchesSkipped"}
 
 
 @pytest.mark.parametrize(

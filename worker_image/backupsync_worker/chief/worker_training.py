@@ -114,9 +114,10 @@ class WorkerTraining(Training):
         self._checked_pass = -1
         self._task: GradientTask | None = None
         self._not_finite_at: int | None = None
-        """The last step whose gradient was not finite, which an older aggregator refuses."""
+        """The last step in which this worker's gradient was not finite; None if there was none. It is set
+        only with an older aggregator, which refuses such a gradient and asks for another mini-batch."""
         self._loss = UNKNOWN_LOSS
-        with self._own_code():
+        with self._running_user_code():
             self._reader = TicketReader(session.connect(model, settings), session.steps, accumulate)
 
     @property
@@ -132,25 +133,39 @@ class WorkerTraining(Training):
         return self._ticket().assign.iteration
 
     def script_record(self) -> Step | None:
-        """Return the chief's record of the script's step; None if there is none, or that step is unknown."""
+        """Return what the chief has recorded about the training step that this worker's script is at.
+
+        The chief is the copy of the script that runs the optimizer, and whose loop the workers follow.
+        Returns None if there is no record, or if a script that may resume from a checkpoint has not yet said
+        which step it is at.
+        """
         self.skip_if_failed()
         self._session.set_step(self.steps_done)
-        return self.history.step(self.steps_done) if self._knows_step() else None
+        return self.history.step(self.steps_done) if self._await_known_step() else None
 
     def skip_micro_step(self, step: int | None = None) -> StepResult:
-        """Do nothing while a script that may resume has yet to pass its step to `micro_step`."""
-        if step is None and not self._knows_step():
+        """Advance the training step by one micro-batch, but leave that micro-batch out of the mean gradient.
+
+        `step` is the number of steps that a resumed script has already completed. This does nothing while a
+        script that may resume from a checkpoint has not yet given that number. The result holds only the
+        job's loss, which is the previous step's until this one is complete.
+        """
+        if step is None and not self._await_known_step():
             return StepResult(self._loss)
         return super().skip_micro_step(step)
 
     def read_ticket(self) -> bool:
-        """Wait for a ticket, and read its mini-batch if it may be for the script's step; return if it is."""
+        """Wait until the aggregator assigns a mini-batch, and load it if the script can compute it now.
+
+        Returns False, and loads nothing, if the mini-batch is for another step or loader than the script is
+        at.
+        """
         while True:
             task = self._ticket()
-            if task.assign.iteration != self.steps_done and self._knows_step():
+            if task.assign.iteration != self.steps_done and self._await_known_step():
                 return False
             step = self.history.step(task.assign.iteration)
-            if not self._knows_step() and step and self.data and not reads_same(step, self.data):
+            if not self._await_known_step() and step and self.data and not reads_same(step, self.data):
                 return False
             if not self.micro_batch:
                 self._apply_attributes(task.assign.iteration)
@@ -168,8 +183,11 @@ class WorkerTraining(Training):
         return self._wrapped(batches[min(micro_batch, len(batches) - 1)].data)
 
     def example_batch(self, number: int = 0) -> Any:
-        """Read one of the loader's first mini-batches."""
-        with self._own_code():
+        """Read one of the loader's first batches, to give the script in a step that this worker skips.
+
+        The search starts at batch `number`, and prefers a batch without NaN or infinity.
+        """
+        with self._running_user_code():
             return super().example_batch(number)
 
     def start_epoch(self, epoch: int | None = None, steps_done: int | None = None) -> None:  # noqa: ARG002
@@ -182,8 +200,11 @@ class WorkerTraining(Training):
         if self.data is not None and self.data.wrapper is not None and not self.script_holds_batch:
             self.data.wrapper.end_pass()
 
-    def _knows_step(self) -> bool:
-        """Return whether `steps_done` is valid. A script that resumes gives it only with its first step."""
+    def _await_known_step(self) -> bool:
+        """Wait until this worker has a mini-batch, and return whether `steps_done` is valid yet.
+
+        A script that resumes from a checkpoint says which step it is at only in its first training step.
+        """
         return not self.chief_step() or self.stepped or not self.history.may_resume
 
     def _apply_attributes(self, step: int) -> None:
@@ -196,10 +217,13 @@ class WorkerTraining(Training):
         self._reader.outdated |= changed and self.data is not None and not self.data.workers
 
     def _read(self, task: GradientTask) -> bool:
-        """Read a ticket's mini-batch. If that cannot be done, give the ticket back and return False."""
+        """Load the mini-batch that was assigned to this worker, and return whether that succeeded.
+
+        If it did not, the mini-batch is given back to the aggregator.
+        """
         if self.data is None or self._reader.has_read(task, self.data):
             return True
-        with self._own_code():
+        with self._running_user_code():
             return self._reader.read(task, self.data, self.history.step(task.assign.iteration))
 
     def _on_first_step(self) -> None:
@@ -213,6 +237,8 @@ class WorkerTraining(Training):
 
     def _micro_step(self, forward: Forward | Skip, *, last: bool) -> StepResult:
         self._session.set_step(self.steps_done)
+        if isinstance(forward, Skip) and self.script_holds_batch:
+            worker_state().variables.has_skipped = True
         if not (self.micro_batch or self._computing):  # after an error, its ticket has already begun
             self._computing = self._begin()
         if self._computing:
@@ -225,10 +251,13 @@ class WorkerTraining(Training):
         return StepResult(self._loss if loss is None else loss)
 
     def _ticket(self) -> GradientTask:
-        """Return the current ticket, or wait for the next. Raises SystemExit when the job has ended."""
+        """Return this worker's current assignment of a mini-batch, or wait for the next from the aggregator.
+
+        Raises SystemExit when the job has ended.
+        """
         steps = self._session.steps
         if steps.step is None:
-            with self._own_code():
+            with self._running_user_code():
                 if steps.begin_step() is None:
                     raise SystemExit(self._session.exit_code)
         task = steps.current_task("backward")
@@ -284,10 +313,13 @@ class WorkerTraining(Training):
                 )
 
     def _compute(self, forward: Forward | Skip) -> bool:
-        """Compute one micro-batch; return whether its ticket has more."""
+        """Run forward and backward for one micro-batch; return whether its mini-batch has more of them.
+
+        If `forward` is a `Skip`, the micro-batch is left out of the mean gradient instead.
+        """
         steps = self._session.steps
         task = self._ticket()
-        with self._allowing_skip(task), self._own_code():
+        with self._allowing_skip(task), self._running_user_code():
             loss = forward if isinstance(forward, Skip) else self._forward(forward, task)
             if isinstance(loss, Loss):
                 self._eval_mode.check(loss.value)
@@ -337,8 +369,12 @@ class WorkerTraining(Training):
             raise
 
     @contextmanager
-    def _own_code(self) -> Iterator[None]:
-        """Let the dataset and the forward pass use torch as usual, for example to cache a file."""
+    def _running_user_code(self) -> Iterator[None]:
+        """Mark the enclosed code as the user's data loading or forward pass, by setting `in_forward`.
+
+        Such code is exempt from the restrictions on a worker's script, so that the dataset can, for example,
+        cache a file with `torch.save`. An error that it raises is recorded in `failure`.
+        """
         was_in_forward = self.in_forward
         self.in_forward = True
         try:

@@ -56,8 +56,24 @@ def warn_of_difference(name: str, reason: reasons.Reason) -> None:
     )
 
 
+def _warn_of_difference_after_skip(name: str, reason: reasons.Reason) -> None:
+    """Warn that the number `name`, such as a step counter, differs on a worker that has skipped a batch.
+
+    `reason` is the warning's CamelCase name.
+    """
+    notice(
+        reason,
+        f"training uses {name}, which has another value on the chief than on a worker that skipped a batch",
+        "update it before any `continue` in the loop, because the chief skips no batch, and also runs the "
+        f"lines that the worker leaves out; {OR_USE_DDP}",
+    )
+
+
 def warn_of_sum(name: str) -> None:
-    """Report that the chief does not receive what the forward pass collects."""
+    """Warn that the forward pass adds to the variable `name`, but that the sum stays on the workers.
+
+    The chief, the copy of the script that steps the optimizer and logs, runs no forward pass.
+    """
     notice(
         reasons.SUM_STAYS_ON_WORKER,
         f"the forward pass updates {name}, but only workers run it, so the chief's {name} does not change",
@@ -76,10 +92,14 @@ class Variables:
     def __init__(self, attributes: Attributes) -> None:
         self._attributes = attributes
         self.forward: Any = None
-        """The function that a plain loop has passed to `backward`."""
+        """The forward function that the script has passed to `backupsync.backward()`; None if a framework
+        such as Lightning runs the training loop."""
         self.names: set[str] = set()
-        """All the names in that code."""
+        """The names of all variables, attributes and keys in the user's code that runs for each batch."""
         self.lines: set[tuple[str, int]] = set()
+        self.has_skipped = False
+        """Whether the script's own loop has skipped a batch on this worker. It may then have left out lines
+        that the chief ran, such as `step += 1`."""
         self._last: dict[str, Fingerprint] = {}
         self._changes: Counter[str] = Counter()
         self._differences: Counter[str] = Counter()
@@ -184,9 +204,15 @@ class Variables:
                 self._differences[name] = 0
             else:
                 self._differences[name] += 1
-                is_steady = self._changes[name] < _STEADY_SHARE * self._comparisons
-                if self._differences[name] >= _DIFFERENCES and is_steady:
-                    warn_of_difference(name, reason)
+                if self._differences[name] >= _DIFFERENCES:
+                    self._warn_unless_from_batch(name, value, reason)
+
+    def _warn_unless_from_batch(self, name: str, value: Any, reason: reasons.Reason) -> None:
+        """Warn of a variable that keeps differing from the chief's, unless it may depend on the batch."""
+        if self._changes[name] < _STEADY_SHARE * self._comparisons:
+            warn_of_difference(name, reason)
+        elif self.has_skipped and type(value) in (int, float):
+            _warn_of_difference_after_skip(name, reason)
 
     def _fingerprints(self, values: dict[str, Any]) -> dict[str, Fingerprint]:
         summaries = {name: fingerprint(value, self.names) for name, value in values.items()}
