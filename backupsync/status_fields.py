@@ -6,7 +6,7 @@ aggregator's status, from which the operator copies it. Give a new field a defau
 """
 
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec import Struct, defstruct, field, structs
 
@@ -16,6 +16,9 @@ from backupsync.waiting.time_shares import time_shares
 from backupsync.waiting.totals import TimeBreakdown
 
 _S = TypeVar("_S", bound=Struct)
+GAP_NOT_CLOSING: Final = "the gap is not closing"
+"""The phrase that the status field `catching_up` contains if a worker that fast-forwards its streaming
+dataset reads no faster than the job trains, and so will never catch up."""
 
 
 class Hang(Struct, frozen=True, kw_only=True, rename="camel"):

@@ -185,7 +185,8 @@ MINI_BATCHES_SKIPPED = groups.PROGRAM_WARNINGS.declare(
     "place of a whole one. Or a script with a chief skipped a mini-batch, or its loss or gradient was not "
     "finite, and the step used the mean of the others. The message has the number and the share of the "
     "mini-batches that were skipped whole.",
-    remedy="Do nothing if that is intended and rare. Otherwise fix the data or the error.",
+    remedy="Unless that is intended and rare, fix the data or the error. With a chief, also check that no "
+    "`continue` passes over a step counter or a broadcast.",
 )
 LENGTH_BEFORE_PREPARE = groups.PROGRAM_WARNINGS.declare(
     "LengthBeforePrepare",
@@ -238,7 +239,8 @@ LIGHTNING_TRAINER_MISSING = groups.PROGRAM_WARNINGS.declare(
 STATE_DIFFERS = groups.PROGRAM_WARNINGS.declare(
     "StateDiffers",
     "A variable of the forward pass, or a part of the dataset, differs between the chief and a worker.",
-    remedy="Send it with `backupsync.broadcast`, or make it a simple attribute of the model.",
+    remedy="Send it with `backupsync.broadcast`, or make it a simple attribute of the model. If the loop "
+    "skips batches, update the variable before any `continue`.",
 )
 SUM_STAYS_ON_WORKER = groups.PROGRAM_WARNINGS.declare(
     "SumStaysOnWorker",
@@ -326,10 +328,11 @@ SAME_MINI_BATCHES = groups.PROGRAM_WARNINGS.declare(
     "SameMiniBatches",
     "Workers train on the same mini-batches: a `DataLoader` of the program does not shuffle or has a seeded "
     "generator, or their gradients have the same loss and norm. Or the dataset keeps giving [identical "
-    "mini-batches](../advanced/data-checks.md) within one epoch, for example because it ignores its index.",
+    "mini-batches](../advanced/data-checks.md) within one epoch, for example because it ignores its index. "
+    "Or reading an example changes it, as when `__getitem__` writes to the stored data in place.",
     remedy="Use `session.batch(dataset)`, `shuffle=True` without a generator, or a seed that includes "
     "`session.rank`. With a chief, pass the loader to `prepare()`. Return data that must be read in order as "
-    "an `IterableDataset`.",
+    "an `IterableDataset`. Copy stored data before you change it.",
 )
 SAME_AUGMENTATION = groups.PROGRAM_WARNINGS.declare(
     "SameAugmentation",

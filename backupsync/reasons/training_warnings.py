@@ -27,9 +27,10 @@ DATA_DIFFERS = groups.TRAINING_WARNINGS.declare(
 DATA_ENDED_EARLY = groups.TRAINING_WARNINGS.declare(
     "DataEndedEarly",
     "The data ended before nine tenths of `training.iterations` or `examples`, so the model and its learning "
-    "rate schedule are unfinished. Without `epochs`, a job makes one pass over a stream.",
+    "rate schedule are unfinished. Without `epochs`, a job makes one pass over a stream. With `epochs`, a "
+    "later pass over the stream had no examples.",
     remedy="[Repeat the stream, or set `epochs`](../advanced/streams.md#several-epochs). Lower the job's "
-    "length if one pass is intended.",
+    "length if one pass is intended. Let each call of `__iter__` start over.",
 )
 GRADIENTS_NOT_FINITE = groups.TRAINING_WARNINGS.declare(
     "GradientsNotFinite",
@@ -137,7 +138,8 @@ STREAM_READ_AGAIN = groups.TRAINING_WARNINGS.declare(
     "The stream has `state_dict()`, but its state is too large, cannot be encoded, or does not restore the "
     "same order. After a stop or a lost worker, the stream is read again from its start.",
     remedy="Keep only the position in the state. If the stream has a shuffle buffer, "
-    "[shard it](../advanced/streams.md#shard-a-stream).",
+    "[shard it](../advanced/streams.md#shard-a-stream). [Wrap a library's class]"
+    "(../advanced/streams.md#mosaicml-streaming), such as that of mosaicml-streaming.",
 )
 SLOW_BATCHES_DIFFER = groups.TRAINING_WARNINGS.declare(
     "SlowBatchesDiffer",
@@ -235,24 +237,27 @@ CHIEF_BOTTLENECK = groups.TRAINING_WARNINGS.declare(
 )
 EXCHANGE_BOTTLENECK = groups.TRAINING_WARNINGS.declare(
     "ExchangeBottleneck",
-    "In the median of the last 100 iterations, workers waited for longer than they computed, and shards "
+    "In the median of the last 100 iterations, workers waited for the exchange for so long that more shards "
     "would make the job at least 1.3 times as fast. The message names the cause: the aggregator's link, its "
-    "CPU, or too few shards. Jobs on one host never get this warning.",
-    remedy="Suspend the job and set `aggregation.shards` as the message says, or to `Auto` for one shard per "
-    "worker. [`plan`](../advanced/choose-n-and-b.md) compares the options. If the reported Gbit/s are far "
-    "below the link's speed, check the workers' links, and give the aggregator more CPUs.",
+    "CPU, or too few shards. Jobs on one host, and jobs that set `shards: 1`, never get this warning.",
+    remedy="Suspend the job and set the fields in the message. `aggregation.shards: Auto`, for one mirrored "
+    "shard per worker, can replace the number and `mirrorShards`. [`plan`](../advanced/choose-n-and-b.md) "
+    "compares the options. If the reported Gbit/s are far below the link's speed, check the workers' links, "
+    "and give the aggregator more CPUs.",
 )
 BACKUPS_WASTED = groups.TRAINING_WARNINGS.declare(
     "BackupsWasted",
-    "The job lost over a tenth of its time per trained example by dropping gradients that were only just "
-    "late. The estimate comes from the one mini-batch in eight that is finished even if it is late.",
-    remedy="Set `aggregation.adaptiveWait: true`, or `false` to keep exactly N without this warning.",
+    "The job loses over a tenth of its time per trained example by dropping gradients that are only just "
+    "late. The estimate comes from the one mini-batch in eight that is finished even if it is late, so a "
+    "running job needs up to about 100 late gradients for it.",
+    remedy="Suspend the job and set `aggregation.adaptiveWait: true`, or `false` to keep exactly N without "
+    "this warning.",
 )
 WAITING_FOR_PARAMETERS = groups.TRAINING_WARNINGS.declare(
     "WaitingForParameters",
-    "For over a tenth of each iteration, workers were idle while parameters arrived, and could have run "
+    "For over a tenth of each iteration, workers are idle while parameters arrive, and could run "
     "their forward pass. Jobs on one host never get this warning.",
-    remedy="Set `aggregation.overlapForward: true`, or `false` to turn this warning off.",
+    remedy="Suspend the job and set `aggregation.overlapForward: true`, or `false` to turn this warning off.",
 )
 FORWARD_NOT_OVERLAPPED = groups.TRAINING_WARNINGS.declare(
     "ForwardNotOverlapped",
@@ -262,7 +267,9 @@ FORWARD_NOT_OVERLAPPED = groups.TRAINING_WARNINGS.declare(
 )
 CHECKPOINTS_SLOW = groups.TRAINING_WARNINGS.declare(
     "CheckpointsSlow",
-    "Training spends more than a quarter of its time waiting for checkpoints.",
+    "Training spends more than 5 % of its time waiting for checkpoints. If they are not "
+    "[written in the background](../advanced/checkpoint-interval.md#checkpoints-in-the-background), the "
+    "message says why.",
     remedy="Raise `checkpoint.everySeconds` or `checkpoint.everyIterations`, or use faster storage.",
 )
 VOLUME_TOO_SMALL = groups.TRAINING_WARNINGS.declare(

@@ -29,6 +29,13 @@ _SAME_BATCHES_REMEDY: Final = (
     "make dataset[i] depend only on i, and return data that must be read in order as an IterableDataset; let "
     "shard(rank, total) give each rank other examples; no action is needed if the data repeats on purpose"
 )
+READS_CHANGE_DATASET: Final = (
+    reasons.SAME_MINI_BATCHES,
+    "dataset[i] depends on the reads before it, in the same way in every worker; if it changes its stored "
+    "data in place, an example is wrong whenever a process reads it again, as in a later epoch, and "
+    "otherwise the workers repeat each other's examples or their augmentation",
+    f"copy stored arrays and lists before __getitem__ changes them; {_SAME_BATCHES_REMEDY}",
+)
 _STREAM_REMEDY: Final = (
     "give every shuffle a fixed seed, as in WebDataset's shuffle(1000, seed=1); sort lists of files; retry a "
     "failed read instead of skipping it; or give each worker its own part with a method shard(rank, total). "
@@ -123,11 +130,7 @@ class DataComparison:
     def _add_of_changing(self, sender: str, message: DataFingerprint) -> Remark | None:
         if _first(self._changing, message.digest, sender) == sender:
             return None
-        fact = (
-            "dataset[i] depends on the reads before it, in the same way in every worker, so they repeat each "
-            "other's examples or their augmentation"
-        )
-        return Remark(reasons.SAME_MINI_BATCHES, fact, _SAME_BATCHES_REMEDY)
+        return Remark(*READS_CHANGE_DATASET)
 
     def _add_of_generator(self, sender: str, message: DataFingerprint) -> Remark | None:
         first_sender = _first(self._generators, message.digest, sender)

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 from backupsync.report.trace_history import History
 from backupsync.spec import load_manifest
-from backupsync.trace import Resumed
+from backupsync.trace import Resumed, read_trace
 from backupsync_client.local.replay import replay
 
 from .programs import data_cases
@@ -163,7 +163,10 @@ def test_a_job_of_an_earlier_version_resumes_with_each_example_once(job):
     assert mentions(remarks(job)["DataDiffers"], "earlier version", "seed")
 
 
-def test_a_trace_of_an_earlier_version_replays(job):
+def test_a_trace_of_an_earlier_version_replays(job, monkeypatch):
+    # A replay refuses other libraries or another CPU, but this program's arithmetic is the same on all.
+    recorded = next(read_trace(STORED / "trace.jsonl")).versions
+    monkeypatch.setattr("backupsync_client.local.replay.versions", lambda: recorded)
     job.write(
         program={"entrypoint": "data_cases:Train", "args": {"case": "shuffle buffer"}},
         training={"batchSize": BATCH, "iterations": 10, "optimizer": {"name": "SGD", "lr": 0.0625}},

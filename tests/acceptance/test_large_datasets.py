@@ -8,8 +8,8 @@ import msgspec
 import pytest
 import torch
 from message_facts import mentions
-from safetensors.torch import load_file
 from real_jobs.threaded_job import failed_with
+from safetensors.torch import load_file
 
 from backupsync.checkpoints.layout import DOCUMENT, MODEL, PROGRESS, STATE
 from backupsync.spec import load_manifest
@@ -117,7 +117,7 @@ def test_a_job_with_a_chief_stores_its_keyed_order_so_that_an_older_version_fail
     progress = json.loads((job.home.checkpoints / PROGRESS).read_text())
     assert (progress["format"], progress["order"]) == (2, "keyed")
     with pytest.raises(msgspec.ValidationError):  # older versions pass it the file as it is
-        origin_from_progress(progress, epoch=3)
+        origin_from_progress(progress, attempt=3)
 
 
 def test_a_job_with_a_chief_that_has_stored_no_progress_keeps_the_list(jobs):

@@ -83,6 +83,8 @@ def test_a_replacement_that_catches_up_is_shown_and_the_others_train_without_it(
         output = job.call(*command).stdout
         assert "worker 1 is catching up with the stream: at mini-batch" in " ".join(output.split()), output
         assert "nothing to do" not in output
+    job.wait(lambda: "the gap is not closing" in (job.status.progress.catching_up or ""))
+    assert "waiting will not help" in " ".join(job.call("explain", "stream", "--local").stdout.split())
     (job.directory / "hold").unlink()
     job.wait(
         lambda: any(one.attempt + one.start > 1 and one.commits > 20 for one in job.status.progress.members)

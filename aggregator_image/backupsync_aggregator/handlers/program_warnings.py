@@ -21,6 +21,13 @@ _SAME_GRADIENTS: Final = (
     "different workers send gradients with the same loss and norm, so they seem to train on the same "
     "mini-batches"
 )
+_OTHER_BASE_THAN_STARTING_WEIGHTS: Final = Remark(
+    reasons.FROZEN_PARAMETERS_DIFFER,
+    "the starting weights were trained with other frozen parameters than the program builds now, and with "
+    "spec.training.frozenParameters = Local their file does not hold those",
+    "unless that is intended, let model() load the base model of the earlier job, also if that job had it "
+    "from its own starting weights, and retrain",
+)
 
 
 class ProgramVersions:

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from training_cases import reference_gradient
 import torch
-from training_cases.reference_gradient import compute_gradient
 from torch import Tensor, nn
+from training_cases import reference_gradient
+from training_cases.reference_gradient import compute_gradient
 
 from backupsync_worker.data.batches import MicroBatch
 from backupsync_worker.tensors.accumulation import Abandon, clip_scale
@@ -160,7 +160,7 @@ def test_buffers_start_as_loaded_for_every_ticket_and_are_sent_with_their_change
 def test_other_processes_compute_the_same_bits_in_any_order():
     def elsewhere(*tickets: int) -> set[str]:
         command = [sys.executable, "-c", ELSEWHERE, *map(str, tickets)]
-        there = os.environ | {"PYTHONPATH": str(Path(reference_gradient.__file__).parent)}
+        there = os.environ | {"PYTHONPATH": str(Path(reference_gradient.__file__).parents[1])}
         done = subprocess.run(command, capture_output=True, text=True, check=True, env=there)
         return set(done.stdout.splitlines())
 

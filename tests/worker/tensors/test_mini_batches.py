@@ -255,17 +255,17 @@ class BatchedFiles(Files):
 
 def test_in_an_outage_only_four_mini_batches_are_skippable():
     error = OSError("truncated")
-    assert not Batches(Files(()), 3, seed=1).is_skippable(0, error), "nothing was read before"
-    assert Batches(Files(()), 3, seed=1).is_skippable(0, error, job_has_trained=True)
+    assert not Batches(Files(()), 3, seed=1).try_skip(0, error), "nothing was read before"
+    assert Batches(Files(()), 3, seed=1).try_skip(0, error, job_has_trained=True)
     files = Files(range(9))
     batches = Batches(files, 1, seed=1)
     batches.get(0)
     files.readable = ()
-    assert [batches.is_skippable(ticket, error) for ticket in (1, 1, 2, 3, 4, 5)] == [True] * 5 + [False]
+    assert [batches.try_skip(ticket, error) for ticket in (1, 1, 2, 3, 4, 5)] == [True] * 5 + [False]
     files.readable = range(9)
     batches.get(6)
-    assert batches.is_skippable(7, error)
-    assert not batches.is_skippable(7, MemoryError())
+    assert batches.try_skip(7, error)
+    assert not batches.try_skip(7, MemoryError())
 
 
 @pytest.mark.parametrize("kind", [Files, BatchedFiles])
@@ -275,7 +275,7 @@ def test_a_bad_example_is_named_and_skippable_while_others_are_readable(kind):
         with pytest.raises(OSError, match="truncated") as raised:
             batches.get(ticket)
         assert raised.value.backupsync_index == next(index for index in batches.indices(ticket) if index > 1)
-        assert batches.is_skippable(ticket, raised.value)
+        assert batches.try_skip(ticket, raised.value)
 
 
 def test_a_dataset_error_reaches_the_caller_unchanged():

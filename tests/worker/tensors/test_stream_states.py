@@ -221,8 +221,9 @@ def test_a_state_that_cannot_be_sent_gives_one_warning(extra, cause):
 
     worker = Worker(Stream())
     assert len(worker.read(0)) == 100
-    ((reason, fact, _),) = worker.warnings
+    ((reason, fact, remedy),) = worker.warnings
     assert (reason, worker.sent) == ("StreamReadAgain", [])
+    assert "streams.md#libraries" in remedy
     assert cause in fact
 
 
@@ -267,7 +268,18 @@ def test_a_shard_with_a_state_continues_exactly_and_any_other_warns():
     second = Worker(Sharded(), total=2).after(first, 30, shard_position=30)
     assert (second.read(500), second.warnings) == (expected[30:], [])
     rescaled = Worker(Sharded(), total=3).after(first, 30, shard_position=30)
-    assert [reason for reason, *_ in rescaled.warnings] == ["ShareTakenOver"]
+    ((reason, fact, remedy),) = rescaled.warnings
+    assert reason == "ShareTakenOver"
+    assert "the number of workers has changed" in fact
+    assert "state_dict" not in remedy
+
+
+def test_a_job_with_a_chief_does_not_ask_for_the_state_that_a_shard_has():
+    reported = []
+    Batches(Sharded(), 2, seed=1, rank=1, total=4, notice=lambda *warning: reported.append(warning))
+    ((_, _, remedy),) = reported
+    assert "chief" in remedy
+    assert "state_dict" not in remedy
 
 
 @pytest.mark.parametrize(

@@ -48,6 +48,7 @@ from backupsync_worker.data.short_batch import ShortBatch
 from backupsync_worker.data.stream_opening import open_stream
 from backupsync_worker.data.stream_progress import JobLink, StreamMessage, StreamProgress
 from backupsync_worker.data.stream_reader import StreamReader
+from backupsync_worker.data.worker_info import explain_missing_worker_info
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.device import pinned, to_device
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
@@ -273,7 +274,7 @@ class Batches:
         if self._has_begun:
             return
         if self._wrong_split is not None:
-            self._refuse_split(self._wrong_split, job_has_trained=job_has_trained)
+            self._refuse_or_warn_of_split(self._wrong_split, job_has_trained=job_has_trained)
         self._has_begun = True
         has_copy_in_loader = self._pool is not None and not self._pool.is_forked
         if may_have_changed and isinstance(self.stream, ShardedStream):
@@ -287,7 +288,7 @@ class Batches:
             if self._length is None and has_copy_in_loader:
                 self._checks.check_stream_in_loader()
 
-    def _refuse_split(self, problem: reasons.Remark, *, job_has_trained: bool) -> None:
+    def _refuse_or_warn_of_split(self, problem: reasons.Remark, *, job_has_trained: bool) -> None:
         if not job_has_trained and not self._source.is_legacy:
             raise ProgramError(f"dataset: {problem.fact}; {problem.remedy}")
         self._warn_once(problem.reason, problem.fact, problem.remedy)
@@ -352,11 +353,17 @@ class Batches:
         number = _number_of(key)
         if self._checks is not None:
             self._checks.before_read(number)
-        with fork_rng():
-            collated = self._wait_for(key, next_key)
+        try:
+            with fork_rng():
+                collated = self._wait_for(key, next_key)
+        except Exception as error:
+            explain_missing_worker_info(error)
+            raise
         if self.stream is not None:
             self.stream.reached(ticket if first is None else first)
         if not collated:
+            if self.stream is not None:
+                self.stream.ended()
             raise EndOfData
         epoch = collated[0].stream_epoch if self._length is None else self._epoch_of(ticket)
         if self._checks is not None:

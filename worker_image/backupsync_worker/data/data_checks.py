@@ -13,7 +13,7 @@ from backupsync.reasons import Notice
 from backupsync.wire.data_comparison import MIN_REPEATS, DataComparison
 from backupsync.wire.messages import DataFingerprint, DataShard
 from backupsync_worker.data.collate import Collated
-from backupsync_worker.data.dataset_checks import LoaderCheck, fingerprints_of_examples
+from backupsync_worker.data.dataset_checks import LoaderCheck, fingerprints_of_copy
 from backupsync_worker.data.fingerprints import fingerprint, has_different_examples
 from backupsync_worker.data.hugging_face import epoch_changes_examples, node_split
 from backupsync_worker.data.loader_pool import LoaderPool
@@ -82,6 +82,9 @@ class DataChecks:
         self._next_batches_at = 0.0
         self._last_batch: bytes | None = None
         self._watch: GeneratorWatch | None = None
+        self._later_watch: GeneratorWatch | None = None
+        """Watches the seeded random generators that did not exist until the first training step created
+        them."""
         self._watched_number: int | None = None
         self._loader_check = LoaderCheck(send, self._warn_once)
         self._warned: set[str] = set()
@@ -108,16 +111,33 @@ class DataChecks:
             self._warn_of_legacy("gives every worker all of a stream that was split for one node")
 
     def before_read(self, number: int) -> None:
-        """Look at the seeded generators between the first steps."""
+        """Before mini-batch `number` is read, tell the aggregator of seeded generators that keep advancing.
+
+        With equal seeds, such random generators of the program give every worker the same random numbers.
+        Only the first few steps are checked.
+        """
         assert self._source is not None
         if self._watch is None:
-            self._watch = GeneratorWatch(_generators_to_watch(self._source))
+            self._watch = GeneratorWatch(_generators_to_watch(self._source, KEPT_GENERATORS.seeded))
         elif number != self._watched_number:
             self._send_all(self._watch.look())
+            self._look_at_later_generators(self._source)
         self._watched_number = number
 
+    def _look_at_later_generators(self, source: DataSource) -> None:
+        if self._later_watch is not None:
+            self._send_all(self._later_watch.look())
+            return
+        # The shard that was searched last may be that of another worker.
+        created = KEPT_GENERATORS.created_later({**KEPT_GENERATORS.roots, "shard": source.stream})
+        self._later_watch = GeneratorWatch(_generators_to_watch(source, created), are_in_use=True)
+
     def after_read(self, number: int, epoch: int, part: Collated, shard: DataShard | None = None) -> None:
-        """Check the first micro-batch of a mini-batch, which has this `number` in the data or its `shard`."""
+        """Run the checks that are due on `part`, the first micro-batch of a mini-batch that was just read.
+
+        `number` is the mini-batch's index in the data or, if `shard` is given, in that shard of the stream.
+        `epoch` is the pass over the data that it belongs to.
+        """
         source = self._source
         assert source is not None
         index, shards = shard or (0, 1)
@@ -179,10 +199,13 @@ class DataChecks:
             self._loader_check.begin_dataset(pool, reader, task, compares_workers=compares_workers)
         elif compares_workers:
             with suppress(Exception):  # the mini-batch that has an unreadable example reports it
-                self._send_all(fingerprints_of_examples(reader, task.indices))
+                self._send_all(fingerprints_of_copy(reader, task.indices))
 
     def check_stream_in_loader(self) -> None:
-        """Note that a loader process has got its copy of the stream."""
+        """Hash a streaming dataset when a loader process has received its copy.
+
+        This allows a warning if the program later changes the original, which that copy would not show.
+        """
         assert self._source is not None
         self._loader_check.begin_stream(self._source.stream)
 
@@ -205,9 +228,12 @@ class DataChecks:
             self._notice(reason, fact, remedy)
 
 
-def _generators_to_watch(source: DataSource) -> dict[str, Any]:
-    """Leave out those of a stream. If all workers read all of it, each draw is used for only one example."""
-    seeded = KEPT_GENERATORS.seeded
+def _generators_to_watch(source: DataSource, seeded: dict[str, Any]) -> dict[str, Any]:
+    """Return the seeded generators to check for giving every worker the same random numbers.
+
+    A stream's own generators are left out: if all workers read all of a stream, each draw is used for only
+    one example. The exception is a data shard's generator whose name suggests augmentation.
+    """
     if source.stream is None or not seeded:
         return seeded
     of_stream = {id(found.generator) for found in find_generators({"": source.stream})}

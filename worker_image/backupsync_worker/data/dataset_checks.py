@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from itertools import islice
 from types import ModuleType
 from typing import Any, Final
 
@@ -10,8 +11,9 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.reasons import Notice
-from backupsync.wire.data_comparison import MIN_DIFFERENT_EXAMPLES
+from backupsync.wire.data_comparison import MIN_DIFFERENT_EXAMPLES, READS_CHANGE_DATASET
 from backupsync.wire.messages import DataFingerprint
+from backupsync_worker.data.dataset_copy import chooses_what_to_pickle, read_copy
 from backupsync_worker.data.example_copies import copy_example
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.loader_pool import LoaderPool
@@ -19,17 +21,33 @@ from backupsync_worker.data.pickling import pickle_digest
 from backupsync_worker.data.readers import MapReader, ReadTwice, TwoReads
 from backupsync_worker.data.seeded_generators import LOOKS, GeneratorWatch
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
-from backupsync_worker.tensors.references import is_library, reachable
+from backupsync_worker.tensors.references import reachable
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 COMPARED_EXAMPLES: Final = 8
-"""The examples that all workers read twice. Augmentation from entropy rarely leaves so many alike."""
+"""How many examples every worker reads twice, to check that the dataset is the same in all workers.
+Augmentation with unseeded randomness rarely leaves so many unchanged."""
 _LOADER_EXAMPLES: Final = 4
-"""Those of them that a loader process reads too. The first step waits for the worker's reads."""
+"""How many examples both the worker and a loader process read, to check that they get the same values. They
+are few, because the first step waits for the worker's reads."""
 _COMMON_TICKET: Final = -1
-"""It seeds the reads that workers compare."""
+"""The made-up mini-batch index from which random generators are seeded when workers read a few examples to
+check that their datasets agree. All workers thus use the same random numbers for those reads."""
+FOLLOWED_EXAMPLES: Final = 2
+"""For how many examples that change with every read a worker reports a hash of many reads, to detect a
+dataset that modifies them in place. One is too few, as a worker may have trained on it already."""
+REPEATED_READS: Final = 16
+"""The most times that an example which changes between reads is read, to tell a dataset that modifies it in
+place from random augmentation. A random coin flip alternates that long in two workers only once in 2**31
+times."""
+MIN_SETTLING_VALUES: Final = 4
+"""How many distinct values an example must go through in repeated reads, before it stops changing, to count
+as modified in place by the dataset. Repeated division in place ends at a fixed value, whereas rare
+augmentation hardly gives so many other values first."""
 _STREAM_READS: Final = 100
-"""A stream that training changes has usually changed after this many steps, if no epoch ends before."""
+"""The number of mini-batches after which a worker checks whether the program has changed its iterable
+dataset, of which a loader process reads a copy. Such a change has usually happened by then. The check comes
+sooner if an epoch ends."""
 _LOADER_DIFFERS: Final = (
     reasons.DATA_SET_UNSEEN,
     "a loader process has read other values than the worker for the same examples, so it lacks a setting of "
@@ -44,14 +62,49 @@ _STREAM_CHANGED: Final = (
 )
 
 
-def fingerprints_of_examples(reader: MapReader, indices: tuple[int, ...]) -> list[DataFingerprint]:
-    """Return what workers compare. Call it after a first read, in which a dataset may set itself up."""
+def fingerprints_of_copy(reader: MapReader, indices: tuple[int, ...]) -> list[DataFingerprint]:
+    """Return hashes of the examples at `indices`, for comparison between workers.
+
+    They are read from a copy of the dataset if possible, because a read may change it.
+    """
+    return read_copy(reader.dataset, lambda copy: _fingerprints_of(MapReader(copy, reader.seed), indices))
+
+
+def _fingerprints_of(reader: MapReader, indices: tuple[int, ...]) -> list[DataFingerprint]:
+    """Read the examples at `indices` twice, and return their hashes for comparison between workers.
+
+    If the two reads differ, the result describes how the examples change instead. Call it after a first read,
+    in which a dataset may set itself up.
+    """
     first, second = reader(ReadTwice(_COMMON_TICKET, indices))
     if first == second:
         return [DataFingerprint("example", digest, number) for number, digest in enumerate(first)]
-    if all(before != after for before, after in zip(first, second, strict=True)):
-        return [DataFingerprint("changing", fingerprint([first, second], whole=True))]
-    return []
+    changed = [index for index, before, after in zip(indices, first, second, strict=True) if before != after]
+    histories = (_history_of(reader, index) for index in changed)
+    messages = list(islice(filter(None, histories), FOLLOWED_EXAMPLES))
+    if len(changed) == len(indices):
+        messages.append(DataFingerprint("changing", fingerprint([first, second], whole=True)))
+    return messages
+
+
+def _history_of(reader: MapReader, index: int) -> DataFingerprint | None:
+    """Read one example many times, and return a hash of all reads if it seems to be modified in place.
+
+    Returns None if two consecutive reads are equal, unless the example has gone through several values and
+    then keeps the last. Unseeded random augmentation may keep changing it too, but then no other reader gets
+    the same hash.
+    """
+    ticket = _COMMON_TICKET - index  # or all examples would get the same random augmentation
+    reads = (fingerprint(reader.read_aside(ticket, (index,)), whole=True) for _ in range(REPEATED_READS))
+    values: list[bytes] = []
+    for value in reads:
+        if values and value == values[-1]:
+            settles = len(set(values)) >= MIN_SETTLING_VALUES and all(later == value for later in reads)
+            if not settles:
+                return None
+            break
+        values.append(value)
+    return DataFingerprint("changing", fingerprint([index, values], whole=True), name=f"dataset[{index}]")
 
 
 class LoaderCheck:
@@ -72,31 +125,59 @@ class LoaderCheck:
     def begin_dataset(
         self, pool: LoaderPool, reader: MapReader, task: ReadTwice, *, compares_workers: bool
     ) -> None:
-        """Read examples of a map-style dataset in a loader process, and meanwhile in this one.
+        """Start to compare a few examples of a map-style dataset between this process and a loader process.
 
-        This process reads a copy, because a read may open a file that could then not be sent to them again.
+        `task` selects the examples. With `compares_workers`, their hashes are also sent for comparison with
+        other workers; without it, a second copy of the dataset shows whether reading modifies it.
+
+        This process reads a copy, because a read may open a file, after which the dataset could not be sent
+        to loader processes again. The loader process reads the dataset that is trained on, so it takes part
+        only if reading has not changed the examples here.
         """
         few = task._replace(indices=task.indices[:_LOADER_EXAMPLES])
-        answer = pool.submit(few)
         with suppress(Exception), pool.copies() as (copy, collator):  # it may be readable only there
             assert isinstance(copy, MapReader)
             own = copy(few)
-            messages = fingerprints_of_examples(copy, task.indices)
+            messages = _fingerprints_of(copy, task.indices)
             for message in messages if compares_workers else ():
                 self._send(message)
-            generators = _advancing_generators(copy, getattr(collator, "collate", None), few)
+            if not compares_workers:
+                self._compare_with_second_copy(pool, task, messages)
+            generators = _advancing_generators(copy, collator, few)
             for message in generators:
                 self._send(message)
-            # Such a generator has gone further in the loader process.
-            if not generators and any(message.kind == "example" for message in messages):
-                self._reads = own, answer
-        if self._reads is not None and _chooses_what_to_pickle(reader.dataset):
+            is_stable = own.first == own.second and any(message.kind == "example" for message in messages)
+            if is_stable and not generators:  # such a generator has gone further in the loader process
+                self._reads = own, pool.submit(few)
+        if self._reads is not None and _has_own_getstate(reader.dataset):
+            _, answer = self._reads
             self._reads = None
             with suppress(Exception):
                 self._reads = reader(few), answer
 
+    def _compare_with_second_copy(
+        self, pool: LoaderPool, task: ReadTwice, messages: list[DataFingerprint]
+    ) -> None:
+        """Warn if reading an example modifies it in place, in a job that has no other worker to compare with.
+
+        `messages` has hashes of repeated reads of the examples in `task`, from one copy of the dataset. If an
+        example has changed between those reads, a fresh copy is read in the same way. The same sequence of
+        values then shows a change in place, since random augmentation would give another sequence.
+        """
+        histories = {message for message in messages if message.name}
+        if not histories:
+            return
+        with pool.copies() as (copy, _):
+            assert isinstance(copy, MapReader)
+            copy(task._replace(indices=task.indices[:_LOADER_EXAMPLES]))
+            if histories.intersection(_fingerprints_of(copy, task.indices)):
+                self._notice(*READS_CHANGE_DATASET)
+
     def begin_stream(self, stream: Any) -> None:
-        """Note the state of a stream, which only the program can change in this process."""
+        """Hash the worker's iterable dataset, to notice if the program changes it later.
+
+        The loader process reads a copy, and would not see such a change.
+        """
         with suppress(Exception):
             self._stream = stream, _digest_of(stream)
 
@@ -122,18 +203,28 @@ class LoaderCheck:
                     self._notice(*_STREAM_CHANGED)
 
 
-def _advancing_generators(reader: MapReader, collate: Any, task: ReadTwice) -> list[DataFingerprint]:
-    """Return the seeded generators that the dataset and `collate` draw from."""
-    if not KEPT_GENERATORS.seeded:
-        return []
-    watch = GeneratorWatch(KEPT_GENERATORS.seeded)
-    found = []
-    for _ in range(LOOKS):
+def _advancing_generators(reader: MapReader, collator: Any, task: ReadTwice) -> list[DataFingerprint]:
+    """Return hashes of the seeded random generators that advance whenever examples are read and collated.
+
+    To find them, it reads and collates the examples of `task` several times. They include generators that the
+    dataset or `collate` creates at its first use.
+    """
+
+    def read_and_collate() -> None:
         with fork_rng():
             examples = reader.read_together(task.ticket, task.indices)
             with suppress(Exception):  # it may need a full batch
-                collate(copy_example(examples))
+                collator.collate(copy_example(examples))
+
+    watch = GeneratorWatch(KEPT_GENERATORS.seeded)
+    read_and_collate()
+    found = watch.look()
+    created = KEPT_GENERATORS.created_later({"": (reader, collator)})
+    later_watch = GeneratorWatch(created, are_in_use=True)
+    for _ in range(LOOKS if created or KEPT_GENERATORS.seeded else 0):
+        read_and_collate()
         found += watch.look()
+        found += later_watch.look()
     # A name begins with the place of the reader or the collator in the pickle.
     return [
         structs.replace(message, name=message.name.removeprefix(".0.").removeprefix(".1."))
@@ -156,10 +247,6 @@ def _digest_of(stream: Any) -> bytes:
         return pickle_digest(stream)
 
 
-def _chooses_what_to_pickle(dataset: Any) -> bool:
-    """Whether a class of the program has a `__getstate__`. A copy would lack what that leaves out."""
-    for reference in reachable({"dataset": dataset}, ends=(type, ModuleType)):
-        method = getattr(type(reference.value), "__getstate__", None)
-        if not is_library(getattr(method, "__globals__", {})):
-            return True
-    return False
+def _has_own_getstate(dataset: Any) -> bool:
+    references = reachable({"dataset": dataset}, ends=(type, ModuleType))
+    return any(chooses_what_to_pickle(reference.value) for reference in references)

@@ -28,25 +28,31 @@ from backupsync.runtime.inherited_attributes import ASSIGNMENTS
 from backupsync_worker.data.module_settings import ignored_settings, settings_for
 from backupsync_worker.data.pickling import Payload, SharedPickle, dumps, load_payload
 from backupsync_worker.data.readers import UNREADABLE_INDEX
+from backupsync_worker.data.worker_info import explain_missing_worker_info
 from backupsync_worker.runtime.debugging import LOADER_PROCESS_NAME, BreakpointInLoader
 from backupsync_worker.runtime.shown_output import SHOWN_OUTPUT
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 
 Fetch = Callable[[Any], Any]
-"""Turns a task into examples; runs in a loader process and must be picklable."""
+"""A function that takes a request to read the dataset, and returns the examples. It runs in a loader process,
+and must be picklable."""
 Finish = Callable[[Any, list[Any]], Any]
-"""Combines the examples of several tasks into a result; also runs in a loader process."""
+"""A function that collates a mini-batch in a loader process. It takes the mini-batch's index and the results
+of the reads of its examples."""
 
 _PRELOADED: Final = "backupsync_worker.data.batches"
-"""Imports all of our code that a loader process calls."""
+"""The module that the forkserver imports in advance. It imports all of BackupSync's code that a loader
+process calls."""
 _UNPICKLABLE: Final = (pickle.PicklingError, TypeError, AttributeError, RuntimeError)
 """Errors from unpicklable objects; multiprocessing's locks raise RuntimeError."""
-_MAX_COPIED_BYTES: Final = 64 << 20
-"""A larger pickle, without its arrays, takes seconds to load, and several times its size in memory."""
+_MAX_CHECKED_COPY_BYTES: Final = 64 << 20
+"""The largest pickle of a dataset, without its arrays, that the worker loads as a copy for its checks. A
+larger one takes seconds to load, and several times its size in memory."""
 _SUCCEEDED: Final = b"+"
-"""Precedes a loader process's pickled result."""
+"""The status that a data loading process sends to the worker before a task's pickled result."""
 _FAILED: Final = b"-"
-"""Precedes its pickled exception and traceback."""
+"""The status that a data loading process sends to the worker before a task's pickled exception and
+traceback."""
 
 
 class LoaderDied(RuntimeError):  # noqa: N818 -- what happened
@@ -142,9 +148,12 @@ class LoaderPool:
 
     @contextmanager
     def copies(self) -> Iterator[tuple[Fetch, Finish | None]]:
-        """Load `fetch` and `finish` in this process. Raises MemoryError if that would take much memory."""
+        """Yield copies of the pool's read and collate functions, as a loader process would get them.
+
+        The read function holds a copy of the dataset. Raises MemoryError if that would take much memory.
+        """
         payload = self._shared_pickle.payload
-        if len(payload.data) > _MAX_COPIED_BYTES:
+        if len(payload.data) > _MAX_CHECKED_COPY_BYTES:
             raise MemoryError("the dataset is too large to be copied")
         with ignored_settings():
             _, fetch, finish, generator_names = load_payload(payload)
@@ -260,6 +269,7 @@ def serve(pipe: Connection, functions: tuple[Fetch, Finish | None] | None = None
                 answer = _answer(fetch, finish, task)
                 status = _SUCCEEDED
             except (Exception, BreakpointInLoader) as error:  # forward any error of the dataset to the parent
+                explain_missing_worker_info(error)
                 answer = dumps((_portable(error), traceback.format_exc()))
                 status = _FAILED
             pipe.send_bytes(status)

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 import torch
 
 from backupsync.runtime.inherited_attributes import is_plain
+from backupsync_worker.data.library_settings import assigned_library_variables
 from backupsync_worker.data.pickling import have_same_pickle, survives_pickling
 from backupsync_worker.tensors.references import attributes_of, is_library, reachable
 
@@ -97,6 +98,14 @@ def settings_for(*roots: Any) -> tuple[object, ...]:
         *filter(survives_pickling, code.classes),
     ]
     variables = [_variables_of(owner, code) for owner in owners]
+    for owner, values in assigned_library_variables().items():
+        sendable = {
+            name: value for name, value in values.items() if survives_pickling((value, _key_of(owner)))
+        }
+        if sendable:
+            variables.append(_Variables(_key_of(owner), sendable, [], []))
+        if sendable and isinstance(owner, ModuleType):
+            modules.append(owner.__name__)
     return (
         _OnLoad(_prepare_process, dict(os.environ), modules),
         _OnLoad(_assign_all, variables, torch.get_default_dtype()),
@@ -193,9 +202,14 @@ def _assigned_in(code: CodeType) -> list[str]:
     ]
 
 
+def _key_of(owner: ModuleType | type) -> str | type:
+    """Return what identifies a variable's owner in a pickle: a module's name, or the class itself."""
+    return owner if isinstance(owner, type) else owner.__name__
+
+
 def _variables_of(owner: ModuleType | type, code: _UsedCode) -> _Variables:
     reads_any = isinstance(owner, type) or not code.names.isdisjoint(_DYNAMIC_LOOKUPS)
-    variables = _Variables(owner if isinstance(owner, type) else owner.__name__, {}, [], [])
+    variables = _Variables(_key_of(owner), {}, [], [])
     for name, value in list(vars(owner).items()):
         is_wanted = name in code.names or (reads_any and is_plain(value))
         if not is_wanted or name.startswith("__") or issubclass(type(value), ModuleType):

@@ -190,15 +190,15 @@ def _mapped(region: Region) -> memoryview:
 def dumps(value: Any) -> bytes:
     """Pickle a message to or from a loader process, such as a task or a batch, without shared memory."""
     stream = io.BytesIO()
-    _Pickler(stream, protocol=5).dump(value)
+    TensorPickler(stream, protocol=5).dump(value)
     return stream.getvalue()
 
 
-class _Pickler(pickle.Pickler):
-    """Pickles plain CPU tensors as bytes."""
+class TensorPickler(pickle.Pickler):
+    """A pickler that stores plain CPU tensors as raw buffers, which can be passed out of band."""
 
     def reducer_override(self, obj: Any) -> Any:
-        """Return how to rebuild `obj`, or leave it to pickle."""
+        """Pickle a plain CPU tensor as its bytes, dtype and shape; leave anything else to pickle."""
         plain = type(obj) is Tensor and obj.device.type == "cpu" and obj.layout == torch.strided
         if not plain or obj.is_quantized or obj.requires_grad or obj.is_neg() or obj.is_conj():
             return NotImplemented
@@ -208,7 +208,7 @@ class _Pickler(pickle.Pickler):
         return _rebuild, (pickle.PickleBuffer(data), obj.dtype, tuple(obj.shape))
 
 
-class _DatasetPickler(_Pickler):
+class _DatasetPickler(TensorPickler):
     """Pickles a dataset, with memory-mapped arrays as references to their files."""
 
     cpu_only = False

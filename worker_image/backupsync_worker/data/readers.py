@@ -13,6 +13,7 @@ from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.reasons import Remark
 from backupsync_worker.data.dataloader_advice import dataloader_advice
+from backupsync_worker.data.dataset_copy import read_copy
 from backupsync_worker.data.example_copies import isolate
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.hugging_face import node_split
@@ -111,9 +112,14 @@ class MapReader:
     seed: int
 
     def __call__(self, task: Task | MicroBatchTask | BlocksQuestion | ReadTwice) -> Any:
-        """Return the list of a block's examples, a `Fetched` micro-batch, or the answer to a question."""
+        """Carry out one request to read the dataset.
+
+        Returns a list of examples for a `Task`, a `Fetched` for a `MicroBatchTask`, and a `TwoReads` for a
+        `ReadTwice`. For a `BlocksQuestion`, it returns whether to call `__getitems__` for a few examples at a
+        time instead of whole micro-batches.
+        """
         if isinstance(task, BlocksQuestion):
-            return self._prefers_blocks(task)
+            return read_copy(self.dataset, lambda copy: MapReader(copy, self.seed)._prefers_blocks(task))
         if isinstance(task, ReadTwice):
             return TwoReads(self._fingerprints(task), self._fingerprints(task))
         if isinstance(task, MicroBatchTask):
@@ -151,9 +157,16 @@ class MapReader:
             return self(Task(ticket, 0, indices))
         return self(MicroBatchTask(ticket, 0, indices, len(indices), 1.0, is_only_one=True)).data
 
-    def _fingerprints(self, task: ReadTwice) -> tuple[bytes, ...]:
+    def read_aside(self, ticket: int, indices: tuple[int, ...]) -> Any:
+        """Return the examples at `indices` as `collate` would get them, and restore the random state.
+
+        The read is seeded as for the mini-batch with index `ticket`.
+        """
         with fork_rng(), KEPT_GENERATORS.forking_seeded():
-            examples = self.read_together(task.ticket, task.indices)
+            return self.read_together(ticket, indices)
+
+    def _fingerprints(self, task: ReadTwice) -> tuple[bytes, ...]:
+        examples = self.read_aside(task.ticket, task.indices)
         if type(examples) is list and len(examples) == len(task.indices):
             return tuple(map(fingerprint, examples))
         return (fingerprint(examples),) * len(task.indices)

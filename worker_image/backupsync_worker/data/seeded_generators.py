@@ -24,9 +24,17 @@ _MAX_NAME_LENGTH: Final = 512
 
 
 class GeneratorWatch:
-    """Looks at generators after each of the next steps."""
+    """Finds out which of the program's seeded random generators advance in each of the next training steps.
 
-    def __init__(self, generators: Mapping[str, Any]) -> None:
+    If their seeds are equal in all workers, the workers draw the same numbers.
+    """
+
+    def __init__(self, generators: Mapping[str, Any], *, are_in_use: bool = False) -> None:
+        """Record the current states of `generators`, which are given by name.
+
+        `are_in_use` means that each worker may already have drawn a different count of numbers from them.
+        """
+        self._are_in_use = are_in_use
         self._generators = dict(generators)
         self._states = {name: _state_of(generator) for name, generator in generators.items()}
         self._first_digests = {name: fingerprint(state, whole=True) for name, state in self._states.items()}
@@ -48,12 +56,29 @@ class GeneratorWatch:
         self._looks += 1
         if self._looks < LOOKS:
             return []
-        names = list(self._generators)
+        advancing = self._generators
         self._generators = {}
-        return [
-            DataFingerprint("generator", self._first_digests[name], name=name[:_MAX_NAME_LENGTH])
-            for name in names
-        ]
+        messages = []
+        for name, generator in advancing.items():
+            digest = _sequence_digest(generator) if self._are_in_use else self._first_digests[name]
+            messages.append(DataFingerprint("generator", digest, name=name[:_MAX_NAME_LENGTH]))
+        return messages
+
+
+def _sequence_digest(generator: Any) -> bytes:
+    """Return a hash that is equal for generators with the same seed, although one has drawn more numbers."""
+    state = _state_of(generator)
+    if isinstance(generator, torch.Generator):
+        return fingerprint(state["seed"], whole=True)
+    if state["bit_generator"] == "MT19937":
+        # It does not keep its seed. Two long runs of numbers that mostly overlap have the same minimum.
+        numbers = _next_numbers(state, _MAX_DRAWS)
+        place = int(numbers[:-1].argmin())
+        return fingerprint(numbers[place : place + 2], whole=True)
+    bit_generator = getattr(generator, "bit_generator", getattr(generator, "_bit_generator", generator))
+    seed = getattr(bit_generator.seed_seq, "state", state)
+    increment = state["state"].get("inc")  # PCG's differs if the program has assigned another state
+    return fingerprint([seed, increment], whole=True)
 
 
 def _state_of(generator: Any) -> dict[str, Any]:

@@ -154,7 +154,7 @@ class ShardReaders:
         if isinstance(task, KeepOnly):
             return self._keep_only(task.shards)
         if isinstance(task, TryRestore):
-            return self._is_exact(task)
+            return self._try_exact_restore(task)
         if isinstance(task, TryTwice):
             return self._repeats(task.shard)
         shard, question = task
@@ -192,7 +192,7 @@ class ShardReaders:
         with fork_rng(), KEPT_GENERATORS.including(generators):
             return example_bytes(reader(0))
 
-    def _is_exact(self, task: TryRestore) -> bool:
+    def _try_exact_restore(self, task: TryRestore) -> bool:
         assert self.opener is not None
         stream, generators = self.opener.open(task.shard)
         micro_batch_size = self.reader(task.shard).micro_batch_size

@@ -33,6 +33,19 @@ APPROXIMATE_RESUME: Final = (
     "start; some examples are repeated or skipped if the order differs, or if the position is an estimate",
     _STATE_REMEDY,
 )
+RESUME_WITH_CHIEF: Final = (
+    *APPROXIMATE_RESUME[:2],
+    "a job with a chief uses no such state; if every example matters, remove the dataset's shard() method",
+)
+_NO_SAVED_STATE: Final = (
+    reasons.SHARE_TAKEN_OVER,
+    "the job has no saved state of a data shard, because the number of workers has changed or none has been "
+    "saved yet, so a worker reads it again from its start; some examples are repeated or skipped if the "
+    "order differs, or if the position is an estimate",
+    "if every example matters, keep the number of workers, or remove the dataset's shard() method",
+)
+"""The warning that a data shard is read again from its start: it has `load_state_dict`, but the job has saved
+no state of it."""
 _NOT_REWOUND: Final = (
     reasons.SHARE_TAKEN_OVER,
     "the job has returned to a checkpoint that does not say how far each data shard was read, so the "
@@ -128,7 +141,7 @@ class ShardedStream:
         if self._reads.held is not None and self._readers.opener is not None:
             self._keep_only(self._reads.held)
         if not all(self._submit(TryTwice(shard)).result() for shard in self._without_state(self._reads)):
-            self._link.notice(*APPROXIMATE_RESUME)
+            self._link.notice(*_NO_SAVED_STATE)
         for ticket, state in self._reads.states.items():
             self._progress_of(self._shard_for(self._reads.batches[ticket])).give(state)
         if self._reads.trial is not None and self._readers.opener is not None:
@@ -188,7 +201,7 @@ class ShardedStream:
         elif previous is not None and assign.iteration < previous.iteration:
             self._link.notice(*_NOT_REWOUND)
         elif self._uses_state and position.is_estimated:
-            self._link.notice(*APPROXIMATE_RESUME)
+            self._link.notice(*_NO_SAVED_STATE)
 
     def take(
         self, ticket: int, next_ticket: int | None, first: int | None
@@ -246,6 +259,10 @@ class ShardedStream:
         progress.reached(ticket)
         if progress.has_unusable_state and self._mobility == "movable":
             self._mobility = "unusable-state"
+
+    def ended(self) -> None:
+        """Warn if the data shard being read has run out of examples before all of `training.epochs`."""
+        self._progress_of(self._current).ended()
 
     def _progress_of(self, shard: DataShard) -> StreamProgress:
         if shard not in self._progress:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from backupsync.wire.messages import DataShard, Mobility
 from backupsync_worker.data.readers import Reading, ShardPosition, has_shard_method, own_shard
 from backupsync_worker.data.shard_readers import ShardOpener, ShardReaders
-from backupsync_worker.data.sharded_stream import APPROXIMATE_RESUME, ShardedStream
+from backupsync_worker.data.sharded_stream import APPROXIMATE_RESUME, RESUME_WITH_CHIEF, ShardedStream
 from backupsync_worker.data.stream_cache import BatchCache
 from backupsync_worker.data.stream_progress import JobLink, StreamProgress
 from backupsync_worker.data.stream_reader import StreamReader
@@ -69,7 +69,7 @@ def open_stream(
     readers = ShardReaders(own, shard, create_reader, opener if mobility == "movable" else None)
     uses_state = readers.reader(own).uses_state
     if reading == "again" and not uses_state:
-        link.notice(*APPROXIMATE_RESUME)
+        link.notice(*(RESUME_WITH_CHIEF if has_state(shard) else APPROXIMATE_RESUME))
     position = ShardPosition(own.total, unread=reading == "first")
     sharded = ShardedStream(
         dataset, readers, own, position, mobility, submit, link, reports_reads=saves_state

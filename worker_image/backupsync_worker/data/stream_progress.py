@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from msgspec import UNSET, DecodeError, UnsetType, msgpack
 
 from backupsync import reasons
+from backupsync.formatting import format_count
 from backupsync.wire.messages import Assign, CatchingUp, DataShard, ShardRead, ShardRestored, StreamState
 from backupsync_worker.data import stream_reader
 from backupsync_worker.data.stream_cursor import StreamBatching
@@ -25,10 +26,18 @@ _INEXACT_SHARD: Final = (
     "shuffle buffer, so some examples are repeated or skipped",
     "no action is needed unless every example matters; plain PyTorch loses such a buffer too",
 )
+_EMPTY_EPOCH_REMEDY: Final = (
+    "let each call of __iter__ start over: reset the position at the end of a pass, and create iterators and "
+    "open files in __iter__, as docs/advanced/streams.md shows"
+)
 BEHIND_ITERATIONS: Final = 4
-"""A reader catches up if it is this many mini-batches per worker behind. A slow stream is one or two."""
+"""A worker is reported as catching up in a streamed dataset if its position is behind the mini-batch that it
+needs by more than this many mini-batches per worker of the job. A stream that is merely slow is one or two
+behind."""
 _SEEK_FACTOR: Final = 2.0
-"""A restore may read the epoch again without returning. It hangs if it takes this many times as long."""
+"""How long restoring a stream's state may take before the worker stops reporting progress, and may count as
+hung. It is a multiple of the time that reading the epoch up to that state took, because a restore may read
+all of that again in one call."""
 
 
 class JobLink(NamedTuple):
@@ -62,14 +71,17 @@ class StreamProgress:
         self._submit = submit
         self._link = link
         self._given: Snapshot | None = None
-        """The snapshot that the reader has been given for its next read."""
+        """The saved state that the stream's reader was given to restore at its next read; None once that read
+        has begun."""
         self._report: Future[Report] | None = None
         self._is_catching_up = False
+        self._has_reported_end = False
         self.has_unusable_state = False
-        """Whether the reader has stopped using the stream's state."""
+        """Whether the stream's `state_dict` could not be saved or restored, so that the reader no longer uses
+        it."""
 
     def continue_from(self, assign: Assign) -> None:
-        """Give the reader the state that came with a ticket."""
+        """Give the stream's reader the saved state that came with the aggregator's assignment, if any."""
         self.give(assign.stream_state)
 
     def give(self, state: bytes | UnsetType) -> bool:
@@ -156,6 +168,22 @@ class StreamProgress:
             self._take(self._report.result())
             self._report = None
 
+    def ended(self) -> None:
+        """Warn if a streamed dataset has run out of examples before the last of `training.epochs`.
+
+        Call it before the worker tells the aggregator that its data has ended.
+        """
+        report = self._submit(Exchange()).result()
+        self._take(report)
+        if report.empty_epoch is None or self._has_reported_end:
+            return
+        self._has_reported_end = True
+        fact = (
+            f"pass {report.empty_epoch + 1} over the stream had no examples, so it was trained on for only "
+            f"{format_count(report.empty_epoch, 'epoch')}, and not for all of training.epochs"
+        )
+        self._link.notice(reasons.DATA_ENDED_EARLY, fact, _EMPTY_EPOCH_REMEDY)
+
     def _take(self, report: Report) -> None:
         index = self._batching.rank
         if report.snapshot is not None:
@@ -177,6 +205,7 @@ class StreamProgress:
                 "shard the stream with a method shard(rank, total), because a data shard need not be "
                 "restored exactly"
             )
+        remedy += "; if the stream is a library's class, wrap it, as docs/advanced/streams.md#libraries shows"
         fact = (
             f"the stream's state cannot be used, because {str(problem)[:500]}; after a stop or a lost "
             "worker, the stream is read again from its start"

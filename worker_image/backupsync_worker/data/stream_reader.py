@@ -44,11 +44,16 @@ class Report(NamedTuple):
 
     position: int
     snapshot: Snapshot | None
-    """The newest one that it has taken."""
+    """The newest snapshot of the stream's state that the reader has taken since its last report, if any."""
     problem: UnusableStateError | None
-    """Why it has stopped using the stream's state."""
+    """The error because of which the reader has stopped saving and restoring the stream's state; None if
+    there was none since its last report."""
     was_exact: bool | None
-    """Whether it has continued with the same examples after a restore; None if there was none."""
+    """Whether the stream continued with its original examples after it was restored from a saved state; None
+    if it was not restored since the last report."""
+    empty_epoch: int | None = None
+    """The epoch in which the stream had no examples although an earlier one had, which has ended the data;
+    None if that has not happened."""
 
 
 class StreamReader:
@@ -93,13 +98,18 @@ class StreamReader:
         self._has_one_position = starts_where_it_stopped(dataset)
         self._is_unread = True
         self._first_state: Any = None
-        """Such a stream's state before its first pass. It need not be small, and is never sent."""
+        """The stream's `state_dict` from before its first epoch, which is loaded to rewind the stream. It is
+        kept only for a stream whose new iterators may continue where the last one stopped. It is never sent
+        to the aggregator, so it need not be small."""
         self._passes = passes
         self._epoch_starts = [0]
-        """The first mini-batch of each epoch, as far as the original stream has been read."""
+        """The index of each epoch's first mini-batch, for the epochs reached so far. It does not grow while
+        the reader uses a copy of the dataset that was restored from a saved state."""
         self._end: int | None = None
+        self._empty_epoch: int | None = None
         self._cursor: Cursor | None = None
-        """There is only one, because the iterators of a stream may share their position."""
+        """The position in the stream; None if the next read must open or restore the stream. There is only
+        one, because the iterators of a stream may share their position."""
         self._position = 0
         self._cache = cache or BatchCache()
         self._sampler = StreamSampler()
@@ -141,7 +151,7 @@ class StreamReader:
             self._given = exchange.snapshot
             if self._has_missed(exchange.snapshot):
                 self._cursor = None
-        report = Report(self._position, self._unreported, self._problem, self._was_exact)
+        report = Report(self._position, self._unreported, self._problem, self._was_exact, self._empty_epoch)
         self._unreported = None
         self._problem = None
         self._was_exact = None
@@ -188,7 +198,7 @@ class StreamReader:
         epoch = bisect_right(self._epoch_starts, number) - 1
         start = self._epoch_starts[epoch]
         self._no_snapshot_before = 0
-        restored = self._restored(start, number)
+        restored = self._restore_from_snapshot(start, number)
         self._taker = SnapshotTaker() if self.uses_state else None
         if restored is None and self._has_one_position:
             self._rewind()
@@ -207,8 +217,11 @@ class StreamReader:
             elif self._first_state is not None:
                 self._dataset.load_state_dict(copy.deepcopy(self._first_state))
 
-    def _restored(self, start: int, number: int) -> Cursor | None:
-        """Return a cursor from the latest snapshot between these mini-batches, if there is a usable one."""
+    def _restore_from_snapshot(self, start: int, number: int) -> Cursor | None:
+        """Restore the stream from its latest snapshot between mini-batches `start` and `number`.
+
+        Returns the new cursor, or None if there is no usable snapshot.
+        """
         snapshots = [snapshot for snapshot in (self._given, *self._snapshots) if snapshot is not None]
         usable = [snapshot for snapshot in snapshots if start < snapshot.number and snapshot.end <= number]
         if not self.uses_state or not usable:
@@ -228,9 +241,14 @@ class StreamReader:
         return cursor
 
     def _next(self, cursor: Cursor) -> StreamExamples:
-        """Read one mini-batch; none at the end of an epoch, or if the cursor has to be replaced."""
+        """Read the mini-batch at `cursor`.
+
+        The result is empty at the end of an epoch or of the data, and if a restored stream has proved
+        unusable.
+        """
         if self._end is not None and cursor.number >= self._end:
             return StreamExamples()
+        epoch = cursor.epoch
         is_pass_empty = cursor.number == cursor.epoch_start
         try:
             if cursor.restored_state is not None and not cursor.is_in_pass:
@@ -243,6 +261,8 @@ class StreamReader:
             return StreamExamples()
         if examples:
             return examples
+        if is_pass_empty and epoch > 0:
+            self._empty_epoch = epoch
         if cursor.epoch >= self._passes or is_pass_empty:
             self._end = cursor.number
         elif cursor.epoch == len(self._epoch_starts) and cursor.dataset is self._dataset:

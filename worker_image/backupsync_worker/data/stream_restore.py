@@ -80,7 +80,7 @@ def restore(
                 snapshot.epoch_start,
                 micro_batch_size,
             )
-            if _reads_the_same(cursor, snapshot, attempt):
+            if _restore_and_compare(cursor, snapshot, attempt):
                 return cursor, not drops_buffer
     # The numbers after a stream's own seed may decide which examples it holds out.
     if must_be_exact or (snapshot.seeds_before and not drops_buffer):
@@ -128,7 +128,7 @@ def starts_where_it_stopped(dataset: Any) -> bool:
     return has_state(dataset) and not hasattr(dataset, "_ex_iterable")
 
 
-def _reads_the_same(cursor: Cursor, snapshot: Snapshot, attempt: _Attempt) -> bool:
+def _restore_and_compare(cursor: Cursor, snapshot: Snapshot, attempt: _Attempt) -> bool:
     if snapshot.seeds_before:
         cursor.seeds.states = decode_state(snapshot.seeds_before)
     state = decode_state(snapshot.state)

@@ -8,9 +8,10 @@ import hashlib
 import random
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, Self
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
@@ -49,7 +50,11 @@ class KeptGenerators:
     def __init__(self) -> None:
         self._generators: dict[str, Any] = {}
         self.seeded: dict[str, Any] = {}
-        """The generators that have a seed of their own, which are left alone."""
+        """The random generators that the program has seeded itself, by attribute path. BackupSync does not
+        reseed them."""
+        self.roots: WeakValueDictionary[str, Any] = WeakValueDictionary()
+        """The objects that `collect` has searched for random generators, such as the program and its dataset,
+        by name."""
         self._enabled = False
         self._patches = ExitStack()
         self.digest = b""
@@ -71,10 +76,31 @@ class KeptGenerators:
             for name, hook in hooks.items():
                 self._patches.push(Patch.KEPT_GENERATORS.wrap(random.Random, name, around(hook)))
 
+    @contextmanager
+    def enabling(self) -> Iterator[None]:
+        """Within the block, track the random generators that the program creates without a seed.
+
+        Tracking lets the job seed them reproducibly. It stops after the block, unless it was already on.
+        """
+        was_enabled = self._enabled
+        self.enable()
+        try:
+            yield
+        finally:
+            if not was_enabled:
+                self.disable()
+
     def collect(self, **roots: Any) -> None:
-        """Add the unseeded generators that these objects refer to."""
+        """Search `roots` for random generators, and register each new one as unseeded or as seeded.
+
+        `roots` are objects such as the program and its dataset, by name. Global generators and `SystemRandom`
+        are left out. It does nothing before `enable`.
+        """
         if not self._enabled:
             return
+        for name, root in roots.items():
+            with suppress(TypeError):  # such as None or a list
+                self.roots[name] = root
         known = set(map(id, (*self._generators.values(), *self.seeded.values())))
         for path, generator, source in find_generators(roots):
             is_new = id(generator) not in known and not _is_global(generator)
@@ -83,8 +109,25 @@ class KeptGenerators:
             elif is_new and not isinstance(generator, random.SystemRandom):
                 self.seeded[path] = generator
 
+    def created_later(self, roots: dict[str, Any]) -> dict[str, Any]:
+        """Return the random generators in `roots` that `collect` has not registered, by attribute path.
+
+        `roots` has the objects to search, by name. Global generators, `SystemRandom` and `SeedSequence` are
+        left out. The result is empty before `enable`.
+        """
+        if not self._enabled:
+            return {}
+        known = set(map(id, (*self.reseeded(), *self.seeded.values())))
+        return {
+            path: generator
+            for path, generator, _ in find_generators(roots)
+            if id(generator) not in known
+            and not isinstance(generator, random.SystemRandom | np.random.SeedSequence)
+        }
+
     def disable(self) -> None:
-        """Forget all generators, and undo `enable`."""
+        """Stop tracking the program's random generators, forget them, and unpatch `random.Random`."""
+        self.roots.clear()
         self._enabled = False
         self._patches.close()
         self._generators = {}

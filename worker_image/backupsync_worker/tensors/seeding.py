@@ -100,8 +100,24 @@ def fork_rng() -> Iterator[None]:
             torch.cuda.set_rng_state_all(cuda)
 
 
+@contextmanager
+def seeded_as_at_start(seed: int) -> Iterator[None]:
+    """Seed the random generators for the block as a starting worker does, and restore them afterwards."""
+    restore = save_rng_state()
+    is_cuda_saved = _cuda_in_use()
+    try:
+        with KEPT_GENERATORS.enabling(), Patch.SEEDING.replace(bit_generator, "randbits", _draw_entropy):
+            seed_everything(seed, "init")
+            yield
+    finally:
+        restore()
+        if _cuda_available() and not is_cuda_saved:
+            # Reading its state would have initialized CUDA. `torch.manual_seed` gives it the CPU's seed.
+            torch.cuda.manual_seed_all(torch.initial_seed())
+
+
 def save_rng_state() -> Callable[[], None]:
-    """Return a function that restores the global and the kept generators to their current state."""
+    """Save the global generators and the program's unseeded ones; return a function that restores them."""
     python = random.getstate()
     numpy = np.random.get_state()
     cpu = torch.get_rng_state()

@@ -1,5 +1,7 @@
 """The round keeps a stream's states for later workers, and does not count on a worker that catches up."""
 
+import pytest
+
 from backupsync.trace import Membership
 from backupsync.wire.messages import SKIPPED_BATCH
 from backupsync_aggregator.round import events
@@ -12,6 +14,7 @@ from backupsync_aggregator.round.features.streams.stream_states import (
     StreamStart,
 )
 from backupsync_aggregator.status import catching_up_note
+from backupsync_aggregator.telemetry.stream_gaps import StreamGaps
 
 from ...round_dsl import Job, member
 
@@ -77,6 +80,40 @@ def test_the_status_says_how_far_a_worker_is_until_it_answers():
     job.leave(1)
     job.push(2)
     assert catching_up_note(job.round.members) is None
+
+
+@pytest.mark.parametrize(
+    ("reports", "is_lasting"),
+    [
+        ([(48, 66), (149, 184)], True),
+        ([(48, 66), (148, 166)], True),
+        ([(48, 66), (149, 166)], False),
+        ([(48, 66), (50, 165)], False),
+        ([(48, 66), (48, 900)], False),
+        ([(48, 966), (50, 1066), (900, 1166)], False),
+        ([(48, 966), (900, 1066), (950, 1166)], True),
+    ],
+    ids=["growing", "equal", "closing", "too early to tell", "restoring", "faster later", "slower later"],
+)
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_gap_lasts_if_the_job_advances_as_far_as_the_worker(reports, is_lasting, is_shared):
+    job = stream_job(2, 1)
+    gaps = StreamGaps()
+    for position, job_position in reports:
+        job.on(events.CatchingUp(member(2), position, 1000 if is_shared else job_position))
+        verdict = gaps.update(job.round.members, job_position if is_shared else None)
+    assert verdict == is_lasting
+
+
+def test_a_gap_is_not_compared_with_one_that_the_worker_has_closed():
+    job = stream_job(2, 1)
+    gaps = StreamGaps()
+    catch_up(job, 2, position=990)
+    gaps.update(job.round.members, None)
+    job.push(2, 0)
+    job.on(events.CatchingUp(member(2), 1500, 2000))
+    assert job.round.members[member(2)].catching_up
+    assert not gaps.update(job.round.members, None)
 
 
 def test_a_worker_that_catches_up_is_no_spare_for_an_evaluation():

@@ -1,0 +1,107 @@
+"""A job warns of a dataset that its reads change or seed, and not of caches or random augmentation."""
+
+import threading
+from itertools import chain, count, cycle, repeat
+
+import pytest
+from message_facts import mentions
+from training_cases.changing_datasets import (
+    Boxes,
+    Cached,
+    FlippedBoxes,
+    FlippedByEntropy,
+    LazyGenerator,
+    LazyMasking,
+    NoiseFromEntropy,
+    Rows,
+    ScaledBoxes,
+    train_epoch,
+)
+
+from backupsync_worker.data.dataset_checks import fingerprints_of_copy
+from backupsync_worker.data.readers import MapReader
+
+
+def reasons_of(warnings):
+    return {reason for reason, _, _ in warnings}
+
+
+def locked_boxes():
+    dataset = Boxes()
+    dataset.lock = threading.Lock()
+    return dataset
+
+
+@pytest.mark.parametrize("create", [Boxes, ScaledBoxes, FlippedBoxes, locked_boxes])
+def test_writes_to_some_examples_give_a_warning(create):
+    _, warnings = train_epoch(create)
+    assert reasons_of(warnings) == {"SameMiniBatches"}
+    _, fact, remedy = warnings[0]
+    assert mentions(fact, "in place")
+    assert mentions(remedy, "copy")
+
+
+@pytest.mark.parametrize("create", [Rows, Cached, FlippedByEntropy, NoiseFromEntropy])
+def test_caches_and_augmentation_give_no_warning(create):
+    _, warnings = train_epoch(create, workers=8)
+    assert warnings == []
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize(("create", "expected"), [(Boxes, {"SameMiniBatches"}), (NoiseFromEntropy, set())])
+def test_the_same_holds_with_loader_processes_even_for_one_worker(create, expected, workers):
+    _, warnings = train_epoch(create, loader_processes=1, workers=workers)
+    assert reasons_of(warnings) == expected
+
+
+class Scripted(Rows):
+    """Each example but the first has these values, after two that differ."""
+
+    def __init__(self, create_values):
+        self.values = [repeat(0), *(chain([-1, -2], create_values()) for _ in range(3))]
+        self.lock = threading.Lock()
+
+    def value(self, index):
+        return next(self.values[index])
+
+
+@pytest.mark.parametrize(
+    ("create_values", "expected"),
+    [
+        (count, 2),
+        (lambda: cycle([0, 1]), 2),
+        (lambda: chain([3, 2, 1], repeat(0)), 2),
+        (lambda: chain([2, 1], repeat(0)), 0),
+        (lambda: chain([3, 2, 1, 0, 0, 4], repeat(0)), 0),
+        (lambda: chain([0, 1] * 7, [0], repeat(0)), 0),
+    ],
+    ids=["grows", "alternates", "settles", "rare noise", "frequent noise", "a coin"],
+)
+def test_only_two_examples_are_reported_and_only_if_chance_does_not_explain_them(create_values, expected):
+    assert len(fingerprints_of_copy(MapReader(Scripted(create_values), 1), (0, 1, 2, 3))) == expected
+
+
+LOADER_PROCESSES = [0, pytest.param(1, marks=pytest.mark.integration)]
+
+
+@pytest.mark.parametrize("loader_processes", LOADER_PROCESSES)
+@pytest.mark.parametrize("kind", ["python", "numpy", "legacy", "torch"])
+def test_a_generator_that_the_first_read_creates_gives_a_warning_if_its_seed_is_fixed(kind, loader_processes):
+    _, warnings = train_epoch(lambda: LazyGenerator(kind, 42), loader_processes=loader_processes)
+    (fact,) = [fact for reason, fact, _ in warnings if reason == "SameAugmentation"]
+    assert mentions(fact, "dataset.generator")
+    _, warnings = train_epoch(lambda: LazyGenerator(kind, "drawn"), loader_processes=loader_processes)
+    assert warnings == []
+
+
+@pytest.mark.parametrize("kind", ["python", "numpy", "legacy"])
+def test_a_generator_that_the_first_read_creates_without_a_seed_gives_no_warning(kind):
+    _, warnings = train_epoch(lambda: LazyGenerator(kind, None))
+    assert warnings == []
+
+
+@pytest.mark.parametrize("loader_processes", LOADER_PROCESSES)
+def test_a_seeded_generator_that_collate_creates_gives_a_warning(loader_processes):
+    _, warnings = train_epoch(Rows, create_collate=LazyMasking, loader_processes=loader_processes)
+    assert reasons_of(warnings) == {"SameAugmentation"}

@@ -1,0 +1,147 @@
+"""Copies a map-style dataset for reads that are not trained on, because a read may change the dataset.
+
+The copy is complete, or there is none. A copy that shared a buffer or an open file with the original could
+move it, while the original still remembers its old position.
+"""
+
+import gc
+import io
+import pickle
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from types import FunctionType, ModuleType
+from typing import Any, Final, TypeVar
+
+import numpy as np
+from torch import Tensor
+
+from backupsync_worker.data.pickling import TensorPickler
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
+from backupsync_worker.tensors.references import is_library
+from backupsync_worker.tensors.seeding import fork_rng
+
+MAX_PICKLE_BYTES: Final = 16 << 20
+"""The largest pickle, without its arrays, of a dataset that is copied for reads that are not trained on.
+Python objects with a pickle of this size take about a second to copy."""
+MAX_INSTANCES: Final = 50_000
+"""The most arrays, tensors and instances of other classes that a dataset may hold and still be copied for
+reads that are not trained on. So many take one or two seconds to copy."""
+MAX_ARRAY_BYTES: Final = 256 << 20
+"""The most memory that the arrays of a dataset's temporary copy may take; a larger dataset is not copied. For
+comparison, the cache of a streamed dataset takes as much permanently."""
+
+_Result = TypeVar("_Result")
+
+
+def read_copy(dataset: Any, read: Callable[[Any], _Result]) -> _Result:
+    """Call `read` on a copy of the dataset, or on the original if it cannot be copied; return the result.
+
+    This is for reads that are not trained on, because a read may change the dataset's state.
+    """
+    try:
+        with fork_rng():  # copying a generator draws a seed
+            copy = _copy_of(dataset)
+    except Exception:  # pickling can raise anything
+        copy = dataset
+    if copy is dataset:
+        return read(dataset)
+    result = read(copy)
+    with suppress(TypeError):  # a list has no weak references
+        reference = weakref.ref(copy)
+        del copy
+        if reference() is not None:
+            gc.collect()  # closes the files that it has opened; LMDB refuses to open one twice
+    return result
+
+
+def chooses_what_to_pickle(value: Any) -> bool:
+    """Whether an object has a `__getstate__` that the user's program defines, not a library.
+
+    A pickled copy would lack whatever that method leaves out.
+    """
+    method = getattr(type(value), "__getstate__", None)
+    return not is_library(getattr(method, "__globals__", {}))
+
+
+def _copy_of(dataset: Any) -> Any:
+    stream = _LimitedStream()
+    pickler = _CopyPickler(stream)
+    pickler.dump(dataset)
+    stream.seek(0)
+    return _CopyUnpickler(stream, pickler).load()
+
+
+class _LimitedStream(io.BytesIO):
+    def write(self, data: Any) -> int:
+        if self.tell() + len(data) > MAX_PICKLE_BYTES:
+            raise pickle.PicklingError("it has too many objects")
+        return super().write(data)
+
+
+def _shared_object(index: int) -> Any:
+    """Stand in, within a pickle, for an object that a dataset's copy shares with the original.
+
+    It is never called: `_CopyUnpickler` replaces it with a lookup of that object by `index`.
+    """
+    raise NotImplementedError
+
+
+class _CopyPickler(TensorPickler):
+    """Pickles a dataset in order to copy it within this process.
+
+    Classes, functions and modules are shared with the original. So are the random generators whose state is
+    restored after the copy has been read.
+    """
+
+    def __init__(self, stream: _LimitedStream) -> None:
+        super().__init__(stream, protocol=5, buffer_callback=self._keep_buffer)
+        self.shared: list[Any] = []
+        self.buffers: list[memoryview] = []
+        self._buffer_bytes = 0
+        self._instances = 0
+        self._generator_ids = set(map(id, (*KEPT_GENERATORS.reseeded(), *KEPT_GENERATORS.seeded.values())))
+
+    def reducer_override(self, obj: Any) -> Any:
+        """Return how pickle should rebuild `obj`, a part of the dataset, or NotImplemented for the default.
+
+        Raises PicklingError if a copy would be unsafe, incomplete or too large, or if `obj` is a GPU tensor.
+        """
+        if obj is _shared_object:
+            return NotImplemented
+        kind = type(obj)
+        if issubclass(kind, type | FunctionType | ModuleType) or id(obj) in self._generator_ids:
+            self.shared.append(obj)
+            return _shared_object, (len(self.shared) - 1,)
+        self._instances += 1
+        if self._instances > MAX_INSTANCES:
+            raise pickle.PicklingError("it has too many objects")
+        # The `__del__` of a copy may close or delete what the original still uses.
+        if hasattr(kind, "__del__") or chooses_what_to_pickle(obj):
+            raise pickle.PicklingError(f"it holds a {kind.__name__}")
+        if issubclass(kind, Tensor) and not obj.is_cpu:
+            raise pickle.PicklingError("it holds tensors on a GPU")
+        if issubclass(kind, np.ndarray | Tensor):  # pickling may copy it before any limit is checked
+            self._check_room(obj.nbytes)
+        return super().reducer_override(obj)
+
+    def _keep_buffer(self, buffer: pickle.PickleBuffer) -> bool:
+        raw = buffer.raw()
+        self._check_room(raw.nbytes)
+        self._buffer_bytes += raw.nbytes
+        self.buffers.append(raw)
+        return False
+
+    def _check_room(self, size_bytes: int) -> None:
+        if self._buffer_bytes + size_bytes > MAX_ARRAY_BYTES:
+            raise pickle.PicklingError("its arrays are too large")
+
+
+class _CopyUnpickler(pickle.Unpickler):
+    def __init__(self, stream: _LimitedStream, pickler: _CopyPickler) -> None:
+        super().__init__(stream, buffers=map(bytearray, pickler.buffers))
+        self._shared = pickler.shared
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        return self._shared.__getitem__ if found is _shared_object else found
