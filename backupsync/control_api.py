@@ -19,21 +19,26 @@ TERMINATED: Final = reasons.TERMINATED
 written a checkpoint, and the workers wait for the next aggregator."""
 
 SHARD_LOST: Final = reasons.SHARD_LOST
-"""Status reason: the last copy of a shard's part is gone. This aggregator cannot continue, and waits
-for the backend to replace it. The next one fills all shards from the newest checkpoint."""
+"""Status reason: the last copy of some shard's parameters is gone. This aggregator cannot continue, and waits
+for the operator or the local runner to replace it. The next one fills all shards from the newest
+checkpoint."""
 
 WAITING_FOR_CHIEF: Final = reasons.WAITING_FOR_CHIEF
-"""Status reason: the chief has not connected and sent its parameters yet, or it has been lost."""
+"""Status reason: the chief, the copy of the user's script that runs the optimizer, has not connected and sent
+the model's parameters yet, or it has been lost."""
 
-CONTROL_VERSION: Final = 7
-"""The version of `Desired` that the aggregator understands."""
+CONTROL_VERSION: Final = 8
+"""The version of the desired state (`Desired`) that this aggregator understands. The operator or the local
+runner sends that state over HTTP."""
 
 BLOCKED_GRACE_SECONDS: Final = 5.0
-"""The grace period after a hang or a crash. A rank that waits in a collective, as it does for a dead peer
-with NCCL, never runs its handler for SIGTERM."""
+"""The time between SIGTERM and SIGKILL for the ranks of a DDP job after a hang or a crash. It is short
+because a rank that waits in a collective, as it does for a dead peer with NCCL, never runs its handler for
+SIGTERM."""
 SUPERVISOR_WAIT_SECONDS: Final = 240.0
-"""How long a DDP worker without ranks waits for an aggregator, which may first have to leave a lost node. It
-then exits, so that the planner learns from the pod how the ranks have ended."""
+"""How long a DDP worker's pod whose training processes have ended waits for an aggregator, which may first
+have to leave a lost node. The pod then exits, so that the operator learns from its status how those processes
+ended."""
 
 Phase = Literal["Joining", "Training", "Evaluating", "Suspended", "Succeeded", "Failed"]
 SlowdownCause = Literal["throttling", "contention", "compute"]
@@ -75,24 +80,50 @@ class JobOutcome(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class DesiredGroup(Struct, frozen=True, kw_only=True):
-    """What the supervisors of a DDP job's workers should do. `Desired.members` has the ranks' attempt."""
+    """The command to the supervisors, the processes that start and stop the ranks in a DDP job's pods.
+
+    Each start of the ranks has a number, the attempt. The one that should run is in `Desired.members`.
+    """
 
     pods: tuple[int, ...]
-    """For each worker, the attempt in which its pod was created."""
+    """Identifies the pod of each DDP worker, in order of rank, by the job's attempt number when the pod was
+    created. That number rises with each restart of the ranks, and a pod may outlive several restarts."""
     may_start: bool
-    """Whether these pods may start their ranks."""
+    """Whether the worker pods listed in `pods` may start their training processes."""
     grace_seconds: float
-    """The time between SIGTERM and SIGKILL for the ranks of earlier attempts."""
+    """The time between SIGTERM and SIGKILL when a DDP worker's pod stops its training processes to restart
+    them."""
     stop_request: int = 0
-    """The number of a request to stop the ranks once their step has ended; 0 if there is none."""
+    """Identifies a request to stop the ranks once their current training step has ended; 0 if there is no
+    request."""
 
 
-class LiveSettings(Struct, frozen=True, kw_only=True):
+class CheckpointIntervals(Struct, frozen=True, kw_only=True):
+    """The values of `checkpoint.everyIterations` and `checkpoint.everySeconds`. At least one is set."""
+
+    iterations: int | None = None
+    seconds: float | None = None
+
+    @classmethod
+    def of(cls, spec: JobSpec) -> Self:
+        """Return the intervals that `spec` asks for."""
+        return cls(iterations=spec.checkpoint.every_iterations, seconds=spec.checkpoint.every_seconds)
+
+    @property
+    def manifest_fields(self) -> dict[str, float | None]:
+        """The values by their names in the manifest's `checkpoint`."""
+        return {"everyIterations": self.iterations, "everySeconds": self.seconds}
+
+
+class LiveSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The fields of the spec, besides N and b, whose edits a running aggregator applies."""
 
     window_iterations: int
     window_seconds: float
     suspend_grace_seconds: float
+    checkpoint_intervals: CheckpointIntervals | None = None
+    """The edited checkpoint intervals. None, as from an older operator, leaves them as they are. Since
+    `CONTROL_VERSION` 8."""
 
     @classmethod
     def of(cls, spec: JobSpec) -> Self:
@@ -101,6 +132,7 @@ class LiveSettings(Struct, frozen=True, kw_only=True):
             window_iterations=spec.stragglers.window.iterations,
             window_seconds=spec.stragglers.window.seconds,
             suspend_grace_seconds=spec.run_policy.suspend_grace_seconds,
+            checkpoint_intervals=CheckpointIntervals.of(spec),
         )
 
 

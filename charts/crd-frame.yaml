@@ -76,9 +76,9 @@ spec:
               message: metadata.name must begin with a letter, because the job's Service is named after it
               fieldPath: .metadata.name
             # crd_rules.py adds the rules for a stragglers.mode that can never act.
-            # Mutable fields: aggregation.workers, aggregation.backupWorkers, stragglers, runPolicy and a larger
-            # checkpoint.storage at any time; templates, shards, mirrors and a chief's N while suspended; everything in a
-            # job that was not accepted and has never started.
+            # Mutable fields: aggregation.workers, aggregation.backupWorkers, stragglers, runPolicy, the checkpoint
+            # intervals and a larger checkpoint.storage at any time; templates, shards, mirrors and a chief's N while
+            # suspended; everything in a job that was not accepted and has never started.
             - rule: >-
                 self.spec.program == oldSelf.spec.program || $NEVER_ACCEPTED
               message: >-
@@ -91,10 +91,10 @@ spec:
                 training cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.training
             - rule: >-
-                $SAME_CHECKPOINT_EXCEPT_SIZE || $NEVER_ACCEPTED
+                $SAME_FIXED_CHECKPOINT_FIELDS || $NEVER_ACCEPTED
               message: >-
-                checkpoint cannot be changed once the job exists, except for a larger checkpoint.storage.
-                $NEW_JOB
+                checkpoint cannot be changed once the job exists, except for checkpoint.everySeconds,
+                checkpoint.everyIterations and a larger checkpoint.storage. $NEW_JOB
               fieldPath: .spec.checkpoint
             - rule: >-
                 !has(self.spec.checkpoint.storage) || !has(oldSelf.spec.checkpoint.storage) ||

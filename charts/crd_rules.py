@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from backupsync.spec import ddp, features, worker_minimum
 from backupsync.spec.features import Feature, On, Rule, ScriptJob
-from backupsync.spec.storage import DEFAULT_EVERY_ITERATIONS
 
 Schema = dict[str, Any]
 
@@ -38,7 +37,9 @@ NEW_JOB: Final = (
 def complete(root: Schema) -> None:
     """Fill in the clauses of a job's handwritten rules, and add the generated rules to its schema."""
     spec = root["properties"]["spec"]
-    clauses = _CLAUSES | {"SAME_CHECKPOINT_EXCEPT_SIZE": _same_except_size(spec["properties"]["checkpoint"])}
+    clauses = _CLAUSES | {
+        "SAME_FIXED_CHECKPOINT_FIELDS": _same_fixed_fields(spec["properties"]["checkpoint"])
+    }
     for handwritten in root[_RULES]:
         handwritten["rule"] = Template(handwritten["rule"]).safe_substitute(clauses)
         handwritten["message"] = Template(handwritten["message"]).safe_substitute(NEW_JOB=NEW_JOB)
@@ -52,15 +53,14 @@ def complete(root: Schema) -> None:
     root[_RULES] += _worker_minimum_rules(spec["properties"]["stragglers"])
 
 
-def _same_except_size(checkpoint: Schema) -> str:
-    """Return an expression for whether an edit keeps `spec.checkpoint`, apart from the value of `storage`."""
+def _same_fixed_fields(checkpoint: Schema) -> str:
+    """Return an expression for whether an edit keeps `spec.checkpoint`, apart from its intervals and size."""
     terms = []
     for name, field in checkpoint["properties"].items():
+        if name in ("everyIterations", "everySeconds"):
+            continue
         new = f"self.spec.checkpoint.{name}"
         old = f"oldSelf.spec.checkpoint.{name}"
-        if name == "everyIterations":
-            terms.append(f"{_every_iterations('self')} == {_every_iterations('oldSelf')}")
-            continue
         if "default" in field:
             terms.append(f"{new} == {old}")
             continue
@@ -68,16 +68,6 @@ def _same_except_size(checkpoint: Schema) -> str:
         if name != "storage":
             terms.append(f"(!has({new}) || {new} == {old})")
     return f"({' && '.join(terms)})"
-
-
-def _every_iterations(job: str) -> str:
-    """Return an expression for `checkpoint.everyIterations` with its default, or 0 if it has none.
-
-    Earlier CRDs stored the default in each job. Applying such a job's manifest again removes it.
-    """
-    field = f"{job}.spec.checkpoint.everyIterations"
-    default = f"(has({job}.spec.checkpoint.everySeconds) ? 0 : {DEFAULT_EVERY_ITERATIONS})"
-    return f"(has({field}) ? {field} : {default})"
 
 
 class _Holder:

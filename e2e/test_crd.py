@@ -135,18 +135,28 @@ def test_every_immutable_field_is_covered(api: Api) -> None:
     assert paths == FIXED.keys() | while_suspended | {"stragglers", "checkpoint.storage"}
 
 
-def test_an_edit_may_remove_the_interval_that_earlier_crds_stored(api: Api, namespace: str) -> None:
-    stored = {"metadata": {"name": "stored"}, "spec": {"checkpoint": {"everyIterations": 100}}}
-    api.create("job", namespace, merged(SMALL, stored))
+def test_the_checkpoint_intervals_can_be_set_changed_and_removed(api: Api, namespace: str, job: str) -> None:
+    running = {"state": "Running", "startTime": "2026-01-01T00:00:00Z"}
+    api.patch("job", namespace, job, {"status": running}, "status")
+    for seconds, iterations in ((600, None), (0.5, 99), (None, 7), (None, None)):
+        intervals = {"everySeconds": seconds, "everyIterations": iterations}
+        api.patch("job", namespace, job, {"spec": {"checkpoint": intervals}})
+        stored = api.get("job", namespace, job)["spec"]["checkpoint"]
+        assert {name: stored.get(name) for name in intervals} == intervals
+    with pytest.raises(ApiError, match="checkpoint cannot be changed"):
+        patched(api, namespace, job, {"checkpoint": {"everySeconds": 60, "keep": 1}})
+
+
+@pytest.mark.parametrize("kind", [WITH_CHIEF, WITH_DDP], ids=["chief", "ddp"])
+def test_no_edit_gives_a_script_a_checkpoint_interval(api: Api, namespace: str, kind: Object) -> None:
+    name = f"script-{uuid.uuid4().hex[:6]}"
+    api.create("job", namespace, merged(SMALL, {"metadata": {"name": name}, "spec": kind}))
     try:
-        edited = patched(api, namespace, "stored", {"checkpoint": {"everyIterations": None}})
-        assert "everyIterations" not in edited["spec"]["checkpoint"]
-        for checkpoint in ({"everyIterations": 99}, {"everySeconds": 600}):
-            with pytest.raises(ApiError) as caught:
-                patched(api, namespace, "stored", {"checkpoint": checkpoint})
-            assert "checkpoint.resumeFrom" in caught.value.message
+        for checkpoint in ({"everySeconds": 60}, {"everyIterations": 7}):
+            with pytest.raises(ApiError, match="the script loads and saves its own checkpoints"):
+                patched(api, namespace, name, {"checkpoint": checkpoint})
     finally:
-        api.delete("job", namespace, "stored")
+        api.delete("job", namespace, name)
 
 
 def test_the_checkpoint_volume_can_only_grow(api: Api, namespace: str) -> None:
@@ -158,8 +168,8 @@ def test_the_checkpoint_volume_can_only_grow(api: Api, namespace: str) -> None:
         refusals: list[tuple[Object, str]] = [
             ({"storage": "1G"}, "checkpoint.storage can only grow"),
             ({"storage": None}, "checkpoint.resumeFrom"),
-            ({"storage": "2Gi", "keep": 1}, "except for a larger checkpoint.storage"),
-            ({"storage": "2Gi", "resumeFrom": "other"}, "except for a larger checkpoint.storage"),
+            ({"storage": "2Gi", "keep": 1}, "and a larger checkpoint.storage"),
+            ({"storage": "2Gi", "resumeFrom": "other"}, "and a larger checkpoint.storage"),
         ]
         for checkpoint, message in refusals:
             with pytest.raises(ApiError) as caught:

@@ -11,7 +11,7 @@ from support.api import Object
 from support.chief import chief_manifest
 from support.cli import Cli
 from support.ddp import ddp_manifest, resumed_at
-from support.manifest import LONG, job_manifest, merged, pod_template
+from support.manifest import LONG, endless, job_manifest, merged, pod_template
 from support.namespace import Namespace
 from support.s3 import BUCKET, S3Server
 from support.warning_events import CRASHED_WORKER
@@ -91,6 +91,22 @@ def test_a_corrected_program_ends_with_the_weights_of_an_undisturbed_run(ns: Nam
     assert "MiniBatchesLeftOut" not in {remark["reason"] for remark in job.status.get("remarks", ())}
     torch.testing.assert_close(model_of(cli, "broken"), model_of(cli, "undisturbed"), rtol=0, atol=0)
     assert [run["uid"] for run in cli("checkpoints", "broken", "-o", "json").json] == [uid]
+
+
+@pytest.mark.full
+@pytest.mark.allow_warnings("StillThere")
+def test_a_resume_directly_after_suspend_waits_for_the_checkpoint(ns: Namespace, cli: Cli) -> None:
+    checkpoint = {"everyIterations": LONG, "storage": "1Gi"}
+    manifest = job_manifest("hasty", **endless(), aggregation={"workers": 1}, checkpoint=checkpoint)
+    job = ns.start("hasty", manifest)
+    reached = job.wait_for_iteration(5)
+    assert cli("suspend", job.name).code == 0
+
+    submitted = cli("submit", cli.write(manifest), "--resume")
+
+    assert submitted.code == 0, submitted.err
+    assert "is being suspended; waiting" in submitted.err
+    job.wait(lambda: job.status.get("progress", {}).get("checkpointIteration", 0) >= reached)
 
 
 @pytest.mark.full

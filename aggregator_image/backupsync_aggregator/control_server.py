@@ -16,7 +16,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 import msgspec
 
-from backupsync.control_api import AggregatorStatus, Desired
+from backupsync.control_api import AggregatorStatus, Desired, LiveSettings
 from backupsync.launch_config import AggregatorLaunch
 from backupsync.upload import archive
 from backupsync_aggregator.network.connection_limits import CONNECTION_LIMIT
@@ -163,11 +163,14 @@ class ControlServer:
         )
         self._thread.start()
 
-    def announce(self, path: Path, epoch: int) -> None:
-        """Atomically write the bound port to a file."""
-        temporary = path.with_name(f".{path.name}.{epoch}")
+    def announce(self, path: Path, attempt: int) -> None:
+        """Atomically write the server's port and `attempt` to a JSON file.
+
+        `attempt` counts the job's successive aggregators, and so tells which of them wrote the file.
+        """
+        temporary = path.with_name(f".{path.name}.{attempt}")
         try:
-            temporary.write_text(json.dumps({"port": self.port, "epoch": epoch}), encoding="utf-8")
+            temporary.write_text(json.dumps({"port": self.port, "epoch": attempt}), encoding="utf-8")
             temporary.replace(path)
         except OSError as error:
             raise CannotBind(f"cannot write the HTTP port file {path}: {error}") from error
@@ -344,8 +347,18 @@ def _problem(desired: Desired) -> str | None:
         return (
             "members: each worker must be listed once, as a (rank, attempt) pair with a rank from 0 to 1999"
         )
-    if desired.settings is not None and min(msgspec.structs.astuple(desired.settings)) <= 0:
-        return f"settings: every value must be positive, but they are {desired.settings}"
+    return None if desired.settings is None else _settings_problem(desired.settings)
+
+
+def _settings_problem(settings: LiveSettings) -> str | None:
+    values = [settings.window_iterations, settings.window_seconds, settings.suspend_grace_seconds]
+    if (intervals := settings.checkpoint_intervals) is not None:
+        given = [value for value in (intervals.iterations, intervals.seconds) if value is not None]
+        if not given:
+            return "settings.checkpoint_intervals: is empty; set iterations, seconds or both"
+        values += given
+    if min(values) <= 0:
+        return f"settings: every value must be positive, but they are {settings}"
     return None
 
 

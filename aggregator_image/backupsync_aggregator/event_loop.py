@@ -11,11 +11,14 @@ import zmq
 
 from backupsync import reasons
 from backupsync.control_api import Desired, LiveSettings
+from backupsync.launch_config import PodGracePeriods
 from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.runtime.termination_message import MAX_BYTES, encode_final_status, write_termination_message
 from backupsync.spec import WireSpec
 from backupsync.wire.frames import Rejected
-from backupsync_aggregator.checkpoints.saver import PreemptionSchedule, Saver
+from backupsync_aggregator.checkpoints.grace_period import eviction_seconds
+from backupsync_aggregator.checkpoints.interval import PreemptionSchedule
+from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.control_server import Mailbox
 from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.handlers.chief import ChiefHandler
@@ -84,6 +87,8 @@ class Components:
     apply_settings: Callable[[LiveSettings], None]
     shards: ShardSupervisor | None = None
     chief: ChiefHandler | None = None
+    grace_periods: PodGracePeriods | None = None
+    """The termination grace periods of the job's pods; None in a local job."""
 
 
 class EventLoop:
@@ -366,6 +371,7 @@ class EventLoop:
             return False
         if executor.store is None:
             return True
+        self._parts.saver.prepare_to_stop(self._round.iteration, math.inf)
         return executor.store.save(self._round.iteration) and self._parts.saver.save_best()
 
     def _set_desired(self, desired: Desired) -> None:
@@ -392,19 +398,38 @@ class EventLoop:
                 self._save_on_notice(store)
         elif self._ended_at is None:
             self._ended_at = parts.clock.now()
+            if parts.executor.finished.outcome == "Suspended":
+                grace_seconds = self._grace_seconds(is_eviction=parts.executor.evicted)
+                parts.saver.prepare_to_stop(self._round.iteration, grace_seconds)
             parts.executor.end(self._round.iteration)
             self.publish_status()
             self._write_termination_message()
+
+    def _grace_seconds(self, *, is_eviction: bool) -> float:
+        """Return the grace period in which the aggregator must write its last checkpoint, in seconds.
+
+        It is that of an eviction of its pod if `is_eviction`, and otherwise that of a suspension of the job.
+        """
+        settings = self._parts.publisher.settings
+        suspend_seconds = math.inf if settings is None else settings.suspend_grace_seconds
+        return (
+            eviction_seconds(suspend_seconds, self._parts.grace_periods) if is_eviction else suspend_seconds
+        )
 
     def _write_termination_message(self) -> None:
         status = self._parts.publisher.status(self._round, self._parts.clock.now())
         write_termination_message(encode_final_status(status), limit=MAX_BYTES)
 
     def _save_on_notice(self, store: ParameterStore) -> None:
-        """Write extra checkpoints after a preemption notice, even while no iteration completes."""
+        """Write an extra checkpoint if one is due after a notice that a node is about to be removed.
+
+        One is due at once, and more for some minutes, even while no iteration completes. An iteration that is
+        already saved is not written again.
+        """
         saver = self._parts.saver
         begin = self._parts.clock.now()
-        if self._preemption.due(self._desired.notice, begin):
+        if self._preemption.observe(self._desired.notice, begin):
+            saver.prepare_to_stop(self._round.iteration, self._grace_seconds(is_eviction=True))
             if saver.newest != self._round.iteration and store.save(self._round.iteration):
                 saver.save_best()
                 saver.save_trace()

@@ -105,11 +105,11 @@ def _claim(launch: AggregatorLaunch, spec: JobSpec) -> Claim:
         return Claim(None, followed=False)
     if launch.resumed_by and not (spec.has_chief or is_store_url(path) or Path(path).is_dir()):
         raise nothing_to_resume(launch.uid, path)  # before a mistyped directory is created
-    keep = spec.checkpoint.keep
+    kept = (spec.checkpoint.keep, spec.checkpoint.keep_every_seconds)
     claimant = ClaimOwner(job=launch.resumed_by or launch.uid, run=launch.uid)
     try:
         directory = (
-            CheckpointStore(path, keep) if is_store_url(path) else CheckpointDirectory(Path(path), keep)
+            CheckpointStore(path, *kept) if is_store_url(path) else CheckpointDirectory(Path(path), *kept)
         )
         followed = directory.highest_claim()
         epoch = epoch_to_claim(directory, claimant, launch.epoch)

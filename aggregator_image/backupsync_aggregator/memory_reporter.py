@@ -3,12 +3,15 @@
 import logging
 from typing import Final
 
-from backupsync.memory_needs import MemoryNeeds
+from msgspec import UnsetType
+
+from backupsync.memory_needs import MEBIBYTE, MemoryNeeds
+from backupsync.runtime.process import memory_limit_bytes
 from backupsync.runtime.termination_message import write_termination_message
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.short_forms import auto_shard_count, with_shards
 from backupsync.wire.schema import Schema
-from backupsync_aggregator.store.memory_estimate import estimate_memory
+from backupsync_aggregator.store.memory_estimate import copy_fits, estimate_memory
 from backupsync_aggregator.store.shard_placement import ShardPlacement
 
 MESSAGE_SECONDS: Final = 30.0
@@ -29,12 +32,14 @@ class MemoryReporter:
     def __init__(self, job: BackupSyncJob) -> None:
         self.needs: MemoryNeeds | None = None
         self.placement: ShardPlacement | None = None
+        self._running_spec = job.spec
         if job.spec.aggregation.shards == "Auto":  # a local run, which estimates for a cluster
             job = with_shards(job, auto_shard_count(job.spec))
         self._spec = job.spec
         self._workers = job.spec.aggregation.total
         self._mirrors_per_shard = 1
         self._estimated_for: tuple[bytes, int, int] | None = None
+        self._copy_fits = False
         self._has_message = False
         self._published_since: float | None = None
 
@@ -52,6 +57,7 @@ class MemoryReporter:
         self._estimated_for = inputs
         try:
             self.needs = estimate_memory(self._spec, schema, self._workers, self._mirrors_per_shard)
+            self._copy_fits = copy_fits(self._running_spec, schema, self._workers)
         except Exception:  # the store explains why the manifest does not fit the model
             _log.debug("cannot estimate the memory for this model", exc_info=True)
             return
@@ -60,8 +66,31 @@ class MemoryReporter:
             self._has_message = write_termination_message(self.needs.describe())
             self._published_since = None
 
+    def copy_obstacle(self) -> str:
+        """Return why memory does not allow writing checkpoints in the background, or "" if it does.
+
+        A background write needs room for a second copy of the parameters and the optimizer state.
+        """
+        if self.needs is None or not self._copy_fits:
+            return "without mirrored shards, this job has no spare memory for a copy of its state"
+        if self.placement is None:
+            return _limit_obstacle("the aggregator", memory_limit_bytes(), self.needs.aggregator_mebibytes)
+        for part in self.placement.parts.all:
+            link = part.primary
+            limit_bytes = link.hello.memory_limit
+            if isinstance(limit_bytes, UnsetType):
+                return f"{link.name} runs an older image"
+            if obstacle := _limit_obstacle(link.name, limit_bytes, self.needs.shard_mebibytes):
+                return obstacle
+        return ""
+
     def refresh(self, schema: Schema, workers: int, now: float) -> None:
-        """Follow a job that trains. Once it has ended, the termination message is its final status."""
+        """Update the memory estimate, and clear it from the termination message after `MESSAGE_SECONDS`.
+
+        `schema` describes the model's tensors, and `workers` is the number of workers, or 0 to keep the last
+        one. Call this only while the job trains: once it has ended, the termination message holds its final
+        status.
+        """
         self._workers = workers or self._workers  # a replay reports none
         self.on_schema(schema)
         if self._published_since is None:
@@ -69,3 +98,17 @@ class MemoryReporter:
         if self._has_message and now - self._published_since >= MESSAGE_SECONDS:
             write_termination_message("")
             self._has_message = False
+
+
+def _limit_obstacle(process: str, limit_bytes: int | None, needed_mebibytes: int | None) -> str:
+    """Return a message if the memory limit of the named `process` is below its estimated need, or else "".
+
+    With such a limit, the job may fit only if it does not copy its state to write checkpoints in the
+    background. The result is also "" if either amount is None.
+    """
+    if limit_bytes is None or needed_mebibytes is None or limit_bytes >= needed_mebibytes * MEBIBYTE:
+        return ""
+    return (
+        f"the memory limit of {process} is {limit_bytes // MEBIBYTE}Mi, and a copy of the state is safe only "
+        f"with the estimated {needed_mebibytes}Mi"
+    )

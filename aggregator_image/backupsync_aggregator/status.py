@@ -12,6 +12,7 @@ from backupsync import reasons
 from backupsync.control_api import (
     CONTROL_VERSION,
     AggregatorStatus,
+    CheckpointIntervals,
     ChiefStatus,
     LiveSettings,
     MemberStatus,
@@ -26,7 +27,9 @@ from backupsync.reasons import Remark
 from backupsync.run_warnings import RunContext, warnings_for
 from backupsync.run_warnings.checks import SUMMED_UP
 from backupsync.run_warnings.counters import RankOutcomes, RunCounters
+from backupsync.status_fields import GAP_NOT_CLOSING
 from backupsync.trace import Unsaved
+from backupsync.waiting.common_delays import CAUSE_OF_PART
 from backupsync.waiting.totals import TimeBreakdown
 from backupsync_aggregator.backup_advisor import BackupAdvisor
 from backupsync_aggregator.checkpoints.grace_period import grace_warning
@@ -44,9 +47,10 @@ from backupsync_aggregator.round import AnyRound, MemberView, Round, VirtualRoun
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder
+from backupsync_aggregator.telemetry.stream_gaps import StreamGaps
 
 _INTERVAL_SECONDS: Final = 0.1
-_BOTTLENECKS: Final = (reasons.EXCHANGE_BOTTLENECK, reasons.CHIEF_BOTTLENECK)
+_BOTTLENECKS: Final = (reasons.EXCHANGE_BOTTLENECK, reasons.CHIEF_BOTTLENECK, reasons.WAITING_FOR_PARAMETERS)
 
 _log = logging.getLogger(__name__)
 
@@ -68,10 +72,17 @@ class RunWarnings:
         self._unsaved = ""
         self._logged: set[str] = set()
 
-    def now(
+    def refresh(
         self, round_: AnyRound, now: float, settings: LiveSettings | None, *, over: bool
     ) -> tuple[Remark, ...]:
-        """Return the current warnings; `over` means that the job has ended and its counts are final."""
+        """Work out the warnings for the job's status again, such as that checkpoints are slow; return them.
+
+        `round_` is the aggregator's training state, and `settings` are those that can be edited while the job
+        runs, if known. `over` means that the job has ended and its counts are final. Each kind of warning is
+        also logged once, and a new failure to write a checkpoint is recorded in the trace.
+        """
+        if settings is not None and settings.checkpoint_intervals is not None:
+            self._manifest = _with_intervals(self._manifest, settings.checkpoint_intervals)
         if not over:
             self._count_unsaved(round_.iteration, now)
         context = RunContext.of(
@@ -86,7 +97,8 @@ class RunWarnings:
             remarks = tuple(remark for remark in remarks if not self._is_new_bottleneck(remark))
         if self._saver.slow:
             remedy = f"raise {self._saver.interval.fields}, or use faster storage"
-            remarks = (*remarks, Remark(reasons.CHECKPOINTS_SLOW, self._saver.slow, remedy))
+            fact = self._with_wait_cause(self._saver.slow)
+            remarks = (*remarks, Remark(reasons.CHECKPOINTS_SLOW, fact, remedy))
         if self._saver.volume is not None and self._saver.volume.warning is not None:
             remarks = (*remarks, self._saver.volume.warning)
         if warning := self._grace_warning(settings):
@@ -98,8 +110,21 @@ class RunWarnings:
         return remarks
 
     def breakdown(self) -> TimeBreakdown | None:
-        """Return where the time has gone, with the remedies that this job can use."""
-        return self._recorder.counters.breakdown(self._manifest, self._recorder.batches_per_epoch)
+        """Return what the job's time was spent on, with advice on speeding it up; None if not yet known."""
+        breakdown = self._recorder.counters.breakdown(self._manifest, self._recorder.batches_per_epoch)
+        if breakdown is None:
+            return None
+        findings = tuple(
+            structs.replace(finding, remedy=self._with_wait_cause(finding.remedy))
+            if finding.cause == CAUSE_OF_PART["checkpoints"] and finding.remedy
+            else finding
+            for finding in breakdown.findings
+        )
+        return structs.replace(breakdown, findings=findings)
+
+    def _with_wait_cause(self, text: str) -> str:
+        """Append to a message about slow checkpoints the reason why they block training, if one is known."""
+        return f"{text}; {self._saver.wait_cause}" if self._saver.wait_cause else text
 
     def _grace_warning(self, settings: LiveSettings | None) -> Remark | None:
         if self._saver.checkpoint_time is None or settings is None:
@@ -120,8 +145,15 @@ class RunWarnings:
         self._unsaved = problem
 
 
+def _with_intervals(manifest: Mapping[str, Any], intervals: CheckpointIntervals) -> Mapping[str, Any]:
+    """Return the manifest with the checkpoint intervals now in use, so that advice is based on those."""
+    spec = manifest.get("spec", {})
+    checkpoint = spec.get("checkpoint", {}) | intervals.manifest_fields
+    return {**manifest, "spec": spec | {"checkpoint": checkpoint}}
+
+
 def append_warnings(message: str, remarks: tuple[Remark, ...]) -> str:
-    """Append the warnings to the job's final message."""
+    """Return the job's final message with its warnings appended, except merely informational ones."""
     informational = (SUMMED_UP, reasons.TORCH_NOT_TESTED)
     return "; ".join([message, *(remark.fact for remark in remarks if remark.reason not in informational)])
 
@@ -132,9 +164,9 @@ class JobIdentity:
 
     name: str
     uid: str
-    epoch: int
+    aggregator_attempt: int
     manifest: dict[str, Any] = field(default_factory=dict)
-    """With all defaults filled in."""
+    """The job's manifest, with all defaults filled in."""
     trace_limit: int | None = None
     grace_periods: PodGracePeriods | None = None
 
@@ -176,8 +208,10 @@ class StatusPublisher:
         self._published: AggregatorStatus | None = None
         self._published_at = float("-inf")
         self._counted = (0, 0, 0)
+        self._stream_gaps = StreamGaps()
         self._first: tuple[float, int] | None = None
-        """In virtual time: the real time and the iteration at which training was first seen."""
+        """In a job that runs in simulated time, the real time and the iteration at which training was first
+        seen. They give the rate in iterations per real second."""
         self._remarks = RunWarnings(
             sources.recorder, sources.saver, identity.manifest, identity.grace_periods
         )
@@ -265,21 +299,32 @@ class StatusPublisher:
             virtual=virtual,
         )
 
+    def _track_catching_up(self, round_: AnyRound) -> str | None:
+        members = round_.members
+        if not any(view.catching_up for view in members.values()):
+            return None
+        job_position = None
+        # With a chief, the round does not know whether the stream is sharded.
+        if isinstance(round_, Round) and self._sources.chief is None and round_.stream.total is None:
+            job_position = round_.next_ticket
+        is_gap_lasting = self._stream_gaps.update(members, job_position)
+        return catching_up_note(members, is_gap_lasting=is_gap_lasting)
+
     def _status(self, round_: AnyRound, now: float) -> AggregatorStatus:
         recorder = self._sources.recorder
         executor = self._sources.executor
         rate = recorder.rate(now)
         phase, reason, message = self._phase(round_)
-        remarks = self._remarks.now(round_, now, self.settings, over=executor.finished is not None)
+        remarks = self._remarks.refresh(round_, now, self.settings, over=executor.finished is not None)
         remarks += self._sources.scripts.startup_warnings(joined=bool(round_.members or self._sources.peers))
         chief = self._sources.chief.status() if self._sources.chief else None
-        catching_up = catching_up_note(round_.members) if phase == "Training" else None
+        catching_up = self._track_catching_up(round_) if phase == "Training" else None
         is_training = phase == "Training" and reason in (reasons.NONE, reasons.REDISTRIBUTED)
         should_advance = is_training and catching_up is None
         return AggregatorStatus(
             job=self._identity.name,
             uid=self._identity.uid,
-            epoch=self._identity.epoch,
+            epoch=self._identity.aggregator_attempt,
             phase=phase,
             reason=reason,
             message=append_warnings(message, remarks) if phase == "Succeeded" else message,
@@ -379,15 +424,22 @@ def standstill_note(pause_seconds: float, chief: ChiefStatus | None) -> str | No
     return f"no iteration has ended for {format_duration(pause_seconds)}: {cause}; {MAY_BE_NORMAL}"
 
 
-def catching_up_note(members: Mapping[MemberId, MemberView]) -> str | None:
-    """Say which workers are catching up with their stream, and how far the last of them is."""
+def catching_up_note(members: Mapping[MemberId, MemberView], *, is_gap_lasting: bool = False) -> str | None:
+    """Return a note on the workers that are skipping ahead in a streamed dataset to the batch they need.
+
+    It says how far the one furthest behind has come, and with `is_gap_lasting`, that the gap is not closing.
+    Returns None if no worker is behind.
+    """
     behind = {member.rank: view.catching_up for member, view in members.items() if view.catching_up}
     if not behind:
         return None
     position, target = max(behind.values(), key=lambda progress: progress[1] - progress[0])
     who = f"{len(behind)} workers are" if len(behind) > 1 else f"worker {min(behind)} is"
     last = "the last is " if len(behind) > 1 else ""
-    return f"{who} catching up with the stream: {last}at mini-batch {position:,} of {target:,}"
+    note = f"{who} catching up with the stream: {last}at mini-batch {position:,} of {target:,}"
+    if is_gap_lasting:
+        note += f"; {GAP_NOT_CLOSING}, because the job trains at least as fast as the stream is read"
+    return note
 
 
 def _with_earlier_counts(

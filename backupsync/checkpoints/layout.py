@@ -31,14 +31,23 @@ the place of `state.safetensors`."""
 FILE_PATTERN: Final = r"state(-aggregator|-\d{5}-of-\d{5})?\.safetensors|checkpoint\.json|SHA256SUMS"
 """Matches the files of a checkpoint in any format."""
 PROGRESS: Final = "backupsync-progress.json"
-"""In a job with a chief: the counters that the next aggregator continues."""
+"""In a job whose script writes its own checkpoints, the file in which the aggregator saves its counters for
+the aggregator that replaces it."""
 ORDER: Final = "order"
-"""The key of the `OrderKind` in a job's progress, which lacks it if that is the list."""
+"""The key in a checkpoint's saved progress that names the algorithm that shuffles each epoch (an
+`OrderKind`). If it is absent, the algorithm is the one named "list"."""
+GROUPING: Final = "grouping"
+"""The key in a checkpoint's saved progress for how examples of similar length are batched together (the
+manifest's `groupByLength`, as a `LengthGrouping`)."""
 CLAIMS: Final = "claims"
 SCRATCH: Final = ".writing-"
 """Prefix of files and directories that are still being written."""
+ABANDONED: Final = "abandoned-"
+"""The prefix that is added to the names of later checkpoints and model files when a job goes back to an
+earlier checkpoint."""
 NOT_WRITTEN: Final = "could not be written: "
-"""In the aggregator's status message, this precedes the error of a checkpoint or a model."""
+"""The words that precede the error in the aggregator's status message if a checkpoint or a model file could
+not be written."""
 _RESUMING: Final = ", resuming "
 
 

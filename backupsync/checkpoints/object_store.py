@@ -9,10 +9,12 @@ import ssl
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
+from backupsync.checkpoints.background_write import WriteCancelled, current_cancellation
 from backupsync.errors import CheckpointError
 from backupsync.spec.store_urls import is_store_url
 
@@ -106,17 +108,18 @@ class Retries:
             except Exception as error:
                 if not is_transient(error):
                     raise
-                seconds_left = self._seconds_left()
+                seconds_left = self._record_failure()
                 if seconds_left <= 0:
                     raise
                 _log.warning("%s: %s; retrying for another %.0f s", label, describe(error), seconds_left)
             else:
                 self._failing_since = None
                 return result
+            current_cancellation().check()
             time.sleep(min(seconds_left, delay * random.uniform(0.5, 1)))
             delay = min(2 * delay, _LONGEST_DELAY_SECONDS)
 
-    def _seconds_left(self) -> float:
+    def _record_failure(self) -> float:
         now = time.monotonic()
         if self._failing_since is None:
             self._failing_since = now
@@ -163,8 +166,15 @@ class StoreError(CheckpointError):
     """An object store rejected a request or did not respond."""
 
 
+class FileStatus(NamedTuple):
+    """The size of a stored file in bytes, and when it was written."""
+
+    size: int
+    modified: datetime
+
+
 class ObjectStore:
-    """The files under `address`, the value of the manifest's `field`.
+    """Reads and writes the files under an object store URL, `address`, given by the manifest's `field`.
 
     Every method retries transient errors, and raises StoreError.
     """
@@ -200,8 +210,12 @@ class ObjectStore:
         """Return a file's contents or its first `most` bytes; empty if the file does not exist."""
         return self._run(f"{name} cannot be read", partial(self._read, self._key(name), most))
 
+    def status(self, name: str) -> FileStatus | None:
+        """Return a file's size in bytes and its modification time, or None if it does not exist."""
+        return self._run(f"{name} cannot be read", partial(self._status, self._key(name)))
+
     def write(self, name: str, data: bytes) -> None:
-        """Write a small file."""
+        """Write a small file, replacing any existing one."""
         self._run(f"{name} cannot be written", lambda: self._files.pipe_file(self._new_key(name), data))
 
     def create(self, name: str, data: bytes) -> bool:
@@ -217,10 +231,15 @@ class ObjectStore:
 
     def upload(self, file: Path, name: str) -> None:
         """Upload a file. Uploads to S3 are multipart, so memory use does not grow with the file's size."""
+        from fsspec.callbacks import Callback  # noqa: PLC0415 -- the operator has none
+
+        cancellation = current_cancellation()  # fsspec reports the progress on a thread of its own
+        progress = Callback(hooks={"cancel": lambda *_, **__: cancellation.check()})
 
         def put() -> None:
             parts = {"chunksize": max(_PART_BYTES, file.stat().st_size // _MOST_PARTS + 1)}
-            self._files.put_file(str(file), self._new_key(name), **(parts if self._is_s3 else {}))
+            options = parts if self._is_s3 else {}
+            self._files.put_file(str(file), self._new_key(name), callback=progress, **options)
 
         self._run(f"{name} cannot be written", put)
 
@@ -264,6 +283,11 @@ class ObjectStore:
             if key in self._find(key.rpartition("/")[0]):
                 raise
             return b""
+
+    def _status(self, key: str) -> FileStatus | None:
+        with suppress(FileNotFoundError):
+            return FileStatus(self._files.size(key), self._files.modified(key))
+        return None
 
     def _create(self, name: str, data: bytes) -> bool:
         try:
@@ -326,6 +350,8 @@ class ObjectStore:
     def _run(self, failure: str, operation: Callable[[], _Result]) -> _Result:
         try:
             return self.retries.run(operation, f"{self.label}: {failure}")
+        except WriteCancelled:
+            raise
         except Exception as error:  # each store's library has its own error types
             remedy = _TRANSIENT_REMEDY if is_transient(error) else _REMEDIES.get(type(error), _REMEDY)
             raise StoreError(f"{self.label}: {failure}: {describe(error)}; {remedy}") from error

@@ -17,7 +17,13 @@ from backupsync.checkpoints.layout import is_checkpoint_file
 
 SHARDED_FORMAT: Final = 2
 KEYED_FORMAT: Final = 3
-"""Format 1 or 2 of a job with a keyed order, which a reader of only those would continue in another order."""
+"""The checkpoint format number of a job that computes its shuffled data order from a key, instead of
+shuffling a list. The files are laid out as in other jobs. The number keeps out older readers, which would
+continue with another order of examples."""
+GROUPED_FORMAT: Final = 4
+"""The checkpoint format number of a job that batches examples of similar length together (`groupByLength`).
+The files are laid out as in other jobs. The number keeps out older readers, which would continue without
+grouping."""
 _COPY_BYTES: Final = 16 * 1024 * 1024
 
 
@@ -41,8 +47,8 @@ class StoredTensor(Struct, frozen=True):
 
 
 def is_sharded(document: Mapping[str, Any]) -> bool:
-    """Whether shards have written the checkpoint of this document."""
-    if document.get("format") == KEYED_FORMAT:
+    """Whether a checkpoint has one state file per shard, given the contents of its `checkpoint.json`."""
+    if document.get("format") in (KEYED_FORMAT, GROUPED_FORMAT):
         return "tensors" in document
     return document.get("format") == SHARDED_FORMAT
 

@@ -308,6 +308,18 @@ CHECKPOINT_SKIPPED = groups.TRAINING_WARNINGS.declare(
     "The latest checkpoint was corrupt, so training resumed from an older one.",
     remedy="Unless a crash interrupted the write, check the volume.",
 )
+RESUME_ITERATION_USED = groups.TRAINING_WARNINGS.declare(
+    "ResumeIterationUsed",
+    "An earlier job has already gone back to the iteration in `checkpoint.resumeIteration`. Each value "
+    "applies once, so this job continues from the latest checkpoint.",
+    remedy="Remove the field, or [go back there again](../advanced/loss-spikes.md#go-back-there-again).",
+)
+BEST_MODEL_ABANDONED = groups.TRAINING_WARNINGS.declare(
+    "BestModelAbandoned",
+    "The job went back with `checkpoint.resumeIteration` to a checkpoint before its best model. That model "
+    "is now `abandoned-model-best.safetensors`, and the job chooses a new one among its coming evaluations.",
+    remedy="Copy the file if you need it. The job deletes it if the volume runs out of space.",
+)
 BUFFERS_BEGUN_ANEW = groups.TRAINING_WARNINGS.declare(
     "BuffersBegunAnew",
     "The job was started by a version that did not save buffers inside `apply_activation_checkpointing`. "

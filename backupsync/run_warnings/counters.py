@@ -282,7 +282,9 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             case Resumed():
                 # The job's next end repeats this warning if it still holds.
                 self.noticed.pop(reasons.NO_BEST_MODEL, None)
-                self.waiting_since_resume = WaitingTotals()
+                self.noticed.pop(reasons.RESUME_ITERATION_USED, None)  # each aggregator checks this itself
+                self.noticed.pop(reasons.BEST_MODEL_ABANDONED, None)  # the job may go back again
+                self.restart_advice()
             case Unsaved():
                 self.unsaved += 1
                 self.unsaved_last = line.error

@@ -99,18 +99,25 @@ def _opened(path: Path) -> int:
 
 @cache
 def _cpu_stat() -> Path | None:
-    """Find cpu.stat of this process's cgroup; inside a container it is at the root of the mount."""
+    return cgroup_file("cpu", "cpu.stat")
+
+
+def cgroup_file(controller: str, name: str) -> Path | None:
+    """Return the path of the file `name` of this process's cgroup (v1 or v2); None if there is none.
+
+    Inside a container, it is at the root of the cgroup mount.
+    """
     root = Path("/sys/fs/cgroup")
     candidates = []
     try:
         for line in Path("/proc/self/cgroup").read_text(encoding="ascii").splitlines():
             _, controllers, path = line.split(":", 2)
             if not controllers:
-                candidates.append(root / path.lstrip("/") / "cpu.stat")
-            elif "cpu" in controllers.split(","):
-                candidates.append(root / controllers / path.lstrip("/") / "cpu.stat")
-                candidates.append(root / "cpu" / path.lstrip("/") / "cpu.stat")
+                candidates.append(root / path.lstrip("/") / name)
+            elif controller in controllers.split(","):
+                candidates.append(root / controllers / path.lstrip("/") / name)
+                candidates.append(root / controller / path.lstrip("/") / name)
     except (OSError, ValueError):
         pass
-    candidates += [root / "cpu.stat", root / "cpu" / "cpu.stat"]
+    candidates += [root / name, root / controller / name]
     return next((candidate for candidate in candidates if candidate.is_file()), None)

@@ -14,6 +14,7 @@ from typing import Final, NoReturn
 
 from backupsync.errors import BackupSyncError
 from backupsync.runtime.clean_stop import container_exit_code
+from backupsync.runtime.cpu_usage import cgroup_file
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import prepare_for_torch
 from backupsync.runtime.termination_message import write_termination_message
@@ -42,8 +43,23 @@ def allowed_files() -> int:
     return sys.maxsize if soft == resource.RLIM_INFINITY else soft
 
 
+def memory_limit_bytes() -> int | None:
+    """Return the memory limit of this process's cgroup, or None if it has none."""
+    file = cgroup_file("memory", "memory.max") or cgroup_file("memory", "memory.limit_in_bytes")
+    if file is None:
+        return None
+    try:
+        limit = int(file.read_bytes())
+    except (OSError, ValueError):  # cgroup v2 writes "max"
+        return None
+    return limit if limit < _NO_MEMORY_LIMIT else None
+
+
 def raise_open_file_limit() -> None:
-    """Raise the soft limit to the hard limit. The usual 1024 only protects `select`, which is not used."""
+    """Raise the soft limit on open files to the hard limit.
+
+    The usual 1024 only protects `select`, which is not used.
+    """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

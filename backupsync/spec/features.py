@@ -215,6 +215,8 @@ SEVERAL_PROCESSES: Final = Feature("worker.processes", On.UNLESS_EQUAL, 1)
 HANG_TIMEOUT: Final = Feature("runPolicy.hangTimeoutSeconds", On.IF_SET)
 STORAGE: Final = Feature("checkpoint.storage", On.IF_SET)
 CLAIM_TEMPLATE: Final = Feature("checkpoint.volumeClaimTemplate", On.IF_SET)
+KEEP_EVERY_SECONDS: Final = Feature("checkpoint.keepEverySeconds", On.IF_SET)
+RESUME_ITERATION: Final = Feature("checkpoint.resumeIteration", On.IF_SET)
 CHECKPOINT_SETTINGS: Final = (
     Feature("checkpoint.from", On.IF_SET),
     Feature("checkpoint.best", On.IF_SET),
@@ -385,6 +387,18 @@ RULES: Final = (
         "checkpoint.best, checkpoint.everyIterations, checkpoint.everySeconds and checkpoint.keep",
     ),
     Rule(
+        CHIEF,
+        excludes=(KEEP_EVERY_SECONDS,),
+        message="with program.chief, the script decides which of its checkpoints to keep: remove "
+        "checkpoint.keepEverySeconds",
+    ),
+    Rule(
+        CHIEF,
+        excludes=(RESUME_ITERATION,),
+        message="with program.chief, the script decides which of its checkpoints to load: remove "
+        "checkpoint.resumeIteration, and pass the checkpoint to the script",
+    ),
+    Rule(
         LOCAL_STEPS,
         excludes=(SCALING,),
         message="training.scaling cannot be used with localSteps, where each step uses one worker's "
@@ -450,6 +464,8 @@ DDP_JOB: Final = ScriptJob(
             "checkpoint.everyIterations",
             "checkpoint.everySeconds",
             "checkpoint.keep",
+            "checkpoint.keepEverySeconds",
+            "checkpoint.resumeIteration",
         ),
         "the job runs until the script exits or runPolicy.activeDeadlineSeconds has passed": (
             "runPolicy.afterLoopSeconds",

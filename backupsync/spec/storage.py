@@ -65,6 +65,8 @@ class CheckpointSpec(SpecModel):
     unit_hints: ClassVar[Mapping[str, str]] = {
         "everyMinutes": "did you mean everySeconds? Multiply the value by 60",
         "everyHours": "did you mean everySeconds? Multiply the value by 3600",
+        "keepEveryMinutes": "did you mean keepEverySeconds? Multiply the value by 60",
+        "keepEveryHours": "did you mean keepEverySeconds? Multiply the value by 3600",
         "everySteps": "did you mean everyIterations?",
         "everyEpochs": "did you mean everyIterations? Multiply the value by the iterations of an epoch",
     }
@@ -80,15 +82,26 @@ class CheckpointSpec(SpecModel):
     """On a cluster, the UID of an earlier job to continue, which may have been deleted since. This job takes
     over its checkpoints, with the iteration, the schedule and the position in the data. It needs the same
     name if they are on the job's claim, and otherwise the same `path`. To continue such a job in turn, keep
-    the value. `submit --resume` sets it, and a local run ignores it."""
+    the first job's UID. `submit --resume` sets it, and a local run ignores it."""
+    resume_iteration: int | None = Field(default=None, ge=0)
+    """Makes a resumed job go back to the checkpoint of this iteration, with its optimizer state, schedule and
+    position in the data. The later checkpoints are abandoned, and deleted once the job has written a new one.
+    Each value applies only once, so a restart or a later resume continues from the latest checkpoint. On a
+    cluster it needs `resumeFrom`. `backupsync checkpoints` lists the iterations."""
     every_seconds: float | None = Field(default=None, gt=0)
     """Seconds between checkpoints, counted from the end of the previous one. The current iteration completes
-    first. About this much training is lost at most if the aggregator fails."""
+    first. If the aggregator fails, at most about this much training is lost, plus the time to write two
+    checkpoints in the background. It can be edited while the job runs."""
     every_iterations: int | None = Field(default=None, ge=1, validate_default=True)
     """Iterations between checkpoints; by default 100, unless `everySeconds` is set. With both fields,
-    whichever comes first applies. At most this many are lost if the aggregator fails."""
+    whichever comes first applies. If the aggregator fails, at most this many are lost, or twice as many
+    during a background write. It can be edited while the job runs."""
     keep: int = Field(default=3, ge=1)
     """Number of most recent checkpoints to keep."""
+    keep_every_seconds: float | None = Field(default=None, gt=0)
+    """Also keeps a second series of `keep` checkpoints that are at least this many seconds apart, so that the
+    job can go back further. With `keep: 3` and 10800, the oldest is six to nine hours old. The volume then
+    needs room for twice as many checkpoints."""
     best: BestSpec | None = None
     """Also saves the parameters of the best evaluation so far."""
     retention: Literal["Retain", "Delete"] = "Retain"

@@ -92,8 +92,11 @@ class ShardHello(Message, tag="shard-hello", frozen=True):
     """Where workers can reach the shard."""
     nonce: Nonce
     writes_checkpoints: bool = False
-    """It has access to the job's checkpoints."""
+    """Whether the shard has access to the job's checkpoints."""
     node: Short | UnsetType = UNSET
+    memory_limit: Index | UnsetType | None = UNSET
+    """The bytes that the shard's container may use; None without a limit. A shard that omits the field is
+    older, and cannot copy its state for a checkpoint (`CopyState`)."""
 
 
 class ShardProof(Message, tag="shard-proof", frozen=True):
@@ -383,7 +386,31 @@ class ChangeRoles(Message, tag="change-roles", frozen=True):
     schema: tuple[TensorEntry, ...]
 
 
-Question = Ping | SquaredNorm | ListState | Read | Save | Restore | ChangeRoles
+class CopyState(Message, tag="copy-state", frozen=True):
+    """Tells a shard to copy its parameters and optimizer state, so a checkpoint can be written later.
+
+    Later steps do not change the copy.
+    """
+
+
+class ReleaseCopy(Message, tag="release-copy", frozen=True):
+    """Tells a shard to free the state that it copied for a checkpoint, and to stop writing that file."""
+
+
+CopyQuestion = ListState | Read | Save
+
+
+class AskCopy(Message, tag="ask-copy", frozen=True):
+    """Asks a shard to list, read or save the state that it copied for a checkpoint, not its live state.
+
+    While the shard saves that copy, it goes on executing later commands.
+    """
+
+    question: CopyQuestion
+
+
+StateQuestion = Ping | SquaredNorm | ListState | Read | Save | Restore | ChangeRoles
+Question = StateQuestion | AskCopy
 
 
 class Request(Message, tag="request", frozen=True):
@@ -443,6 +470,8 @@ PartMessage = (
     | WriteParameters
     | PublishParameters
     | ComputeMean
+    | CopyState
+    | ReleaseCopy
     | Request
 )
 

@@ -78,5 +78,8 @@ def _restart_remedy(job: Job) -> str:
 def _repeat_remedy(job: Job) -> str:
     save = "let the script save more often"
     if not job.has_chief:
-        save = "save more often: set or lower checkpoint.everySeconds or checkpoint.everyIterations"
+        save = (
+            "unless you went back on purpose, save more often: set or lower checkpoint.everySeconds or "
+            "checkpoint.everyIterations"
+        )
     return f"{save}; `backupsync events NAME` says why the job had to go back"

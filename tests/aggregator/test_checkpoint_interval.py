@@ -3,11 +3,19 @@
 from types import SimpleNamespace
 
 import pytest
+from documents import job_document, training
+from msgspec import structs
 
+from backupsync.control_api import CheckpointIntervals, LiveSettings
 from backupsync.errors import CheckpointError
+from backupsync.spec import JobSpec
 from backupsync.spec.storage import CheckpointSpec
+from backupsync.trace import Waiting
 from backupsync_aggregator.checkpoints import saver
+from backupsync_aggregator.launch_settings import windows_of
+from backupsync_aggregator.status import RunWarnings
 from backupsync_aggregator.telemetry.metrics import Metrics
+from backupsync_aggregator.telemetry.recorder import Recorder
 
 
 class Job:
@@ -88,6 +96,55 @@ def test_the_time_to_resume_is_no_part_of_the_interval(job_with):
     job.saver.resumed_from(123)
     job.now += 500
     assert job.train(15) == [133]
+
+
+@pytest.mark.parametrize(
+    ("before", "iterations", "seconds", "expected"),
+    [
+        ({"everySeconds": 600}, None, 40, [40, 80]),
+        ({"everySeconds": 600}, None, 20, [26, 46, 66]),
+        ({"everySeconds": 30}, None, 70, [70]),
+        ({"everySeconds": 30}, 40, None, [40, 80]),
+        ({"everyIterations": 100}, 20, None, [26, 40, 60, 80]),
+        ({"everyIterations": 30}, None, 50, [50]),
+    ],
+)
+def test_an_edited_interval_counts_from_the_previous_checkpoint(
+    job_with, before, iterations, seconds, expected
+):
+    job = job_with(**before)
+    job.train(25)
+    assert job.saver.interval.change(iterations, seconds)
+    assert not job.saver.interval.change(iterations, seconds)
+    assert job.train(60) == expected
+
+
+def test_checkpoints_are_no_longer_called_slow_at_a_longer_interval(job_with):
+    job = job_with(write_seconds=20, everySeconds=10)
+    job.train(50)
+    assert job.saver.slow
+    job.saver.interval.change(None, 600)
+    job.saver.forget_slowness()
+    assert job.train(1200)[-2:] == [650, 1250]
+    assert job.saver.slow == ""
+
+
+def test_advice_is_derived_from_the_edited_interval():
+    manifest = job_document({"name": "digits"}, {"training": training(20, 8)})
+    spec = JobSpec.model_validate(manifest["spec"])
+    manifest["spec"] = spec.model_dump(mode="json", by_alias=True)
+    recorder = Recorder(None, Metrics(), windows_of(spec))
+    warnings = RunWarnings(recorder, saver.Saver(None, 100, Metrics()), manifest, None)
+    edited = structs.replace(LiveSettings.of(spec), checkpoint_intervals=CheckpointIntervals(seconds=10))
+    recorder.counters.take(
+        Waiting(
+            at=0, iteration=0, seconds=100, communication_seconds=0, loading_seconds=0, checkpoint_seconds=50
+        )
+    )
+    warnings.refresh(SimpleNamespace(iteration=0, finished_batches=0), 0.0, edited, over=False)
+    (finding,) = warnings.breakdown().findings
+    assert "checkpoint.everySeconds: 200;" in finding.remedy
+    assert "everyIterations" not in finding.remedy
 
 
 def test_advice_names_the_fields_that_apply(job_with):

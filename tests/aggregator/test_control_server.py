@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 import msgspec
 import pytest
 
-from backupsync.control_api import CONTROL_VERSION, Desired
+from backupsync.control_api import CONTROL_VERSION, CheckpointIntervals, Desired
 from backupsync.launch_config import control_token
 from backupsync.wire import messages as wire
 from backupsync_aggregator.control_server import Mailbox
@@ -54,6 +54,15 @@ def test_an_edited_window_takes_effect(start, join, desired_state):
         for peer in peers:
             peer.answer(peer.assigned())
     assert aggregator.metric("backupsync_window_id") == 2
+
+
+@pytest.mark.parametrize("fields", [{}, {"iterations": 0}, {"iterations": 5, "seconds": -1}])
+def test_invalid_checkpoint_intervals_are_a_bad_request(aggregator, desired_state, fields):
+    launched = aggregator.status().settings
+    edited = msgspec.structs.replace(launched, checkpoint_intervals=CheckpointIntervals(**fields))
+    code, body = aggregator.post_desired(desired_state(generation=2, settings=edited))
+    assert code == 400 and "checkpoint_intervals" in json.loads(body)["error"]
+    assert aggregator.status().settings == launched
 
 
 def test_an_older_state_is_rejected_with_the_current_generation(aggregator, desired_state):

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 import zmq
 
+from backupsync.control_api import CheckpointIntervals
 from backupsync.errors import CheckpointError
 from backupsync.launch_config import to_environment
 from backupsync.runtime.exit_codes import Exit
@@ -18,7 +19,7 @@ from backupsync.trace import Ended, Gradient, Header, Resumed, read_trace
 from backupsync.wire import messages as wire
 from backupsync.wire.frames import decode_from_aggregator
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
-from backupsync_aggregator.checkpoints.saver import PreemptionSchedule
+from backupsync_aggregator.checkpoints.interval import PreemptionSchedule
 
 from .running_aggregator import CHUNK, SIZE, RunningAggregator, desired
 
@@ -85,6 +86,23 @@ def test_checkpoints_are_written_by_time(start, join, tmp_path):
     assert aggregator.metric("backupsync_checkpoint_interval_seconds") == 1e-9
 
 
+def test_an_edited_interval_takes_effect(start, join, desired_state, tmp_path):
+    rarely = {"training": {"iterations": 20}, "checkpoint": {"everyIterations": None, "everySeconds": 3600}}
+    aggregator = start(rarely, checkpoint_directory=str(tmp_path / "out"))
+    launched = aggregator.status().settings
+    assert launched.checkpoint_intervals == CheckpointIntervals(seconds=3600)
+    edited = msgspec.structs.replace(launched, checkpoint_intervals=CheckpointIntervals(iterations=3))
+    aggregator.post_desired(desired_state(generation=2, settings=edited))
+    aggregator.until_status(lambda status: status.settings == edited, "the new settings")
+    from_older_operator = msgspec.structs.replace(launched, checkpoint_intervals=None)
+    aggregator.post_desired(desired_state(generation=3, settings=from_older_operator))
+    aggregator.until_status(lambda status: status.applied == (0, 3), "the settings without intervals")
+    train([join(aggregator, rank) for rank in range(2)], 4)
+    status = aggregator.until_status(lambda s: s.checkpoint_iteration, "a trained checkpoint")
+    assert status.checkpoint_iteration == 3
+    assert aggregator.metric("backupsync_checkpoint_interval_seconds") == 0
+
+
 def test_a_preemption_notice_triggers_a_checkpoint_and_training_continues(start, join, tmp_path):
     out = tmp_path / "out"
     rarely = {"training": {"iterations": 6}, "checkpoint": {"everyIterations": 1000}}
@@ -103,7 +121,7 @@ def test_checkpoints_follow_a_notice_for_ten_minutes_and_leave_time_to_train(wri
     schedule, written = PreemptionSchedule(), []
     notices = [""] * 100 + ["cordon"] * 1900 + ["spot"] * 5 + [""] * 100
     for now, notice in enumerate(notices):
-        if schedule.due(notice, now):
+        if schedule.observe(notice, now):
             written.append(now)
             schedule.record_attempt(now, now + writing)
     assert written == [*range(100, 701, pause), 2000]

@@ -2,12 +2,18 @@
 
 import logging
 import os
+import threading
+import weakref
 
 import pytest
+import torch
 
+from backupsync.checkpoints.background_write import BackgroundWrite, WriteCancelled
 from backupsync.errors import CheckpointError
+from backupsync.runtime import process
 from backupsync_aggregator.checkpoints.saver import SaveHooks, Saver
-from backupsync_aggregator.checkpoints.tensor_files import file_digest, write_pieces
+from backupsync_aggregator.checkpoints.tensor_files import StreamedTensor, file_digest, write_pieces
+from backupsync_aggregator.shard.state import CheckpointWriter
 from backupsync_aggregator.telemetry.metrics import Metrics
 
 
@@ -53,3 +59,52 @@ def test_the_disk_is_asked_to_write_early_and_may_refuse(tmp_path, monkeypatch):
     digest = write_pieces(tmp_path / "state", [bytes(1 << 20)] * 33, {})
     assert offsets == [0, 16 << 20]
     assert digest == file_digest(tmp_path / "state")
+
+
+def test_a_cancelled_write_ends_at_its_next_piece(tmp_path):
+    begun = threading.Event()
+    cancelled = threading.Event()
+
+    def pieces():
+        yield b"first"
+        begun.set()
+        cancelled.wait()
+        yield b"second"
+
+    tensors = {"tensor": StreamedTensor(torch.uint8, (11,), pieces)}
+    write = BackgroundWrite(lambda: write_pieces(tmp_path / "state", [], tensors))
+    begun.wait()
+    write.cancel()
+    cancelled.set()
+    with pytest.raises(WriteCancelled):
+        write.result()
+    assert (tmp_path / "state").read_bytes() == b"first"
+
+
+def test_a_failed_write_keeps_no_tensor_in_memory(tmp_path):
+    tensors = {"tensor": torch.zeros(4)}
+    reference = weakref.ref(tensors["tensor"])
+    write = CheckpointWriter(str(tmp_path)).start("missing/state", tensors)
+    del tensors
+    for thread in threading.enumerate():
+        if thread.name == "checkpoint writer":
+            thread.join()
+    assert reference() is None
+    with pytest.raises(CheckpointError, match="missing/state"):
+        write.result()
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "limit"),
+    [
+        ("memory.max", "1048576\n", 1 << 20),
+        ("memory.max", "max\n", None),
+        ("memory.limit_in_bytes", "1048576\n", 1 << 20),
+        ("memory.limit_in_bytes", "9223372036854771712\n", None),
+        ("other", "", None),
+    ],
+)
+def test_the_memory_limit_is_read_from_either_version_of_cgroups(name, text, limit, tmp_path, monkeypatch):
+    (tmp_path / name).write_text(text)
+    monkeypatch.setattr(process, "cgroup_file", lambda _, wanted: tmp_path / name if wanted == name else None)
+    assert process.memory_limit_bytes() == limit

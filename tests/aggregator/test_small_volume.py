@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 from message_facts import mentions
-from safetensors.torch import load_file, save_file
 from real_jobs.small_volume import SmallVolume, bytes_on_disk, checkpoints_in
+from safetensors.torch import load_file, save_file
 
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import VARIABLE
@@ -141,6 +141,16 @@ def test_the_warning_comes_before_the_first_iteration(job_on):
     status = job.aggregator.until_status(lambda s: s.remarks, "the warning")
     assert status.iteration == 0
     assert mentions(warnings(status)["VolumeTooSmall"], "2 checkpoints", "checkpoint.keep", "3", FIELD, "7Mi")
+
+
+def test_the_size_to_ask_for_counts_the_sparser_series(job_on):
+    job = job_on(14).start(keepEverySeconds=3600).join()
+    warning = warnings(job.aggregator.until_status(lambda s: s.remarks, "the warning"))["VolumeTooSmall"]
+    assert mentions(warning, "4 checkpoints", "checkpoint.keepEverySeconds", "6")
+    assert size_in(warning) >= (7 * 3 + 1) * MODEL
+    job.volume.size = size_in(warning)
+    assert not job.finish().remarks
+    assert job.checkpoints == [0, 4, 5, 6]
 
 
 def test_without_room_for_the_model_it_fails_at_once_with_a_size_that_suffices(job_on):

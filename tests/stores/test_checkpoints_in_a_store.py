@@ -2,16 +2,18 @@
 
 import itertools
 import os
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import torch
-from real_jobs.local_job import LocalJob
 from message_facts import mentions
+from real_jobs.local_job import LocalJob
 from safetensors.torch import load_file
 
+from backupsync.checkpoints.background_write import BackgroundWrite, WriteCancelled
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
 from backupsync.errors import CheckpointError, Fenced
 from backupsync.spec import JobSpec
@@ -50,6 +52,25 @@ def claimed(address, epoch=1):
 
 def weight_at(place):
     return load_warm_start(spec(initFrom=str(place)), None).tensors["w"][0]
+
+
+@each_server
+def test_a_cancelled_upload_leaves_neither_a_file_nor_its_parts(address, tmp_path):
+    (tmp_path / "state").write_bytes(bytes(96 << 20))
+    store = ObjectStore(address)
+    cancelled = threading.Event()
+
+    def upload():
+        cancelled.wait()
+        store.upload(tmp_path / "state", "state")
+
+    write = BackgroundWrite(upload)
+    write.cancel()
+    cancelled.set()
+    with pytest.raises(WriteCancelled):
+        write.result()
+    bucket = address.split("/")[2]
+    assert (store.names(), store._files.list_multipart_uploads(bucket)) == ([], [])
 
 
 @each_server

@@ -11,13 +11,16 @@ SETTINGS = {"workers": 1, "training": {"iterations": 3}, "checkpoint": {"everyIt
 
 
 @pytest.mark.parametrize(("shards_write", "files"), [(False, 3), (True, 6)], ids=["streamed", "parallel"])
-def test_a_job_that_resumes_with_fewer_shards_ends_with_the_same_model(address, shards_write, files):
+@pytest.mark.parametrize("mirrors", [False, True], ids=["blocking", "background"])
+def test_a_job_that_resumes_with_fewer_shards_ends_with_the_same_model(address, shards_write, files, mirrors):
     with ShardedJob(**SETTINGS) as job:
         job.start().finish()
         wanted = job.models[0].state_dict()
-    with ShardedJob(shards=3, **SETTINGS) as job:
+    with ShardedJob(shards=3, mirrors=mirrors, **SETTINGS) as job:
         job.checkpoints, job.shards_write = address, shards_write
-        job.start().network.run_until(lambda: job.service._saver.newest == 2)
+        job.start().network.run_until(lambda: job.iteration == 2)
+        job.network.frozen.add("worker 0")
+        job.network.run_until(lambda: job.service._saver.newest == 2)
         job.network.kill(AGGREGATOR)
     store = ObjectStore(address)
     kept = [name for name in store.names() if name.startswith("checkpoint-")]

@@ -214,7 +214,8 @@ def test_starting_weights_on_a_volume_are_one_version_of_a_file_that_is_replaced
     map_file = torch.UntypedStorage.from_file
 
     def replace_after_the_header(*arguments, **keywords):
-        better.rename(file)
+        if better.exists():
+            better.rename(file)
         return map_file(*arguments, **keywords)
 
     monkeypatch.setattr(torch.UntypedStorage, "from_file", replace_after_the_header)

@@ -4,7 +4,14 @@ import msgspec
 import pytest
 from msgspec import Struct
 
-from backupsync.control_api import CONTROL_VERSION, AggregatorStatus, Desired, DesiredMember
+from backupsync.control_api import (
+    CONTROL_VERSION,
+    AggregatorStatus,
+    CheckpointIntervals,
+    Desired,
+    DesiredMember,
+    LiveSettings,
+)
 
 
 class FirstDesired(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -44,4 +51,21 @@ def test_the_desired_state_of_a_version_1_backend_is_understood():
 def test_an_aggregator_that_reports_no_version_has_version_1():
     message = {"job": "digits", "uid": "u", "epoch": 1, "phase": "Training"}
     assert msgspec.convert(message, AggregatorStatus).speaks == 1
-    assert CONTROL_VERSION == 7
+    assert CONTROL_VERSION == 8
+
+
+class SettingsOfVersion7(Struct, frozen=True, kw_only=True):
+    """`LiveSettings` as versions 5 to 7 know it."""
+
+    window_iterations: int
+    window_seconds: float
+    suspend_grace_seconds: float
+
+
+def test_the_settings_of_versions_7_and_8_are_understood_by_each_other():
+    old = SettingsOfVersion7(window_iterations=5, window_seconds=10, suspend_grace_seconds=60)
+    new = msgspec.json.decode(msgspec.json.encode(old), type=LiveSettings)
+    assert new.checkpoint_intervals is None
+    assert msgspec.to_builtins(new) == msgspec.to_builtins(old)
+    edited = msgspec.structs.replace(new, checkpoint_intervals=CheckpointIntervals(seconds=600))
+    assert msgspec.json.decode(msgspec.json.encode(edited), type=SettingsOfVersion7) == old

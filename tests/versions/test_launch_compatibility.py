@@ -54,6 +54,16 @@ def test_only_the_aggregator_needs_an_image_that_knows_every_seconds():
     assert (checkpoint.every_seconds, checkpoint.every_iterations) == (600, None)
 
 
+@pytest.mark.parametrize(("field", "value"), [("keepEverySeconds", 3600), ("resumeIteration", 0)])
+def test_an_older_aggregator_gets_a_checkpoint_field_to_refuse_and_a_worker_does_not(field, value):
+    spec = {"checkpoint": {field: value}}
+    assert f"checkpoint.{field}" not in KNOWN
+    worker = environment(render(ReplicaId("worker", 0, 1), spec), WorkerLaunch)
+    assert field not in worker.manifest["spec"]["checkpoint"]
+    aggregator = environment(render(ReplicaId("aggregator", 0, 1), spec), AggregatorLaunch)
+    assert aggregator.manifest["spec"]["checkpoint"][field] == value
+
+
 def models(model, seen):
     """The model and all nested models."""
     seen.append(model)

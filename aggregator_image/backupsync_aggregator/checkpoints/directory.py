@@ -25,9 +25,11 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 
 from backupsync.checkpoints.layout import (
+    ABANDONED,
     AGGREGATOR_STATE,
     CLAIMS,
     DOCUMENT,
+    GROUPING,
     ORDER,
     SCRATCH,
     STATE,
@@ -38,12 +40,21 @@ from backupsync.checkpoints.layout import (
     highest_claim,
     is_checkpoint_file,
 )
-from backupsync.checkpoints.shard_files import KEYED_FORMAT, is_sharded, merge_shard_files
+from backupsync.checkpoints.resume_iteration import CheckpointListing
+from backupsync.checkpoints.retention import Retention
+from backupsync.checkpoints.shard_files import GROUPED_FORMAT, KEYED_FORMAT, is_sharded, merge_shard_files
 from backupsync.errors import CheckpointError, Fenced
 from backupsync.spec import JobSpec
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.model_files import stale_files
-from backupsync_aggregator.checkpoints.serialization import SavedState, State, checked, contents_of, restore
+from backupsync_aggregator.checkpoints.serialization import (
+    SavedState,
+    State,
+    StateCopy,
+    checked,
+    contents_of,
+    restore,
+)
 from backupsync_aggregator.checkpoints.tensor_files import file_digest, write_pieces, write_tensors
 from backupsync_aggregator.tensors.model_state import ModelState
 
@@ -227,18 +238,51 @@ class LoadedCheckpoint:
     path: Path
     skipped: tuple[str, ...]
     """Newer checkpoints that are damaged, each with its error."""
+    key: CheckpointKey
 
 
 class DamagedCheckpoint(Exception):  # noqa: N818 -- a state of a file, which the loader steps over
     """A checkpoint is unreadable; the loader tries an older one."""
 
 
-class CheckpointDirectory(Claims):
-    """A job's checkpoint directory, with the newest `keep` checkpoints. Raises CheckpointError."""
+class NoIntactCheckpoint(CheckpointError):  # noqa: N818 -- a state of the directory
+    """Every checkpoint that the loader has tried is damaged."""
 
-    def __init__(self, path: Path, keep: int) -> None:
+    def __init__(self, location: Path | str, problems: list[str]) -> None:
+        self.problems = "; ".join(problems)
+        super().__init__(
+            f"spec.checkpoint.path {location}: every checkpoint is damaged ({self.problems}); remove them to "
+            "start from the beginning"
+        )
+
+
+class CheckpointTimes:
+    """The times at which checkpoints were written, on the job's clock. Each is read only once."""
+
+    def __init__(self, read: Callable[[str], bytes]) -> None:
+        """Set up an empty cache. `read` returns a file's bytes, by its path in the job's checkpoints."""
+        self._read = read
+        self._seconds: dict[CheckpointKey, float] = {}
+
+    def of(self, key: CheckpointKey) -> float | None:
+        """Return when a checkpoint was written, on the job's clock; None if its metadata is damaged."""
+        if key not in self._seconds:
+            with suppress(OSError, ValueError, KeyError, TypeError):
+                document = json.loads(self._read(f"{key.name}/{DOCUMENT}"))
+                self._seconds[key] = float(document["progress"]["at"])
+        return self._seconds.get(key)
+
+
+class CheckpointDirectory(Claims):
+    """Saves, loads and prunes a job's checkpoints and model files in a directory on a file system.
+
+    Its methods raise CheckpointError if the directory cannot be read or written.
+    """
+
+    def __init__(self, path: Path, keep: int, keep_every_seconds: float | None = None) -> None:
         super().__init__(Path(path))
-        self._keep = keep
+        self._retention = Retention(keep, keep_every_seconds)
+        self._times = CheckpointTimes(lambda name: (self.path / name).read_bytes())
         self._intact: Path | None = None
         """The checkpoint that this aggregator has last loaded or written."""
         try:
@@ -247,7 +291,7 @@ class CheckpointDirectory(Claims):
         except OSError as error:
             raise self._unwritable("", error) from error
 
-    def save(self, iteration: int, model_state: State, progress: dict[str, Any]) -> Path:
+    def save(self, iteration: int, model_state: State | StateCopy, progress: dict[str, Any]) -> Path:
         """Write the checkpoint after `iteration` updates and return its folder; `progress` is any JSON.
 
         Raises CheckpointError if the write fails, which leaves the directory unchanged, and Fenced if a newer
@@ -266,29 +310,83 @@ class CheckpointDirectory(Claims):
         return target
 
     def load_newest(
-        self, spec: JobSpec, on_schema: Callable[[Schema], None] | None = None
+        self, spec: JobSpec, on_schema: Callable[[Schema], None] | None = None, iteration: int | None = None
     ) -> LoadedCheckpoint | None:
-        """Load the newest intact checkpoint, if there is one.
+        """Load the newest intact checkpoint, or the one at `iteration`; return None if there is none.
 
-        Raises CheckpointError if all are damaged, or if it was written with a different optimizer.
+        With `iteration`, checkpoints that an earlier rollback has set aside are considered too. `on_schema`
+        is called with the description of the model's tensors before they are read into memory. Raises
+        CheckpointError if all candidates are damaged, or if the checkpoint was written with a different
+        optimizer.
         """
-        loaded = load_first_intact(spec, self.path, self._checkpoints(), on_schema=on_schema)
+        listing = self.listing()
+        keys = listing.current if iteration is None else listing.at(iteration)
+        folders = [self._abandoned(key) if key in listing.abandoned else self.path / key.name for key in keys]
+        loaded = load_first_intact(
+            spec, self.path, list(zip(keys, folders, strict=True)), on_schema=on_schema
+        )
         self._intact = None if loaded is None else loaded.path
         return loaded
 
+    def listing(self) -> CheckpointListing:
+        """Return the checkpoints in the directory."""
+        try:
+            return CheckpointListing.of_folders([entry.name for entry in self.path.iterdir()])
+        except OSError as error:
+            raise CheckpointError(
+                f"spec.checkpoint.path {self.path}: cannot be read: {error.strerror}"
+            ) from error
+
+    def make_newest(self, chosen: CheckpointKey) -> None:
+        """Roll back to the checkpoint `chosen`, so that the job resumes from it.
+
+        Later checkpoints are renamed as abandoned. Those up to `chosen` that an earlier rollback had
+        abandoned get their names back.
+        """
+        self.verify_claim()
+        listing = self.listing()
+        self.delete(self._abandoned(key).name for key in listing.obsolete)
+        for key in listing.current:
+            if key > chosen:
+                self._rename(key.name, ABANDONED + key.name)
+        for key in reversed(listing.abandoned):
+            if key <= chosen:
+                self._rename(ABANDONED + key.name, key.name)
+        self._intact = self.path / chosen.name
+
+    def abandon_model(self, name: str) -> None:
+        """Rename a model file as abandoned after a rollback, so that it is not taken for the result.
+
+        Raises CheckpointError if that fails, and Fenced if a newer aggregator has taken over.
+        """
+        self.verify_claim()
+        self._rename(name, ABANDONED + name)
+
     def checkpoints_by_usefulness(self) -> list[Path]:
-        """Return the damaged checkpoints, then the others from the oldest to the one to resume from."""
-        folders = [folder for _, folder in reversed(self._checkpoints())]
-        if self._intact not in folders:
-            return folders
-        first_damaged = folders.index(self._intact) + 1
-        return folders[first_damaged:] + folders[:first_damaged]
+        """Return the checkpoint folders in the order in which to delete them when space is short.
+
+        First come the damaged ones, then the ordinary older ones, then those kept for
+        `checkpoint.keepEverySeconds`, and last the one to resume from. Checkpoints abandoned by a rollback
+        are left out.
+        """
+        keys = {folder: key for key, folder in reversed(self._checkpoints())}
+        folders = list(keys)
+        if not folders:
+            return []
+        position = folders.index(self._intact) if self._intact in keys else len(folders) - 1
+        series = self._retention.sparse_series(keys.values(), self._times.of)
+        older = sorted(folders[:position], key=lambda folder: keys[folder] in series)
+        return [*folders[position + 1 :], *older, folders[position]]
 
     def delete(self, names: Iterable[str]) -> None:
-        """Delete checkpoints or model files, as far as that is possible. Raises like `save`."""
+        """Delete the named checkpoints or model files, and ignore those that cannot be deleted.
+
+        Raises Fenced if a newer aggregator has taken over, and CheckpointError if this one's lock file is
+        gone.
+        """
         self.verify_claim()
         for name in names:
-            if CheckpointKey.of(name):
+            if CheckpointKey.of(name.removeprefix(ABANDONED)):
                 shutil.rmtree(self.path / name, ignore_errors=True)
             else:
                 with suppress(OSError):
@@ -300,8 +398,26 @@ class CheckpointDirectory(Claims):
             return file.read(size)
         return b""
 
+    def read(self, name: str, size: int) -> bytes:
+        """Return the first `size` bytes of a file in the checkpoint directory, or b"" if it is missing.
+
+        Raises CheckpointError if it exists and cannot be read.
+        """
+        try:
+            with (self.path / name).open("rb") as file:
+                return file.read(size)
+        except FileNotFoundError:
+            return b""
+        except OSError as error:
+            raise CheckpointError(f"{self.path / name}: cannot be read: {error.strerror}") from error
+
     def save_files(self, write: Callable[[Path], list[str]]) -> list[Path]:
-        """Atomically publish each file that `write` puts into a folder. Raises like `save`."""
+        """Add model files to the checkpoint directory, each one atomically, and return their paths.
+
+        `write` creates them in the temporary folder that it is given, and returns their names. Files that
+        they make obsolete are deleted. Raises CheckpointError if the write fails, and Fenced if a newer
+        aggregator has taken over.
+        """
         with self._publishing("the model") as scratch:
             names = write(scratch)
             self.verify_claim()
@@ -341,31 +457,37 @@ class CheckpointDirectory(Claims):
         )
 
     def _checkpoints(self) -> list[tuple[CheckpointKey, Path]]:
+        return [(key, self.path / key.name) for key in self.listing().current]
+
+    def _abandoned(self, key: CheckpointKey) -> Path:
+        return self.path / f"{ABANDONED}{key.name}"
+
+    def _rename(self, name: str, new_name: str) -> None:
         try:
-            checkpoints = [
-                (key, path) for path in self.path.iterdir() if (key := CheckpointKey.of(path.name))
-            ]
+            (self.path / name).replace(self.path / new_name)
+            sync_folder(self.path)
         except OSError as error:
-            raise CheckpointError(
-                f"spec.checkpoint.path {self.path}: cannot be read: {error.strerror}"
-            ) from error
-        return sorted(checkpoints, reverse=True)
+            raise self._unwritable(f"{new_name}: ", error) from error
 
     def _prune(self) -> None:
-        kept: set[tuple[int, int]] = set()
-        for key, folder in self._checkpoints():
-            identity = (key.epoch, key.iteration)
-            if identity in kept or len(kept) >= self._keep:
-                shutil.rmtree(folder, ignore_errors=True)
-            kept.add(identity)
+        listing = self.listing()
+        kept = self._retention.kept(listing.current, self._times.of)
+        old = [self.path / key.name for key in listing.current if key not in kept]
+        for folder in (*map(self._abandoned, listing.obsolete), *old):
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 def write_checkpoint(
-    folder: Path, key: CheckpointKey, model: State, progress: dict[str, Any], place: str | None = None
+    folder: Path,
+    key: CheckpointKey,
+    model: State | StateCopy,
+    progress: dict[str, Any],
+    place: str | None = None,
 ) -> list[str]:
-    """Write a checkpoint into an empty folder; return its new files, the checksums last. Raises OSError.
+    """Write a checkpoint into an empty folder; return the names of its new files, the checksum file last.
 
-    Shards write to `place` in the job's checkpoints, which by default is the folder itself.
+    `progress` is the job's state, which is stored in the JSON metadata. `place` names the folder in the job's
+    checkpoints to which shards write their own files. By default, that is `folder` itself. Raises OSError.
     """
     contents = contents_of(model, place or folder.name)
     for leftover in folder.iterdir():  # by the other shards, if one of them has failed
@@ -373,8 +495,8 @@ def write_checkpoint(
             leftover.unlink()
     metadata = contents.document | {"iteration": key.iteration, "epoch": key.epoch, "progress": progress}
     files = {contents.file: contents.tensors}
-    if progress.get(ORDER) == "keyed":
-        metadata["format"] = KEYED_FORMAT
+    if GROUPING in progress or progress.get(ORDER) == "keyed":
+        metadata["format"] = GROUPED_FORMAT if GROUPING in progress else KEYED_FORMAT
         # Without this file, an older version would call the checkpoint damaged, and load an earlier one.
         files.setdefault(STATE, {})
     text = json.dumps(metadata, indent=None if contents.written else 1)
@@ -411,12 +533,9 @@ def load_first_intact(
             if on_schema is not None:
                 on_schema(saved.schema)
             state = saved if spec.aggregation.shard_replicas else restore(spec, document, tensors)
-        return LoadedCheckpoint(state, document["progress"], key.iteration, path, tuple(skipped))
+        return LoadedCheckpoint(state, document["progress"], key.iteration, path, tuple(skipped), key)
     if skipped:
-        raise CheckpointError(
-            f"spec.checkpoint.path {location}: every checkpoint is damaged ({'; '.join(skipped)}); "
-            "remove them to start from the beginning"
-        )
+        raise NoIntactCheckpoint(location, skipped)
     return None
 
 

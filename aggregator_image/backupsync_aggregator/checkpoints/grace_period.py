@@ -25,22 +25,42 @@ class CheckpointTime(NamedTuple):
 
     seconds: float
     is_estimate: bool = False
-    """Whether it is extrapolated from checkpoint 0, which lacks most of that state."""
+    """Whether the time is extrapolated from checkpoint 0, which lacks most of the optimizer's state."""
 
 
-def grace_warning(
-    checkpoint: CheckpointTime, suspend_seconds: float, pods: PodGracePeriods | None
-) -> Remark | None:
-    """Return a warning if a stop leaves too little time for a checkpoint. A local job has no `pods`."""
+def _seconds_by_stop(suspend_seconds: float, pods: PodGracePeriods | None) -> dict[str, float]:
+    """Return the seconds that a suspension and each kind of eviction leave for a checkpoint.
+
+    The keys are phrases for a warning, such as "a suspension". `pods` is None for a local job.
+    """
     available = {"a suspension": suspend_seconds}
     if pods is not None:
         available["an eviction of the aggregator"] = pods.aggregator
         if pods.shard is not None:
             move_seconds = SHARD_MOVE_SHARE * suspend_seconds
             available["an eviction of a shard that cannot move"] = max(0.0, pods.shard - move_seconds)
+    return available
+
+
+def eviction_seconds(suspend_seconds: float, pods: PodGracePeriods | None) -> float:
+    """Return the least seconds that an eviction of the aggregator or a shard leaves for a checkpoint.
+
+    For a local job, whose `pods` is None, that is `suspend_seconds`, the job's `suspendGraceSeconds`.
+    """
+    _, *evictions = _seconds_by_stop(suspend_seconds, pods).values()
+    return min(evictions, default=suspend_seconds)
+
+
+def grace_warning(
+    checkpoint: CheckpointTime, suspend_seconds: float, pods: PodGracePeriods | None
+) -> Remark | None:
+    """Return a warning if a suspension or an eviction leaves too little time for a checkpoint, or None.
+
+    `suspend_seconds` is the job's `suspendGraceSeconds`. `pods` is None for a local job.
+    """
     too_short = [
         f"{round(seconds, 1):g} s for {stop}"
-        for stop, seconds in available.items()
+        for stop, seconds in _seconds_by_stop(suspend_seconds, pods).items()
         if seconds < checkpoint.seconds
     ]
     if not too_short:

@@ -1,4 +1,14 @@
-"""Decides when `checkpoint.everyIterations` and `checkpoint.everySeconds` call for a checkpoint."""
+"""Decides when a checkpoint is due: at the job's intervals, and after a preemption notice."""
+
+import math
+from typing import Final
+
+PAUSE_SECONDS: Final = 10.0
+"""The minimum time between two of the extra checkpoints that follow a node's preemption notice."""
+PAUSE_FACTOR: Final = 4.0
+"""The least training time between two of the extra checkpoints that follow a preemption notice, as a multiple
+of the time that the last one took."""
+PREEMPTION_WINDOW_SECONDS: Final = 600.0
 
 
 class CheckpointInterval:
@@ -15,13 +25,31 @@ class CheckpointInterval:
         self._since: float | None = None
 
     @property
+    def seconds(self) -> float | None:
+        """The seconds between regular checkpoints (`checkpoint.everySeconds`), or None if not set."""
+        return self._seconds
+
+    @property
     def fields(self) -> str:
-        """The names of the fields that apply, for a message."""
+        """The names of the manifest's checkpoint interval fields that are set, joined for a message."""
         values = {"checkpoint.everyIterations": self._iterations, "checkpoint.everySeconds": self._seconds}
         return " and ".join(name for name, value in values.items() if value is not None)
 
+    def change(self, iterations: int | None, seconds: float | None) -> bool:
+        """Set the iterations and seconds between checkpoints; return whether either has changed.
+
+        They count from the previous checkpoint, so one that is now overdue follows the next iteration.
+        """
+        differs = (iterations, seconds) != (self._iterations, self._seconds)
+        self._iterations = iterations
+        self._seconds = seconds
+        return differs
+
     def restart(self, iteration: int) -> None:
-        """Begin a new interval at the next `poll`, so that the time to write or load is no part of it."""
+        """Start counting towards the next checkpoint, after one was attempted or loaded at `iteration`.
+
+        The clock starts only at the next `poll`, so that the time to write or load does not count.
+        """
         self._attempted_iteration = iteration
         self._seen_iteration = iteration
         self._since = None
@@ -38,5 +66,41 @@ class CheckpointInterval:
         self._seen_iteration = iteration
         if self._seconds is not None and now - self._since >= self._seconds:
             return True
+        return self.has_passed_multiple(iteration)
+
+    def has_passed_multiple(self, iteration: int) -> bool:
+        """Whether a multiple of `everyIterations` was reached since a checkpoint was last attempted."""
         every = self._iterations
         return every is not None and iteration // every > self._attempted_iteration // every
+
+
+class PreemptionSchedule:
+    """Schedules a checkpoint at each new preemption notice, and more in the following minutes.
+
+    A spot node may vanish without a SIGTERM within minutes. A cordoned node may stay for weeks, so the extra
+    checkpoints stop after a while.
+    """
+
+    def __init__(self) -> None:
+        self._notice = ""
+        self._next = math.inf
+        self._until = 0.0
+
+    def observe(self, notice: str, now: float) -> bool:
+        """Note the current preemption notice, and return whether to write a checkpoint at the time `now`.
+
+        `notice` is a text that identifies the warning that a node will be removed; empty if there is none.
+        """
+        if notice != self._notice:
+            self._notice = notice
+            self._until = now + PREEMPTION_WINDOW_SECONDS
+            self._next = now if notice else math.inf
+        return now >= self._next
+
+    def record_attempt(self, begin: float, end: float) -> None:
+        """Schedule the next extra checkpoint after a preemption notice, given the last one's start and end.
+
+        None is scheduled later than `PREEMPTION_WINDOW_SECONDS` after the notice.
+        """
+        following = end + max(PAUSE_SECONDS, PAUSE_FACTOR * (end - begin))
+        self._next = following if following <= self._until else math.inf

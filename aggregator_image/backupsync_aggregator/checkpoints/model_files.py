@@ -6,7 +6,7 @@ The best model's metadata records its score, so a resumed job never replaces it 
 """
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -51,9 +51,17 @@ def named_tensors(state: ModelState, moving: Buffer) -> dict[str, torch.Tensor]:
     return {name: tensor for slot, tensor in pairs for name in (slot.entry.name, *slot.entry.aliases)}
 
 
-def write_models(state: State, folder: Path, iteration: int | None = None) -> list[str]:
-    """Write the model files into an empty `folder` and return their names. Raises OSError."""
-    metadata = _METADATA if iteration is None else _METADATA | {ITERATION_KEY: str(iteration)}
+def write_models(
+    state: State, folder: Path, iteration: int | None = None, origin: Mapping[str, str] | None = None
+) -> list[str]:
+    """Write the model and any moving average (EMA) of it into an empty `folder`; return the files' names.
+
+    The files' metadata gets `iteration`, and `origin`: the job's seed and its frozen parameters' digest.
+    Raises OSError.
+    """
+    metadata = {**_METADATA, **(origin or {})}
+    if iteration is not None:
+        metadata[ITERATION_KEY] = str(iteration)
     write_tensors(folder / MODEL, state_dict(state, averaged=False), metadata)
     if not state.averaged:
         return [MODEL]
@@ -89,9 +97,12 @@ class BestModel(NamedTuple):
     best: Best
     state_dict: Callable[[], Tensors]
 
-    def write(self, folder: Path) -> list[str]:
-        """Write the model file into `folder` and return its name. Raises OSError."""
-        metadata = {"format": "pt", BEST_KEY: msgspec.json.encode(self.best).decode()}
+    def write(self, folder: Path, origin: Mapping[str, str] | None = None) -> list[str]:
+        """Write the best model's file, with its score, into `folder`; return a list of that one file name.
+
+        `origin` is further metadata for the file. Raises OSError.
+        """
+        metadata = {**_METADATA, BEST_KEY: msgspec.json.encode(self.best).decode(), **(origin or {})}
         write_tensors(folder / BEST, self.state_dict(), metadata)
         return [BEST]
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from backupsync.checkpoints.layout import (
+    ABANDONED,
     CLAIMS,
     SCRATCH,
     SUMS,
@@ -25,21 +26,32 @@ from backupsync.checkpoints.layout import (
     highest_claim,
 )
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
+from backupsync.checkpoints.resume_iteration import CheckpointListing
+from backupsync.checkpoints.retention import Retention
 from backupsync.errors import CheckpointError, Fenced
 from backupsync.spec import JobSpec
 from backupsync.wire.schema import Schema
-from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint, load_first_intact, write_checkpoint
+from backupsync_aggregator.checkpoints.directory import (
+    CheckpointTimes,
+    LoadedCheckpoint,
+    load_first_intact,
+    write_checkpoint,
+)
 from backupsync_aggregator.checkpoints.model_files import stale_files
-from backupsync_aggregator.checkpoints.serialization import State
+from backupsync_aggregator.checkpoints.serialization import State, StateCopy
 
 
 class CheckpointStore:
-    """The object store counterpart of `CheckpointDirectory`, with the same guarantees and errors."""
+    """Saves and loads a job's checkpoints and model files in an object store, such as S3.
 
-    def __init__(self, address: str, keep: int) -> None:
+    It has the same guarantees and errors as `CheckpointDirectory`, which uses a file system.
+    """
+
+    def __init__(self, address: str, keep: int, keep_every_seconds: float | None = None) -> None:
         self.store = ObjectStore(address)
         self.path = self.store.address
-        self._keep = keep
+        self._retention = Retention(keep, keep_every_seconds)
+        self._times = CheckpointTimes(self.store.read)
         self._epoch = 0
         self._owner = ""
 
@@ -92,10 +104,18 @@ class CheckpointStore:
         self.store.remove(*(name for name in self.store.names() if name.startswith(SCRATCH)))
 
     def verify_claim(self) -> None:
-        """Do nothing: the claim is checked before each write, so that updates never wait for the store."""
+        """Do nothing, so that parameter updates never wait for the object store.
 
-    def save(self, iteration: int, model_state: State, progress: dict[str, Any]) -> None:
-        """Write the checkpoint after `iteration` updates."""
+        A checkpoint directory checks here that this aggregator still holds its lock. An object store checks
+        that before each write instead.
+        """
+
+    def save(self, iteration: int, model_state: State | StateCopy, progress: dict[str, Any]) -> None:
+        """Write the checkpoint after `iteration` updates, and delete those that are no longer kept.
+
+        `progress` is the job's state apart from the model, such as its position in the data, and is saved as
+        JSON.
+        """
         self._verify()
         key = CheckpointKey(self._epoch, iteration).with_unused_name(complete_checkpoints(self.store.names()))
         try:
@@ -138,21 +158,59 @@ class CheckpointStore:
         """Return the first bytes of a file, or b"" if it does not exist."""
         return self.store.read(name, size)
 
+    read = head
+
+    def listing(self) -> CheckpointListing:
+        """Return the checkpoints in the store."""
+        return CheckpointListing.of_files(self.store.names())
+
+    def make_newest(self, chosen: CheckpointKey) -> None:
+        """Roll back to the checkpoint `chosen`, so that the job resumes from it.
+
+        Later checkpoints are marked as abandoned. Those up to `chosen` that an earlier rollback had abandoned
+        become valid again.
+        """
+        listing = self.listing()
+        self.delete(map(_abandoned_sums, listing.obsolete))
+        for key in listing.current:
+            if key > chosen:
+                self._move_small_file(f"{key.name}/{SUMS}", _abandoned_sums(key))
+        for key in reversed(listing.abandoned):
+            if key <= chosen:
+                self._move_small_file(_abandoned_sums(key), f"{key.name}/{SUMS}")
+
+    def abandon_model(self, name: str) -> None:
+        """Rename a model file as abandoned after a rollback, so that it is not taken for the result."""
+        self._verify()
+        self.store.copy(name, ABANDONED + name)
+        self.delete((name,))
+
     def load_newest(
-        self, spec: JobSpec, on_schema: Callable[[Schema], None] | None = None
+        self, spec: JobSpec, on_schema: Callable[[Schema], None] | None = None, iteration: int | None = None
     ) -> LoadedCheckpoint | None:
-        """Load the newest intact checkpoint. An unreachable store is an error, not damage."""
+        """Download and load the newest intact checkpoint, or the one at `iteration`; None if there is none.
+
+        `on_schema` is called with the checkpoint's tensor list before the model is restored. If the object
+        store is unreachable, this raises instead of falling back to an older checkpoint.
+        """
         names = self.store.names()
 
         @contextmanager
         def download(path: Path) -> Iterator[Path]:
             with self._staging() as folder:
-                for name in checkpoint_files(names, path.name):
-                    self.store.download(name, folder / Path(name).name)
+                for stored_folder in (ABANDONED + path.name, path.name):
+                    for name in checkpoint_files(names, stored_folder):
+                        self.store.download(name, folder / Path(name).name)
                 yield folder
 
-        checkpoints = [(key, Path(key.name)) for key in complete_checkpoints(names)]
+        listing = CheckpointListing.of_files(names)
+        keys = listing.current if iteration is None else listing.at(iteration)
+        checkpoints = [(key, Path(key.name)) for key in keys]
         return load_first_intact(spec, self.path, checkpoints, download, on_schema)
+
+    def _move_small_file(self, name: str, new_name: str) -> None:
+        self.store.write(new_name, self.store.read(name))
+        self.store.remove(name)
 
     def _claim_files(self) -> list[str]:
         return [name.rpartition("/")[2] for name in self.store.names(CLAIMS)]
@@ -176,10 +234,12 @@ class CheckpointStore:
             )
 
     def _prune(self) -> None:
-        """Delete old and unfinished checkpoints, except those that a later epoch may still be writing."""
+        """Delete old and unfinished checkpoints, except those that a newer aggregator may be writing."""
         names = self.store.names()
         self._verify()  # a run that replaces this one restarts the epoch count
-        kept = complete_checkpoints(names)[: self._keep]
+        listing = CheckpointListing.of_files(names)
+        self.store.remove(*map(_abandoned_sums, listing.obsolete))
+        kept = {*self._retention.kept(listing.current, self._times.of), *listing.abandoned}
         keys = {name: CheckpointKey.of(name.partition("/")[0]) for name in names}
         old = [name for name, key in keys.items() if key and key not in kept and key.epoch <= self._epoch]
         self.store.remove(*sorted(old, key=lambda name: not name.endswith(SUMS)))
@@ -194,3 +254,11 @@ class CheckpointStore:
                 f"{self.store.label}: cannot write temporary checkpoint files to TMPDIR: "
                 f"{error.strerror or error}; TMPDIR needs space for one checkpoint"
             ) from error
+
+
+def _abandoned_sums(key: CheckpointKey) -> str:
+    """Return the name that a checkpoint's checksum file gets when a rollback abandons the checkpoint.
+
+    Its other files keep their names.
+    """
+    return f"{ABANDONED}{key.name}/{SUMS}"

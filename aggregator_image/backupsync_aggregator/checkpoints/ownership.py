@@ -63,9 +63,9 @@ def _require_same_job(directory: Checkpoints, claimant: ClaimOwner, owner: Claim
 
 
 def nothing_to_resume(run: str, location: str) -> BackupSyncError:
-    """Build the error of a job that finds no checkpoint of the job with the UID `run`."""
+    """Build the error for a `checkpoint.resumeFrom` whose job UID, `run`, has no checkpoint in `location`."""
     remedy = "check the UID and spec.checkpoint.path"
-    if Path(location).name == run and (others := _runs_with_checkpoints(Path(location).parent)):
+    if Path(location).name == run and (others := _describe_runs(Path(location).parent)):
         remedy = f"use one of the UIDs on this volume: {', '.join(others[:_MAX_LISTED_RUNS])}"
     return BackupSyncError(
         f"spec.checkpoint.resumeFrom = {run}: the aggregator {NO_CHECKPOINT} {location}; {remedy}; or remove "
@@ -73,8 +73,11 @@ def nothing_to_resume(run: str, location: str) -> BackupSyncError:
     )
 
 
-def _runs_with_checkpoints(volume: Path) -> list[str]:
-    """Describe the directories of a claim that have a checkpoint, the most recently written first."""
+def _describe_runs(volume: Path) -> list[str]:
+    """List the job directories on a volume that have a checkpoint, the most recently written first.
+
+    Each entry has the form "UID (iteration 120)".
+    """
     runs = []
     for directory in volume.glob("*/"):
         with suppress(OSError):  # lost+found is not readable

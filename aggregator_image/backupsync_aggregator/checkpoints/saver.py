@@ -1,38 +1,46 @@
-"""Decides when to write checkpoints, including after a preemption notice, and handles failed writes."""
+"""Decides when to write checkpoints, and whether in the background, and handles failed writes."""
 
+import copy
 import json
 import logging
 import math
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from backupsync.checkpoints.background_write import LONGEST_DELAY_SECONDS, BackgroundWrite, WriteCancelled
 from backupsync.checkpoints.layout import BEST, EVALUATING, NOT_WRITTEN, ORDER, PROGRESS
-from backupsync.errors import CheckpointError
+from backupsync.checkpoints.model_metadata import origin_metadata
+from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.spec.storage import BestSpec
+from backupsync.trace import Evaluation
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, NoSpace
 from backupsync_aggregator.checkpoints.evaluated_model import EvaluatedModelFile, write_evaluated_model
 from backupsync_aggregator.checkpoints.grace_period import CheckpointTime
 from backupsync_aggregator.checkpoints.interval import CheckpointInterval
-from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker, write_models
+from backupsync_aggregator.checkpoints.model_files import (
+    HEAD_BYTES,
+    BestModelTracker,
+    HeldModel,
+    write_models,
+)
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
-from backupsync_aggregator.checkpoints.serialization import State
+from backupsync_aggregator.checkpoints.serialization import State, StateCopy, copy_of
 from backupsync_aggregator.checkpoints.volume import Volume, Write
 from backupsync_aggregator.telemetry.metrics import Metrics
 
-PAUSE_SECONDS: Final = 10.0
-"""Minimum time between two extra checkpoints."""
-PAUSE_FACTOR: Final = 4.0
-"""Training runs at least this many times as long as the last checkpoint took."""
-PREEMPTION_WINDOW_SECONDS: Final = 600.0
+MOST_CANCELLED_WRITES: Final = 3
+"""How many background checkpoint writes in a row may be cancelled because a shard moved or failed. The next
+checkpoint is then written while training waits, because such a write survives a shard's failover."""
 Progress = dict[str, Any]
 Checkpoints = CheckpointDirectory | CheckpointStore
 _SLOW_SECONDS: Final = 10.0
-_SLOW_SHARE: Final = 0.25
-"""The job warns once checkpoints have taken both this many seconds in total and this share of its time."""
+_SLOW_SHARE: Final = 0.05
+"""The fraction of a job's time that training may spend waiting for checkpoints before the job warns that they
+are slow. The waits must also add up to more than `_SLOW_SECONDS`."""
 _FINAL_RETRY_SECONDS: Final = 300.0
 _PROGRESS_BYTES: Final = 1 << 24
 _KEYED_PROGRESS: Final = {"format": 2, "batching": "keyed"}
@@ -43,44 +51,43 @@ resuming the job in another order."""
 _log = logging.getLogger(__name__)
 
 
-class PreemptionSchedule:
-    """Schedules a checkpoint at each new preemption notice, and more in the following minutes.
-
-    A spot node may vanish without a SIGTERM within minutes. A cordoned node may stay for weeks, so the extra
-    checkpoints stop after a while.
-    """
-
-    def __init__(self) -> None:
-        self._notice = ""
-        self._next = math.inf
-        self._until = 0.0
-
-    def due(self, notice: str, now: float) -> bool:
-        """Whether to write a checkpoint now, given the current notice (empty for none)."""
-        if notice != self._notice:
-            self._notice = notice
-            self._until = now + PREEMPTION_WINDOW_SECONDS
-            self._next = now if notice else math.inf
-        return now >= self._next
-
-    def record_attempt(self, begin: float, end: float) -> None:
-        """Schedule the next checkpoint after an attempt that ran between these times."""
-        following = end + max(PAUSE_SECONDS, PAUSE_FACTOR * (end - begin))
-        self._next = following if following <= self._until else math.inf
-
-
 class SaveHooks(NamedTuple):
-    """Callbacks and files that accompany every checkpoint."""
+    """The callbacks through which the writer of checkpoints reaches the rest of the aggregator."""
 
     progress: Callable[[], Progress] = dict
-    """Returns the checkpoint's non-tensor content."""
+    """Returns the training progress to save in a checkpoint, such as the position in the data and the
+    counters."""
     flush_trace: Callable[[], None] = lambda: None
-    """The trace must never be shorter than the newest checkpoint."""
+    """Flushes the trace file before a checkpoint is written, so that the trace never ends before the newest
+    checkpoint."""
     writing: Callable[[], AbstractContextManager[None]] = nullcontext
-    """Entered while a checkpoint or the model is written, which may take minutes."""
+    """Returns a context to enter while a checkpoint or the model is written. That may take minutes, during
+    which the aggregator must still count as alive."""
     trace: Path | None = None
     keep_alive: Callable[[], AbstractContextManager[None]] = nullcontext
-    """Like `writing`, but the iteration is still measured as an ordinary one."""
+    """Returns a context in which the aggregator passes its health check although its event loop is blocked.
+    Unlike with `writing`, the time still counts as part of an ordinary iteration."""
+    copy_obstacle: Callable[[], str] = lambda: "the job's memory is unknown"
+    """Returns why the job lacks the memory to copy its state for a background checkpoint write, or "" if it
+    has enough."""
+    in_background: Callable[[], AbstractContextManager[None]] = nullcontext
+    """Returns a context to enter for as long as a checkpoint is written in the background."""
+    wake: Callable[[], None] = lambda: None
+    """Wakes the event loop; any thread may call it."""
+
+
+class _RunningWrite(NamedTuple):
+    """A checkpoint that is being written in the background."""
+
+    iteration: int
+    began: float
+    write: BackgroundWrite[float]
+    """The write on the second thread, whose result is the time at which it ended."""
+    state: StateCopy
+    evaluated: HeldModel | None
+    """The parameters of an earlier iteration that were still being evaluated when this checkpoint began, and
+    that are saved beside it. None if there were none."""
+    cleanup: ExitStack
 
 
 def read_progress(directory: Checkpoints | None) -> Progress:
@@ -118,11 +125,15 @@ class Saver:
         self.best = BestModelTracker(best, directory.head(BEST, HEAD_BYTES) if directory and best else b"")
         self._evaluated = EvaluatedModelFile(directory) if directory and best else None
         self.slow = ""
-        """Describes the time that training loses to checkpoints; empty if it is small."""
+        """The text of the warning that training loses much time to checkpoints; empty if it loses little."""
+        self.wait_cause = ""
+        """Why the latest periodic checkpoint was not written in the background; empty if it was."""
         self.checkpoint_time: CheckpointTime | None = None
-        """That of the latest checkpoint; None until this process has written one."""
+        """How long the latest checkpoint took to write; None until this process has written one. After the
+        smaller checkpoint of iteration 0, it is an estimate for the later ones."""
         self.growth_after_first = 1.0
-        """The size of later checkpoints over that of checkpoint 0."""
+        """How many times larger later checkpoints are than the one at iteration 0, which lacks most of the
+        optimizer's state. It is used to estimate how long they will take."""
         self._since: float | None = None
         self._spent = 0.0
         self.newest: int | None = None
@@ -140,9 +151,23 @@ class Saver:
         self._metrics = metrics
         self._is_outdated = False
         self._last_warning = ""
+        self._running: _RunningWrite | None = None
+        self._due_since: float | None = None
+        """The monotonic time since which a periodic checkpoint has been due, because it was postponed or its
+        write was cancelled. None if none is due."""
+        self._cancelled_writes = 0
+
+    def forget_slowness(self) -> None:
+        """Reset the measurement of the time lost to checkpoints, after their interval has changed."""
+        self.slow = ""
+        self._since = None
+        self._spent = 0.0
 
     def resumed_from(self, iteration: int) -> None:
-        """Record the iteration at which the job resumed."""
+        """Record that the job resumed from the checkpoint of `iteration`.
+
+        The interval until the next periodic checkpoint starts there.
+        """
         self.newest = iteration
         self.interval.restart(iteration)
 
@@ -177,8 +202,11 @@ class Saver:
                         "cannot check that this aggregator still owns the checkpoint directory: %s", error
                     )
 
-    def is_due(self, iteration: int) -> bool:
-        """Whether the interval calls for a write, which the caller must then attempt."""
+    def poll_due(self, iteration: int) -> bool:
+        """Return whether a periodic checkpoint is due; if so, the caller must try to write it.
+
+        It returns True only once for an iteration.
+        """
         return self._directory is not None and self.interval.poll(iteration, time.monotonic())
 
     def save_progress(self, iteration: int) -> None:
@@ -204,57 +232,193 @@ class Saver:
             _log.warning("%s could not be written: %s", PROGRESS, error)
 
     def save_when_due(self, iteration: int, model: State) -> None:
-        """Write a checkpoint if one is due. A failure is recorded, and training continues."""
-        if self.is_due(iteration):
-            self.interval.restart(iteration)  # also if the write fails
-            begin = time.perf_counter()
-            if self.save(iteration, model):
-                self.save_best()
-            self._record_duration(begin, time.perf_counter())
+        """Write or begin a checkpoint if one is due. A failure is recorded, and training continues."""
+        if self._running is not None and self._running.write.has_ended:
+            self.finish_write()
+        is_due = self.poll_due(iteration)
+        is_multiple = is_due and self.interval.has_passed_multiple(iteration)
+        if self._running is not None and not is_multiple:
+            return
+        if is_due and self._due_since is None:
+            self._due_since = time.monotonic()
+        if self._due_since is not None:
+            self._save_periodic(iteration, model, may_postpone=not is_multiple)
 
-    def _record_duration(self, begin: float, end: float) -> None:
+    def _save_periodic(self, iteration: int, model: State, *, may_postpone: bool) -> None:
+        begin = time.perf_counter()
+        self.finish_write()
+        obstacle = self._hooks.copy_obstacle()
+        if not obstacle and self._cancelled_writes >= MOST_CANCELLED_WRITES:
+            obstacle = f"moving shards have cancelled {self._cancelled_writes} writes in a row"
+        state = None if obstacle else copy_of(model, self._hooks.wake)
+        if state is None and not obstacle:
+            if may_postpone and not self._is_overdue():
+                return
+            obstacle = "the shards need their spare memory until a lost one is replaced"
+        self._due_since = None
+        self.interval.restart(iteration)  # also if the write fails
+        if state is not None:
+            self._begin_write(iteration, state)
+        elif self.save(iteration, model):
+            self.save_best()
+        self._record_wait(begin, time.perf_counter(), obstacle)
+
+    def _is_overdue(self) -> bool:
+        assert self._due_since is not None
+        longest_seconds = min(LONGEST_DELAY_SECONDS, self.interval.seconds or math.inf)
+        return time.monotonic() - self._due_since >= longest_seconds
+
+    def _begin_write(self, iteration: int, state: StateCopy) -> None:
+        began = time.perf_counter()
+        self._hooks.flush_trace()
+        progress = copy.deepcopy(self._hooks.progress())
+
+        def write() -> float:
+            self._write_checkpoint(iteration, state, progress)
+            return time.perf_counter()
+
+        cleanup = ExitStack()
+        cleanup.callback(state.release)
+        cleanup.enter_context(self._hooks.in_background())
+        evaluated = self._older_evaluated(iteration)
+        self._running = _RunningWrite(iteration, began, BackgroundWrite(write), state, evaluated, cleanup)
+
+    def finish_write(self) -> None:
+        """Wait for the checkpoint that is being written in the background, if any, and record its result.
+
+        Raises Fenced if a newer aggregator has taken over, and ShardLost if a shard is lost meanwhile.
+        """
+        running = self._running
+        if running is None:
+            return
+        if not running.write.has_ended:
+            with self._hooks.writing():
+                while not running.write.has_ended and running.state.serve():
+                    pass
+                running.write.wait()
+        self._running = None
+        running.cleanup.close()
+        iteration = running.iteration
+        try:
+            ended = running.write.result()
+        except WriteCancelled:
+            _log.info(
+                "the write of the checkpoint at iteration %d is cancelled, and another follows", iteration
+            )
+            self._cancelled_writes += 1
+            self._due_since = time.monotonic()
+        except CheckpointError as error:
+            self.interval.restart(iteration)
+            self.save_best()  # first, so that its own failure does not hide this one
+            self._record_failure(iteration, error)
+            return
+        else:
+            self._record_success(iteration, ended - running.began)
+            self._save_evaluated(running.evaluated)
+        self.save_best()
+
+    def prepare_to_stop(self, iteration: int, grace_seconds: float) -> None:
+        """Cancel the background write of an older checkpoint, to make way for one of `iteration`.
+
+        The write continues if a new checkpoint is expected to take longer than `grace_seconds`.
+        """
+        running = self._running
+        if running is None or running.iteration == iteration:
+            return
+        previous_seconds = 0.0 if self.checkpoint_time is None else self.checkpoint_time.seconds
+        elapsed_seconds = time.perf_counter() - running.began
+        if max(previous_seconds, elapsed_seconds) <= grace_seconds:
+            running.write.cancel()
+            running.state.release()
+
+    def abandon_write(self) -> None:
+        """Cancel any background checkpoint write, without waiting for the parameter shards to answer.
+
+        This is for when a shard is lost, for example. A write that succeeds anyway counts as saved.
+        """
+        running = self._running
+        if running is None:
+            return
+        self._running = None
+        running.write.cancel()
+        running.cleanup.close()
+        with self._hooks.keep_alive(), suppress(WriteCancelled, BackupSyncError):
+            self._record_success(running.iteration, running.write.result() - running.began)
+
+    def _record_wait(self, begin: float, end: float, obstacle: str) -> None:
+        """Record that training waited for a checkpoint from `begin` to `end`, and update the warning `slow`.
+
+        `obstacle` is why the checkpoint could not be written in the background, or empty if it could.
+        """
+        self.wait_cause = obstacle and f"checkpoints are not written in the background, because {obstacle}"
         if self._since is None or self._directory is None:
             self._since = end
             return
         self._spent += end - begin
         share = self._spent / (end - self._since)
-        if self._spent > _SLOW_SECONDS and share > _SLOW_SHARE:
-            self.slow = (
-                f"spec.checkpoint.path {self._directory.path}: a checkpoint takes {end - begin:.2g} s, and "
-                f"training waits for checkpoints {share:.0%} of the time"
-            )
+        if self._spent <= _SLOW_SECONDS or share <= _SLOW_SHARE:
+            self.slow = ""
+            return
+        seconds = end - begin if obstacle or self.checkpoint_time is None else self.checkpoint_time.seconds
+        self.slow = (
+            f"spec.checkpoint.path {self._directory.path}: a checkpoint takes {seconds:.2g} s, and training "
+            f"waits for checkpoints {share:.0%} of the time"
+        )
 
     def save(self, iteration: int, model: State) -> bool:
-        """Write a checkpoint now. On failure, set `problem` and return False. Raises Fenced."""
+        """Write a checkpoint now; return False if that fails and `iteration` has no earlier one.
+
+        A failure is recorded in `problem`. Raises Fenced if a newer aggregator has taken over.
+        """
         try:
             self.save_or_raise(iteration, model)
         except CheckpointError as error:
-            self.problem = f"checkpoint at iteration {iteration} {NOT_WRITTEN}{error}"
-            self.lacked_space = isinstance(error, NoSpace)
-            self._metrics.checkpoint_failures.inc()
-            _log.error("%s", self.problem)
+            self._record_failure(iteration, error)
             return self.newest == iteration
         return True
 
     def save_or_raise(self, iteration: int, model: State) -> None:
-        """Write a checkpoint now. Raises CheckpointError, Fenced."""
+        """Write a checkpoint now, unless `iteration` already has an up-to-date one.
+
+        Raises CheckpointError if that fails, and Fenced if a newer aggregator has taken over.
+        """
+        self.finish_write()
         if self._directory is None or (self.newest == iteration and not self._is_outdated):
             return
         begin = time.perf_counter()
         self._hooks.flush_trace()
-        write = partial(self._directory.save, iteration, model, self._hooks.progress())
+        progress = self._hooks.progress()
         with self._hooks.writing():
-            if self.volume is None:
-                write()
-            else:
-                self._on_volume(partial(self.volume.write_checkpoint, write, model.schema, iteration))
+            self._write_checkpoint(iteration, model, progress)
+        self._record_success(iteration, time.perf_counter() - begin)
+        self._save_evaluated(self._older_evaluated(iteration))
+
+    def _write_checkpoint(self, iteration: int, state: State | StateCopy, progress: Progress) -> None:
+        """Make room for a checkpoint, write it, and delete the old ones that are no longer kept.
+
+        For a background write, this runs on the writing thread.
+        """
+        assert self._directory is not None
+        write = partial(self._directory.save, iteration, state, progress)
+        if self.volume is None:
+            write()
+        else:
+            self._on_volume(partial(self.volume.write_checkpoint, write, state.schema, iteration))
+
+    def _record_failure(self, iteration: int, error: CheckpointError) -> None:
+        self.problem = f"checkpoint at iteration {iteration} {NOT_WRITTEN}{error}"
+        self.lacked_space = isinstance(error, NoSpace)
+        self._metrics.checkpoint_failures.inc()
+        _log.error("%s", self.problem)
+
+    def _record_success(self, iteration: int, seconds: float) -> None:
         self.newest = iteration
+        self._due_since = None
+        self._cancelled_writes = 0
         self.interval.restart(iteration)
         self._is_outdated = False
         self.problem = ""
         self.lacked_space = False
-        self._save_evaluated(iteration)
-        seconds = time.perf_counter() - begin
         if iteration == 0:
             self.checkpoint_time = CheckpointTime(seconds * self.growth_after_first, is_estimate=True)
         else:
@@ -262,12 +426,23 @@ class Saver:
         self._metrics.checkpoint_seconds.observe(seconds)
         self._metrics.checkpoint_success.set_to_current_time()
 
-    def _save_evaluated(self, iteration: int) -> None:
-        """Keep the parameters of a running evaluation, if they are older than this new checkpoint's."""
+    def _older_evaluated(self, iteration: int) -> HeldModel | None:
+        """Return the parameters that a worker is still evaluating, if they are from before `iteration`.
+
+        Returns None otherwise.
+        """
         held = self.best.held
+        return None if held is None or held.iteration == iteration else held
+
+    def _save_evaluated(self, held: HeldModel | None) -> None:
+        """Save the parameters of an unfinished evaluation beside the newest checkpoint.
+
+        A resumed job needs them to repeat the evaluation. If `held` is None, any such file is deleted
+        instead.
+        """
         if self._evaluated is None:
             return
-        if held is None or held.iteration == iteration:
+        if held is None:
             self._evaluated.delete()
         elif not self._evaluated.holds(held.iteration):
             self._evaluated.delete()  # first, so that the volume needs no room for both
@@ -303,19 +478,53 @@ class Saver:
                 self._on_volume(self.volume.delete_checkpoints)
 
     def save_model(self, model: State, iteration: int | None = None) -> bool:
-        """Write the model files. On failure, set `problem` and return False. Raises Fenced."""
-        return self._save_files(partial(write_models, model, iteration=iteration), Volume.write_model)
+        """Write the final model's files, with `iteration` in their metadata; return False if that fails.
+
+        A failure is recorded in `problem`. Raises Fenced if a newer aggregator has taken over.
+        """
+        write = partial(write_models, model, iteration=iteration, origin=self._origin())
+        return self._save_files(write, Volume.write_model)
 
     def save_best(self) -> bool:
-        """Write the best model if it is new. After a failure, the next call tries again."""
+        """Write the best model if it has not been written yet; return False if the write fails.
+
+        After a failure, the next call tries again.
+        """
+        self.finish_write()
         unwritten = self.best.unwritten
-        if unwritten is not None and self._save_files(unwritten.write, Volume.write_best):
+        if unwritten is None:
+            return True
+        if self._save_files(partial(unwritten.write, origin=self._origin()), Volume.write_best):
             self.best.written = unwritten.best
             self.best.unwritten = None
         return self.best.unwritten is None
 
+    def _origin(self) -> dict[str, str]:
+        return origin_metadata(self._hooks.progress())
+
+    def record_evaluation(self, line: Evaluation) -> None:
+        """Note an evaluation's result, and save the evaluated parameters if they are the best so far.
+
+        If a checkpoint is being written in the background, they are saved after it.
+        """
+        self.best.record_evaluation(line)
+        if self._running is None:
+            self.save_best()
+
+    def prepare_evaluation(self) -> None:
+        """Before a new evaluation, finish writing any parameters that are kept from the previous one.
+
+        The job has memory for the parameters of only one evaluation.
+        """
+        running = self._running
+        if running is not None and (running.evaluated is not None or self.best.unwritten is not None):
+            self.finish_write()
+
     def save_trace(self) -> None:
-        """Upload the trace to the object store, because a pod's local files are lost with the pod."""
+        """Upload the trace if the job's checkpoints are in an object store.
+
+        A pod's local files are lost with the pod.
+        """
         trace = self._hooks.trace
         if isinstance(self._directory, CheckpointStore) and trace is not None and trace.exists():
             try:

@@ -1,6 +1,7 @@
 """Serializes a job's state to named tensors and a JSON document, and restores it bit for bit."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
@@ -8,7 +9,7 @@ import torch
 
 from backupsync import __version__
 from backupsync.checkpoints.layout import STATE, state_key_prefix
-from backupsync.checkpoints.shard_files import KEYED_FORMAT, SHARDED_FORMAT
+from backupsync.checkpoints.shard_files import GROUPED_FORMAT, KEYED_FORMAT, SHARDED_FORMAT
 from backupsync.errors import CheckpointError
 from backupsync.spec import JobSpec
 from backupsync.wire.messages import TensorEntry
@@ -45,28 +46,103 @@ class CheckpointContents(NamedTuple):
     """The SHA-256 (hex) of each file that a shard has already written."""
 
 
+class StateCopy(Protocol):
+    """A job's state as of one iteration, which another thread writes while training goes on."""
+
+    @property
+    def schema(self) -> Schema:
+        """The names, shapes and dtypes of the model's tensors at the time of the copy."""
+
+    def checkpoint(self, folder: str) -> CheckpointContents:
+        """Have any shards write their files into the checkpoint `folder`; return what is left to write.
+
+        Runs on the thread that writes the checkpoint.
+        """
+
+    def serve(self) -> bool:
+        """Briefly relay messages between the shards and the thread that writes the checkpoint.
+
+        Returns whether the shards hold a copy, and so whether further calls are needed. Runs on the event
+        loop.
+        """
+
+    def release(self) -> None:
+        """Free the copy of the job's state, and cancel a checkpoint write that still needs to read it.
+
+        Runs on the event loop.
+        """
+
+
+@dataclass
+class _LocalCopy:
+    """A copy of the job's state in the aggregator's own memory, for a background checkpoint write."""
+
+    schema: Schema
+    contents: CheckpointContents
+
+    def checkpoint(self, folder: str) -> CheckpointContents:  # noqa: ARG002
+        return self.contents
+
+    def serve(self) -> bool:
+        return False
+
+    def release(self) -> None:
+        """Do nothing: the tensors are freed with this object."""
+
+
 class RemoteState(Protocol):
-    """A job's state that other processes hold, and that is read from them while it is written."""
+    """A job's parameters and optimizer state that the shards hold, and that are fetched to be saved."""
 
     schema: Schema
     buffers: BufferState
 
     @property
     def averaged(self) -> bool:
-        """Whether an exponential moving average is kept."""
+        """Whether the job keeps an exponential moving average (EMA) of the parameters."""
 
     def checkpoint(self, folder: str) -> CheckpointContents:
-        """Begin the checkpoint in this folder of the job's checkpoints, and return the rest of it."""
+        """Have the shards write their own checkpoint files to `folder`, if all of them can write there.
+
+        Returns the contents of the checkpoint that the aggregator must write itself, which include the
+        shards' tensors if they cannot.
+        """
+
+    def copy(self, wake: Callable[[], None]) -> StateCopy | None:
+        """Have the shards copy their state, so that a checkpoint can be written in the background.
+
+        Returns None if a shard has no room for the copy now, as while it fills a mirror (a standby shard).
+        The writing thread calls `wake` to make the event loop send its requests to the shards.
+        """
 
     def state_dict(self, *, averaged: bool) -> Tensors:
-        """Return the model's `state_dict` in its own dtypes, from the EMA or the current parameters."""
+        """Return the model's `state_dict` in its own dtypes; with `averaged`, that of its moving average."""
 
 
 State = ModelState | RemoteState
 
 
-def contents_of(state: State, folder: str) -> CheckpointContents:
-    """Return what the aggregator must write into this folder of the job's checkpoints."""
+def copy_of(state: State, wake: Callable[[], None]) -> StateCopy | None:
+    """Copy the job's state between two updates, so that a checkpoint can be written in the background.
+
+    Returns None if a shard has no room for the copy now, as while it fills a mirror (a standby shard). The
+    writing thread calls `wake` to make the event loop send its requests to any shards.
+    """
+    if isinstance(state, ModelState):
+        return _LocalCopy(state.schema, CheckpointContents(describe(state), copy_tensors(tensors_of(state))))
+    return state.copy(wake)
+
+
+def copy_tensors(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Return a checkpoint's named tensors, with a clone of each one that further training would change."""
+    unchanging = (f"{state_key_prefix('frozen')}.", QUANTIZED)
+    return {key: tensor if key.startswith(unchanging) else tensor.clone() for key, tensor in tensors.items()}
+
+
+def contents_of(state: State | StateCopy, folder: str) -> CheckpointContents:
+    """Return the metadata and tensors that the aggregator must write into a new checkpoint's `folder`.
+
+    Any shards first write their own files there. If one cannot, the result includes the shards' tensors.
+    """
     if isinstance(state, ModelState):
         return CheckpointContents(describe(state), tensors_of(state))
     return state.checkpoint(folder)
@@ -173,10 +249,10 @@ def _with_reference(spec: JobSpec, workers: int | None) -> JobSpec:
 
 
 def _schema_of(spec: JobSpec, document: Mapping[str, Any]) -> Schema:
-    if document.get("format") not in (FORMAT, KEYED_FORMAT):
+    if document.get("format") not in (FORMAT, KEYED_FORMAT, GROUPED_FORMAT):
         raise CheckpointError(
             f"checkpoint: has format {document.get('format')}, but this version reads formats {FORMAT}, "
-            f"{SHARDED_FORMAT} and {KEYED_FORMAT}"
+            f"{SHARDED_FORMAT}, {KEYED_FORMAT} and {GROUPED_FORMAT}"
         )
     written = Schema(msgspec.convert(document["schema"], tuple[TensorEntry, ...]))
     wanted = optimizer_of(spec)

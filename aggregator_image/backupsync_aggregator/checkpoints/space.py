@@ -95,12 +95,16 @@ class Usage:
 
 
 class SizeSetting(NamedTuple):
-    """Where the user chooses the size of the volume."""
+    """Where the user sets the checkpoint volume's size, for the advice in a warning that it is too small."""
 
     path: str
-    """The checkpoint directory."""
+    """The path of the job's checkpoint directory, which the advice on a larger volume may name."""
     field: str | None = None
-    """The manifest's field; None for a local directory, or a volume that the user provides."""
+    """The manifest field that sets the checkpoint volume's size; None for a local directory, or a volume that
+    the user provides."""
+    has_sparse_series: bool = False
+    """Whether `checkpoint.keepEverySeconds` is set. The job then keeps a second series of checkpoints,
+    further apart in time, so twice as many need room."""
 
 
 Deletions = tuple[StoredFiles, ...] | None
@@ -197,6 +201,11 @@ def shortage_warning(sizes: FileSizes, usage: Usage, keep: int, setting: SizeSet
         effect = "checkpoints are skipped to leave room for the model, so a restart loses what was trained"
     elif not can_replace:
         effect = "only one checkpoint fits, so later ones are skipped, and a restart goes back to that one"
+    elif kept < keep and setting.has_sparse_series:
+        effect = (
+            f"it keeps {format_count(kept, 'checkpoint')}, although spec.checkpoint.keep and "
+            f"spec.checkpoint.keepEverySeconds ask for up to {keep}"
+        )
     elif kept < keep:
         effect = f"it keeps {format_count(kept, 'checkpoint')}, although spec.checkpoint.keep is {keep}"
     else:

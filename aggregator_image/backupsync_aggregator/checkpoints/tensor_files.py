@@ -16,9 +16,11 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import torch
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file
 
+from backupsync.checkpoints.background_write import current_cancellation
+from backupsync.checkpoints.model_metadata import FROZEN_DIGEST_KEY
 from backupsync.checkpoints.shard_files import safetensors_header
 from backupsync.errors import CheckpointError
 from backupsync.wire.frames import Buffer
@@ -61,11 +63,16 @@ def write_tensors(path: Path, tensors: Tensors, metadata: Mapping[str, str]) -> 
 
 
 def write_pieces(path: Path, head: list[bytes], tensors: Tensors) -> str:
-    """Write `head`, then the tensors' bytes, into a new file; return its SHA-256 (hex). Raises OSError."""
+    """Durably write a new file with the header bytes `head`, followed by the tensors' bytes.
+
+    Returns the file's SHA-256 (hex). Raises OSError.
+    """
     digest = hashlib.sha256()
     handed_over_bytes = 0
+    cancellation = current_cancellation()
     with path.open("xb") as file:
         for piece in chain[Buffer](head, chain.from_iterable(map(_pieces, tensors.values()))):
+            cancellation.check()
             digest.update(piece)
             file.write(piece)
             if file.tell() - handed_over_bytes >= _WRITEBACK_BYTES:
@@ -121,6 +128,9 @@ class StateDict(NamedTuple):
     """The `_metadata` that torch keeps in a `state_dict`, as JSON: the version of each module."""
     has_optimizer: bool = False
     """Whether the file also holds the state of an optimizer."""
+    frozen_digest: str | None = None
+    """The digest of the frozen parameters that the file omits, because the workers of the job that wrote it
+    loaded those themselves. None for any other file."""
 
 
 def read_state_dict(file: Path) -> StateDict:
@@ -154,11 +164,15 @@ def shard_names(index: Path) -> list[str]:
 
 
 def _read_file(file: Path) -> StateDict:
+    frozen_digest = None
     try:
         with file.open("rb") as opened:
             if opened.read(9)[8:] == b"{":
                 # safetensors opens the path twice, and a running job may replace the file in between.
-                saved: Any = load_file(f"/proc/self/fd/{opened.fileno()}")
+                same_file = f"/proc/self/fd/{opened.fileno()}"
+                saved: Any = load_file(same_file)
+                with safe_open(same_file, "pt") as header:
+                    frozen_digest = (header.metadata() or {}).get(FROZEN_DIGEST_KEY)
             else:
                 saved = _unpickled(file)
     except SafetensorError as error:
@@ -170,7 +184,7 @@ def _read_file(file: Path) -> StateDict:
         for path, entries in getattr(state_dict, "_metadata", {}).items()
     }
     tensors = {str(name): _checked(str(name), tensor, file) for name, tensor in state_dict.items()}
-    return StateDict(tensors, json.dumps(metadata, default=str), has_optimizer)
+    return StateDict(tensors, json.dumps(metadata, default=str), has_optimizer, frozen_digest)
 
 
 class _Skipped:

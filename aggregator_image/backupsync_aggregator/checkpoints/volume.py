@@ -8,7 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from backupsync.checkpoints.layout import AVERAGED, BEST, EVALUATING, MODEL, CheckpointKey
+from backupsync.checkpoints.layout import ABANDONED, AVERAGED, BEST, EVALUATING, MODEL, MODELS, CheckpointKey
+from backupsync.checkpoints.retention import Retention
 from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
 from backupsync.wire.schema import Schema
@@ -38,15 +39,22 @@ class Volume:
     def __init__(
         self, directory: CheckpointDirectory, spec: JobSpec, field: str | None, trace: TraceFile | None
     ) -> None:
-        """`field` sets the volume's size in the manifest, if any does."""
+        """Watch the volume of `directory`.
+
+        `field` names the manifest field that sets its size, if any. `trace` is the job's trace file, whose
+        size is taken into account if it is on the same volume.
+        """
         self.warning: Remark | None = None
-        """That the volume is too small, as of the last write."""
+        """The warning that the checkpoint volume is too small, as of the last write; None if it is large
+        enough."""
         self.expects_model = True
-        """False once the job has failed, so that its last checkpoint may take the final model's room."""
+        """Whether room is kept for the final model. It is not once the job has failed, so that the last
+        checkpoint may take that room."""
         self._directory = directory
         self._spec = spec
-        self._keep = spec.checkpoint.keep
-        self._setting = SizeSetting(str(directory.path), field)
+        retention = Retention(spec.checkpoint.keep, spec.checkpoint.keep_every_seconds)
+        self._keep = retention.most_checkpoints
+        self._setting = SizeSetting(str(directory.path), field, retention.keep_every_seconds is not None)
         self._trace = trace if trace is not None and _same_volume(trace.path, directory.path) else None
         self._schema: Schema | None = None
         self._sizes = FileSizes(checkpoint=0, first_checkpoint=0, model=0)
@@ -59,11 +67,12 @@ class Volume:
         return any(CheckpointKey.of(folder.name) for folder in self._directory.path.glob("checkpoint-*"))
 
     def check(self, schema: Schema, starting_weights: int = 0) -> None:
-        """Compare the volume with the job's need, and set `warning`. Raises NoSpace if no model fits.
+        """Check that the checkpoint volume is large enough for the job, and set `warning` if it is not.
 
-        `starting_weights` is the size of a file that the job is about to write.
+        Raises NoSpace if not even the final and the best model fit. `schema` lists the model's tensors.
+        `starting_weights` is the size in bytes of the warm-start weights that the job is about to save.
         """
-        self._follow(schema)
+        self._update_expected_sizes(schema)
         sizes = replace(self._sizes, starting_weights=starting_weights)
         usage = self._measure()
         self._assess(sizes, usage)
@@ -71,12 +80,24 @@ class Volume:
             raise NoSpace(f"{self.warning.fact}; {self.warning.remedy}")
 
     def write_starting_weights(self, write: Write) -> None:
-        """Write the file that `check` has allowed for."""
+        """Call `write` to save the job's starting weights, for which `check` has already found room."""
         self._write(write, (), lambda _: ())
 
+    def write_record(self, write: Write) -> None:
+        """Call `write` to save a tiny file, such as the record of a rollback to an earlier checkpoint.
+
+        If the checkpoint volume is full, older checkpoints are deleted to make room.
+        """
+        self._write(write, (), lambda usage: usage.older)
+
     def write_checkpoint(self, write: Write, schema: Schema, iteration: int) -> None:
-        """Write a checkpoint, unless it would take the room of the models or of the only trained state."""
-        self._follow(schema)
+        """Make room on the volume, and call `write` to save the checkpoint of `iteration`.
+
+        Its size is estimated from `schema`, the list of the model's tensors. Raises Skipped if it would need
+        the space reserved for the final and the best model, or the space of the checkpoint to resume from. A
+        checkpoint from iteration 0 is not protected in this way.
+        """
+        self._update_expected_sizes(schema)
         usage = self._measure()
         if self._has_model:
             deletions = space.plan_checkpoint_after_model(self._sizes, usage)
@@ -126,7 +147,7 @@ class Volume:
                 write()
             except NoSpace as error:
                 usage = self._measure()
-                remedy = self._note_refusal(usage, was_expected=deletions is None)
+                remedy = self._note_full_volume(usage, was_expected=deletions is None)
                 remaining = list(expendable(usage)) if remaining is None else remaining
                 if not remaining:
                     raise NoSpace(f"{error}; {remedy}") from error
@@ -134,8 +155,11 @@ class Volume:
             else:
                 return remaining is None
 
-    def _note_refusal(self, usage: Usage, *, was_expected: bool) -> str:
-        """Warn that a write has found no space, and return the remedy."""
+    def _note_full_volume(self, usage: Usage, *, was_expected: bool) -> str:
+        """Update the warning about the volume's size after a write ran out of space; return advice on a fix.
+
+        Unless the failure `was_expected` from the measured free space, a quota is taken to be its cause.
+        """
         quota_warning = space.quota_warning(self._sizes, self._keep, self._setting)
         if not was_expected:
             self._quota_warning = quota_warning
@@ -147,8 +171,11 @@ class Volume:
             _log.info("deleting %s to make room on the checkpoint volume", ", ".join(files.names))
             self._directory.delete(files.names)
 
-    def _follow(self, schema: Schema) -> None:
-        """Compute the sizes, which grow when the program unfreezes parameters."""
+    def _update_expected_sizes(self, schema: Schema) -> None:
+        """Recompute the expected file sizes if `schema`, the list of the model's tensors, has changed.
+
+        That happens when parameters are unfrozen, for example.
+        """
         if schema is not self._schema:
             self._schema = schema
             trace = 0 if self._trace is None else self._trace.asked
@@ -171,7 +198,7 @@ class Volume:
         return Usage(
             total=total,
             free=free,
-            older=(*checkpoints[:-1], *evaluating),
+            older=(*self._abandoned_files(), *checkpoints[:-1], *evaluating),
             newest=checkpoints[-1] if checkpoints else None,
             is_trained=newest_key is not None and newest_key.iteration > 0,
             model=StoredFiles(models, sum(_bytes_of(path / name) for name in models)) if models else None,
@@ -179,9 +206,23 @@ class Volume:
             trace=sum(map(_bytes_of, traces)),
         )
 
+    def _abandoned_files(self) -> list[StoredFiles]:
+        """Return the files that were set aside when the job was rolled back to an earlier checkpoint.
+
+        The checkpoints come first, starting with the newest, and then the models.
+        """
+        path = self._directory.path
+        listing = self._directory.listing()
+        folders = [ABANDONED + key.name for key in (*listing.obsolete, *listing.abandoned)]
+        models = [ABANDONED + name for name in MODELS if (path / (ABANDONED + name)).is_file()]
+        return [
+            *(StoredFiles((name,), _bytes_in(path / name)) for name in folders),
+            *(StoredFiles((name,), _bytes_of(path / name)) for name in models),
+        ]
+
 
 class Skipped(NoSpace):
-    """A checkpoint was not begun, because it would not fit."""
+    """Raised instead of writing a checkpoint that would not fit on the checkpoint volume."""
 
 
 def _disk_space(path: Path) -> tuple[int, int]:

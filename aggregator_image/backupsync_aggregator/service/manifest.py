@@ -12,6 +12,8 @@ import torch
 from backupsync import reasons
 from backupsync.best_and_mean_metrics import Best
 from backupsync.checkpoints.layout import NOT_WRITTEN
+from backupsync.checkpoints.object_store import StoreError
+from backupsync.checkpoints.resume_iteration import no_checkpoints_error
 from backupsync.checkpoints.state_dict_keys import has_legacy_names
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.inject import Profile
@@ -24,6 +26,7 @@ from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, Loa
 from backupsync_aggregator.checkpoints.evaluated_model import EvaluatedModelFile
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes
 from backupsync_aggregator.checkpoints.ownership import nothing_to_resume
+from backupsync_aggregator.checkpoints.rollback import Rollback, abandoned_best_warning
 from backupsync_aggregator.checkpoints.saved_batching import saved_batching
 from backupsync_aggregator.checkpoints.saved_evaluations import saved_evaluations
 from backupsync_aggregator.checkpoints.volume import Skipped, Volume
@@ -52,13 +55,18 @@ _log = logging.getLogger(__name__)
 
 
 class ManifestService(Service):
-    """Resumes from the newest checkpoint, or starts from the first worker's parameters or a warm start."""
+    """The aggregator of a job whose optimizer is declared in the manifest, and runs in the aggregator.
+
+    It resumes from a checkpoint, or starts from the first worker's parameters or from given weights.
+    """
 
     def __init__(self, launch: AggregatorLaunch, spec: JobSpec, claim: Claim, memory: MemoryReporter) -> None:
-        loaded = _load_newest(launch, spec, claim, memory)
+        self._rollback = _rollback_of(launch, spec, claim)
+        loaded = _load_checkpoint(launch, spec, claim, memory, self._rollback)
         self._source = None if loaded else load_warm_start(spec, launch.checkpoint_directory)
         self._unmigrated: InProcessStore | None = None
-        """A resumed store with first-version tensor names, until a worker supplies the current ones."""
+        """The parameters from a checkpoint in the oldest format, which names tensors differently. They wait
+        here until a worker supplies the current names."""
         progress = _with_batching(loaded.progress, launch, spec) if loaded else {}
         evaluations = saved_evaluations(progress, spec)
         earlier = evaluations.earlier
@@ -183,6 +191,7 @@ class ManifestService(Service):
         store = self._stores.from_checkpoint(loaded)
         self._schedule.configure(store, self._batches_per_epoch)
         self._check_volume(store)
+        rollback_warning = self._roll_back(loaded)
         line = Resumed(
             at=self._clock.now(),
             epoch=self._launch.epoch,
@@ -191,6 +200,8 @@ class ManifestService(Service):
             pace=self._schedule.pace,
         )
         self._recorder.open(None if self._recorder.exists else self._header(), line)
+        if rollback_warning is not None:
+            self._recorder.write(rollback_warning)
         unwritten = loaded.progress.get("unwritten_best")
         if lost := self._saver.best.lost(unwritten, line.at):
             if lost.iteration == loaded.iteration:
@@ -206,6 +217,35 @@ class ManifestService(Service):
             self._shards.when_connected = partial(self._train, store)
         else:
             self._train(store)
+
+    def _roll_back(self, loaded: LoadedCheckpoint) -> Noticed | None:
+        """Go back to the checkpoint that `checkpoint.resumeIteration` names, unless that was done before.
+
+        The files of later iterations are abandoned. Return a warning for the user, if there is one. Raises
+        CannotWrite.
+
+        This comes after all checks, so that a refused job changes nothing.
+        """
+        rollback = self._rollback
+        if rollback is None:
+            return None
+        if not rollback.is_due:
+            return rollback.already_used_warning(loaded.iteration, self._clock.now())
+        write_record = partial(rollback.write_record, loaded.key)
+        try:
+            abandoned_best = rollback.abandon_later_files(loaded.key)
+            if self._saver.volume is None:
+                write_record()
+            else:
+                self._saver.volume.write_record(write_record)
+        except StoreError:  # the next aggregator tries again
+            raise
+        except CheckpointError as error:
+            raise CannotWrite(str(error)) from error
+        if abandoned_best is None:
+            return None
+        self._saver.best.written = None
+        return abandoned_best_warning(abandoned_best, loaded.iteration, self._clock.now())
 
     def _restore_evaluation(self, iteration: int, state_dict: dict[str, torch.Tensor] | None) -> None:
         if state_dict is not None:
@@ -255,10 +295,30 @@ def _load_earlier_model(
     return EvaluatedModelFile(claim.directory).load(iteration, loaded.model_state.schema)
 
 
-def _load_newest(
-    launch: AggregatorLaunch, spec: JobSpec, claim: Claim, memory: MemoryReporter
+def _rollback_of(launch: AggregatorLaunch, spec: JobSpec, claim: Claim) -> Rollback | None:
+    """Prepare the return to the earlier checkpoint that `checkpoint.resumeIteration` names; None if unset.
+
+    Raises BackupSyncError, for example if `claim` holds no checkpoint directory.
+    """
+    iteration = spec.checkpoint.resume_iteration
+    if iteration is None:
+        return None
+    if claim.directory is None:
+        raise no_checkpoints_error(iteration)
+    return Rollback(claim.directory, iteration, launch.resumed_by or launch.uid)
+
+
+def _load_checkpoint(
+    launch: AggregatorLaunch, spec: JobSpec, claim: Claim, memory: MemoryReporter, rollback: Rollback | None
 ) -> LoadedCheckpoint | None:
-    """Load the newest checkpoint. Never silently restarts from 0."""
+    """Load the newest checkpoint, or the one that `checkpoint.resumeIteration` has yet to go back to.
+
+    `claim` holds the checkpoint directory, and `rollback` says whether going back is still due. In a job
+    without shards, `memory` is told the model's tensors, to estimate the memory needed.
+
+    Return None if the job starts from iteration 0. Raises BackupSyncError if that would silently lose
+    progress.
+    """
     path = launch.checkpoint_directory
     must_resume = _must_resume(launch, followed=claim.followed)
     if claim.directory is None:
@@ -271,6 +331,8 @@ def _load_newest(
         return None
     # With shards, the tensors are only mapped here, and the estimate waits until their nodes are known.
     on_schema = None if spec.aggregation.shard_replicas else memory.on_schema
+    if rollback is not None and rollback.is_due:
+        return rollback.load(spec, on_schema)
     loaded = claim.directory.load_newest(spec, on_schema)
     for skipped in loaded.skipped if loaded else ():
         _log.warning("skipped a damaged checkpoint: %s", skipped)

@@ -20,7 +20,7 @@ from backupsync.launch_config import NODE_VARIABLE, ShardLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import trim_memory
-from backupsync.runtime.process import raise_open_file_limit
+from backupsync.runtime.process import memory_limit_bytes, raise_open_file_limit
 from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.auth import derive_key
@@ -164,6 +164,7 @@ class Shard:
             secrets.token_bytes(32),
             launch.checkpoint_directory is not None,
             os.environ.get(NODE_VARIABLE) or UNSET,
+            memory_limit_bytes(),
         )
 
     def _join(self, listener: Link) -> ClientLink[shard.AggregatorToShard]:

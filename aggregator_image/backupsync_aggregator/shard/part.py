@@ -28,6 +28,7 @@ from backupsync_aggregator.network.transport import (
     section_chunks,
     section_messages,
 )
+from backupsync_aggregator.shard.checkpoint_copy import CopyServer
 from backupsync_aggregator.shard.chief_state import ChiefShardState
 from backupsync_aggregator.shard.mirror import PrimaryConnection, mean_message, state_messages
 from backupsync_aggregator.shard.state import ShardState
@@ -49,7 +50,7 @@ class ShardContext(NamedTuple):
     listener: Link
     wire: WireSpec
     key: bytes
-    epoch: int
+    aggregator_attempt: int
     empty_state: Callable[[], ShardState | ChiefShardState]
     connect: Callable[[str], ClientLink[shard.PrimaryToMirror]]
 
@@ -93,8 +94,12 @@ class PartServer:
 
     def __init__(self, index: int, context: ShardContext) -> None:
         self.workers: WorkerServer | None = None
-        """None on a mirror."""
+        """Receives the workers' gradients for this part of the model and sends them its parameters. None if
+        this shard only mirrors the part."""
         self.primary: PrimaryConnection | None = None
+        self.copy: CopyServer | None = None
+        """Answers the aggregator's requests about the copy of this shard's state from which a checkpoint is
+        written in the background. None at other times, and on a mirror (a standby shard)."""
         self.backlog: deque[tuple[shard.Command | shard.PartMessage, Buffer | None]] = deque()
         self._index = index
         self._shard = context
@@ -132,9 +137,15 @@ class PartServer:
         return self.workers
 
     def advance(self) -> None:
-        """Receive from the primary, and run the commands that need not wait any longer."""
+        """Run the commands that the aggregator has queued for this shard's part of the model.
+
+        On a mirror (a standby copy), this stops at a command whose data has yet to arrive from the primary
+        shard.
+        """
         if self.primary is not None:
             self._receive(self.primary)
+        if self.copy is not None:
+            self.copy.advance()
         while self.backlog and not self._filling:
             self._use_awaited_mean()
             command, _ = self.backlog[0]
@@ -182,7 +193,11 @@ class PartServer:
         return report
 
     def close(self) -> None:
-        """End the connections of the part's current role."""
+        """Close the connections for this part of the model, to the workers and to its copies on other shards.
+
+        Any copy of its state for a checkpoint is freed too. The parameters themselves are kept.
+        """
+        self.release_copy()
         if self.workers is not None:
             self.workers.refuse_all()
         if self.primary is not None:
@@ -193,6 +208,12 @@ class PartServer:
         self._pieces = []
         self._steps = []
         self._batching = ReportBatching()
+
+    def release_copy(self) -> None:
+        """Free any state that was copied for a background checkpoint, and cancel the write of its file."""
+        if self.copy is not None:
+            self.copy.cancel()
+            self.copy = None
 
     def _receive(self, primary: PrimaryConnection) -> None:
         mean = None
@@ -233,8 +254,15 @@ class PartServer:
                 self._state.release_snapshot(message)
             case shard.Write():
                 self._state.write(message, payload)
-            case shard.Request():
-                self._shard.aggregator.send(*self._answer(message.number, message.question))
+            case shard.CopyState():
+                self.copy = CopyServer(self._state.copy(), self._shard.aggregator.send)
+            case shard.ReleaseCopy():
+                self.release_copy()
+            case shard.Request(question=shard.AskCopy(question=question)):
+                assert self.copy is not None, "the aggregator asked about a copy that it had released"
+                self.copy.answer(message.number, question)
+            case shard.Request(question=question) if not isinstance(question, shard.AskCopy):
+                self._shard.aggregator.send(*self._answer(message.number, question))
             case shard.Serve() | shard.Follow():
                 self._change_role(message)
             case _ if self.workers is not None:
@@ -264,6 +292,9 @@ class PartServer:
 
     def _change_role(self, message: shard.Serve | shard.Follow) -> None:
         self.close()
+        # A checkpoint's freed copy leaves gaps in the heap that are too small for the new role's buffers,
+        # and would add to the peak. At other times they stay, as the next copy is faster without page faults.
+        trim_memory()
         context = self._shard
         if isinstance(message, shard.Serve):
             self.workers = WorkerServer(context.listener, context.wire, context.key, message.nonce)
@@ -334,9 +365,12 @@ class PartServer:
     def _early_sends(
         self, iteration: int, order: ParameterOrder | None, connections: Sequence[Connection]
     ) -> list[EarlyRead]:
-        """Return the reads that send these workers each chunk as soon as it has been stepped."""
+        """Return a callback for each chunk of parameters, which sends it to the workers' `connections`.
+
+        The optimizer step calls each one as soon as it has updated that chunk.
+        """
         current = self._state.model.published()
-        header = Parameters(self._shard.epoch, iteration, "moving", 0, len(current))
+        header = Parameters(self._shard.aggregator_attempt, iteration, "moving", 0, len(current))
 
         def send(index: int, offset: int, data: memoryview) -> None:
             message = chunk_message(header, index, SentChunk(offset, data), order)
@@ -348,7 +382,7 @@ class PartServer:
             for index, chunk in enumerate(section_chunks(current, self._shard.wire.chunk_bytes, order))
         ]
 
-    def _answer(self, number: int, question: shard.Question) -> tuple[shard.Reply, Buffer | None]:
+    def _answer(self, number: int, question: shard.StateQuestion) -> tuple[shard.Reply, Buffer | None]:
         match question:
             case shard.Read():
                 return shard.Reply(number), self._held.read(question)
@@ -404,7 +438,11 @@ class PartServer:
         key = (section, iteration, command.exact, behind, order)
         if key not in self._encoded and quantized is not None:
             self._encoded[key] = delta_messages(
-                self._shard.epoch, iteration, len(model.published()), quantized.versions(behind), order
+                self._shard.aggregator_attempt,
+                iteration,
+                len(model.published()),
+                quantized.versions(behind),
+                order,
             )
         elif key not in self._encoded:
             if command.written:
@@ -416,7 +454,7 @@ class PartServer:
             else:
                 data = model.frozen_section()
             self._encoded[key] = section_messages(
-                self._shard.epoch, section, iteration, data, self._shard.wire.chunk_bytes, order
+                self._shard.aggregator_attempt, section, iteration, data, self._shard.wire.chunk_bytes, order
             )
         if quantized is not None:
             connection.version = iteration

@@ -4,6 +4,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from typing import Final
 
 from msgspec import structs
 
@@ -15,9 +16,13 @@ from backupsync.zmq_client import ConnectionLost
 from backupsync_aggregator.shard import workers
 from backupsync_aggregator.shard.part import PartServer, ShardContext
 
+_WRITE_POLL_SECONDS: Final = 0.01
+"""How often an idle shard checks whether the background write of its checkpoint file has ended. It is short
+because training may be waiting for that."""
+
 
 class ShardServer:
-    """Passes the aggregator's messages to the shard's parts, and serves the workers in between."""
+    """A shard's event loop, which runs one aggregator's commands and serves the workers in between."""
 
     def __init__(self, context: ShardContext) -> None:
         self.parts: dict[int, PartServer] = {}
@@ -79,6 +84,7 @@ class ShardServer:
             ended.set()
             heartbeats.join()
             for part in self.parts.values():
+                part.release_copy()
                 if part.primary is not None:
                     part.close()
         return None
@@ -87,10 +93,15 @@ class ShardServer:
         links = [part.primary.link for part in self.parts.values() if part.primary is not None]
         sockets = [socket for link in links for socket in link.sockets]
         self._aggregator.also_wait_for([self._listener.socket, *sockets])
-        self._aggregator.wait(min((part.seconds_until_report() for part in self._served), default=math.inf))
+        seconds = min((part.seconds_until_report() for part in self._served), default=math.inf)
+        is_writing = any(part.copy is not None and part.copy.is_writing for part in self._served)
+        self._aggregator.wait(min(seconds, _WRITE_POLL_SECONDS) if is_writing else seconds)
 
     def _advance(self) -> None:
-        """Run the mirrors last, because no worker waits for them."""
+        """Run the queued commands for each part of the model that this shard holds.
+
+        The parts that it only mirrors come last, because no worker waits for them.
+        """
         for part in sorted(self.parts.values(), key=lambda part: part.workers is None):
             part.advance()
         self._progress += 1

@@ -6,10 +6,12 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import torch
 
+from backupsync.checkpoints.background_write import BackgroundWrite
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import CheckpointError
 from backupsync.spec import JobSpec
@@ -21,7 +23,7 @@ from backupsync.wire.messages import TensorEntry
 from backupsync.wire.schema import Schema
 from backupsync.wire.schema import chunks as split_bytes
 from backupsync_aggregator.checkpoints.model_change_migration import migrate_roles
-from backupsync_aggregator.checkpoints.serialization import restore, tensors_of
+from backupsync_aggregator.checkpoints.serialization import copy_tensors, restore, tensors_of
 from backupsync_aggregator.checkpoints.tensor_files import Tensors, bytes_of, entry_of, write_tensors
 from backupsync_aggregator.tensors.flat_storage import DTYPES, section_of
 from backupsync_aggregator.tensors.gradient_mean import (
@@ -34,16 +36,35 @@ from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_aggregator.tensors.parallel import EarlyRead
 from backupsync_aggregator.tensors.update_plan import UpdatePlan
 
+_Scalars = dict[str, dict[str, object]]
+"""The optimizer state that is not tensors, by the position of its parameter."""
+
 
 class CheckpointWriter:
-    """The shard's access to the job's checkpoint directory or object store."""
+    """Writes a shard's checkpoint files to the job's checkpoint directory or object store."""
 
     def __init__(self, location: str | None) -> None:
         self._location = location
         self._store: ObjectStore | None = None
+        self._latest: BackgroundWrite[str] | None = None
 
     def write(self, name: str, tensors: Tensors) -> str:
-        """Write a file below the location, and return its SHA-256 (hex). Raises CheckpointError."""
+        """Write tensors to the checkpoint file `name`; return its SHA-256 (hex). Raises CheckpointError."""
+        self._wait_for_cancelled()
+        return self._write(name, tensors)
+
+    def start(self, name: str, tensors: Tensors) -> BackgroundWrite[str]:
+        """Start writing tensors to the checkpoint file `name` on a thread; the result is its SHA-256."""
+        self._wait_for_cancelled()
+        self._latest = BackgroundWrite(partial(self._write, name, tensors))
+        return self._latest
+
+    def _wait_for_cancelled(self) -> None:
+        """Wait until a cancelled background write has ended, as the next write may be to the same file."""
+        if self._latest is not None:
+            self._latest.wait()
+
+    def _write(self, name: str, tensors: Tensors) -> str:
         try:
             if self._location is None:
                 raise CheckpointError("the shard has no access to the job's checkpoints")
@@ -55,13 +76,36 @@ class CheckpointWriter:
                 self._store.upload(Path(folder, "state"), name)
         except OSError as error:
             raise CheckpointError(
-                f"{error.filename}: cannot be written: {error.strerror or error}"
+                f"{error.filename or name}: cannot be written: {error.strerror or error}"
             ) from error
         return digest
 
 
+class CopiedState:
+    """A copy of a shard's parameters and optimizer state, to write a checkpoint while training goes on."""
+
+    def __init__(
+        self, tensors: Mapping[str, torch.Tensor], scalars: _Scalars, writer: CheckpointWriter
+    ) -> None:
+        self._tensors = copy_tensors(tensors)
+        self._scalars = scalars
+        self._writer = writer
+
+    def list_state(self) -> tuple[tuple[TensorEntry, ...], _Scalars]:
+        """Return the name, shape and dtype of each copied tensor, and the non-tensor optimizer state."""
+        return _entries_of(self._tensors), self._scalars
+
+    def read(self, message: shard.Read) -> Buffer:
+        """Return the requested byte range of one of the copied tensors, without copying it again."""
+        return bytes_of(self._tensors[message.key])[message.offset : message.offset + message.size]
+
+    def save(self, message: shard.Save) -> BackgroundWrite[str]:
+        """Start writing the copied state to a checkpoint file; the write's result is its SHA-256."""
+        return self._writer.start(message.file, self._tensors)
+
+
 class ShardState:
-    """Averages, steps and publishes one part of the model."""
+    """Holds a shard's slice of the model and optimizer, averages its gradients and steps the optimizer."""
 
     def __init__(self, spec: JobSpec, threads: int, writer: CheckpointWriter | None = None) -> None:
         self._spec = spec
@@ -118,15 +162,17 @@ class ShardState:
         self._readable = None
         self._model = migrate_roles(self.model, Schema(message.schema), self._take_written())
 
-    def list_state(self) -> tuple[tuple[TensorEntry, ...], dict[str, dict[str, object]]]:
-        """Return the tensors that `read` has, and the optimizer state that is not tensors."""
-        tensors = [entry_of(key, tensor.dtype, tensor.shape) for key, tensor in self._tensors().items()]
+    def list_state(self) -> tuple[tuple[TensorEntry, ...], _Scalars]:
+        """Return each tensor's name, shape and dtype (snapshots too), and the non-tensor optimizer state."""
         snapshots = [entry_of(key, torch.uint8, (len(data),)) for key, data in self._snapshots.items()]
-        scalars = self.model.optimizer_state()[1]
-        return (*tensors, *snapshots), {position: dict(values) for position, values in scalars.items()}
+        return (*_entries_of(self._tensors()), *snapshots), self._scalars()
+
+    def copy(self) -> CopiedState:
+        """Return a copy of the shard's parameters and optimizer state, for a background checkpoint write."""
+        return CopiedState(self._tensors(), self._scalars(), self._writer)
 
     def read(self, message: shard.Read) -> Buffer:
-        """Return bytes of a tensor, without a copy."""
+        """Return the requested byte range of one of the shard's tensors or snapshots, without a copy."""
         return self.bytes_of(message.key)[message.offset : message.offset + message.size]
 
     def bytes_of(self, key: str) -> Buffer:
@@ -219,13 +265,16 @@ class ShardState:
         self._readable = None
         plan = UpdatePlan(0.0, message.groups, message.scale)
         clipped_mean = copy.copy(self._mean)  # the reported norm is that before clipping
-        self.model.step(clipped_mean, plan, self._overwritten(), self._threads, reads=reads)
+        self.model.step(clipped_mean, plan, self._take_overwritten(), self._threads, reads=reads)
         squared_norm = self.squared_norm() if message.report_norm else None
         self._mean = None
         return shard.StepResult(message.iteration, time.perf_counter() - began, squared_norm)
 
-    def _overwritten(self) -> Mapping[int, torch.Tensor]:
-        """Return the values that the program wrote into trainable tensors, by position."""
+    def _take_overwritten(self) -> Mapping[int, torch.Tensor]:
+        """Return the values that the user's program wrote directly into trainable tensors, by tensor index.
+
+        They have arrived through `write`. The shard's received tensors are released.
+        """
         written = self._take_written()
         if not written:
             return {}
@@ -242,9 +291,20 @@ class ShardState:
             self._readable = tensors_of(self.model)
         return self._readable
 
+    def _scalars(self) -> _Scalars:
+        _, scalars = self.model.optimizer_state()
+        return {position: dict(values) for position, values in scalars.items()}
+
+
+def _entries_of(tensors: Mapping[str, torch.Tensor]) -> tuple[TensorEntry, ...]:
+    return tuple(entry_of(key, tensor.dtype, tensor.shape) for key, tensor in tensors.items())
+
 
 def transfer_pieces(data: Buffer) -> list[tuple[int, int]]:
-    """Return the offset and size of each message that carries `data` to a mirror; at least one."""
+    """Split `data` into messages to a shard's mirror, the shard that holds a copy of its state.
+
+    Returns the offset and size in bytes of each. Empty data gets one empty message.
+    """
     return list(split_bytes(len(data), shard.TRANSFER_BYTES)) or [(0, 0)]
 
 

@@ -43,7 +43,7 @@ class SuccessorProbe:
         is_silent = silent_seconds > self._timeout_seconds
         if not is_silent or time.monotonic() >= self._expires_at:
             self.close()
-        if is_silent and (attempt := self._answering_attempt()) > self._connector.epoch:
+        if is_silent and (attempt := self._probe_attempt()) > self._connector.epoch:
             raise ConnectionLost(f"attempt {attempt} of the aggregator has replaced the silent one")
 
     def close(self) -> None:
@@ -52,8 +52,11 @@ class SuccessorProbe:
             self._link.close()
         self._link = None
 
-    def _answering_attempt(self) -> int:
-        """Return the attempt of the aggregator that has just answered, or 0."""
+    def _probe_attempt(self) -> int:
+        """Ask which incarnation of the aggregator now runs at the job's address, without waiting.
+
+        Return its attempt number, which each replacement raises, or 0 if there is no answer yet.
+        """
         try:
             if self._link is None:
                 endpoint = self._connector.next_endpoint()

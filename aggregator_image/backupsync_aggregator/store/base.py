@@ -115,6 +115,7 @@ class OptimizerStore(StoreBase):
         return self.parameters.schema
 
     def _adopt(self, schema: Schema) -> None:
+        self._saver.finish_write()  # the conversion needs the memory of its copy
         self._migrate(schema)
         buffers = self.parameters.buffers
         self.gradients.change_schema(schema, buffers.are_valid, lambda: buffers.section)

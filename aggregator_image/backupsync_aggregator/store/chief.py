@@ -305,8 +305,8 @@ class ChiefStore(StoreBase, ABC):
         return True
 
     def save_when_due(self, iteration: int) -> None:
-        """Write the job's progress now and then."""
-        if self._saver.is_due(iteration):
+        """Write the aggregator's progress file, with its counters, if the checkpoint interval has passed."""
+        if self._saver.poll_due(iteration):
             self.save(iteration)
 
     def save_model(self, iteration: int) -> bool:  # noqa: ARG002

@@ -112,8 +112,16 @@ class _Sizes:
         return self.optimizer + self.quantized
 
     @property
+    def background_checkpoint(self) -> int:
+        """The bytes needed to serve workers while a checkpoint is written from a copy of the state.
+
+        Frozen tensors need no copy.
+        """
+        return self.served + self.checkpoint_copies + self.state - self.frozen
+
+    @property
     def loading(self) -> int:
-        """A shard's part while it is built from the tensors that were received."""
+        """The peak bytes of a shard while it builds its state from the tensors that it has received."""
         received = self.state
         return received + self.state + self.parameters
 
@@ -146,6 +154,34 @@ def estimate_memory(spec: JobSpec, schema: Schema, workers: int, mirrors_per_sha
     )
 
 
+def copy_fits(spec: JobSpec, schema: Schema, workers: int) -> bool:
+    """Return whether the job's estimated peak memory leaves room to write checkpoints in the background.
+
+    That needs a copy of the weights and optimizer state. Shards that keep standby copies of each other always
+    have room for one. Otherwise only a mostly frozen model may, whose memory peaks while it is loaded.
+    `schema` lists the model's tensors, and `workers` includes the backup workers.
+    """
+    shards = spec.aggregation.shard_replicas
+    if shards and spec.has_mirrors:  # a shard has room to fill a mirror from such a copy
+        return True
+    if schema.section_bytes(schema.frozen) <= schema.section_bytes(schema.moving):
+        return False
+    optimizer_bytes = _optimizer_bytes_per_element(spec, schema)
+    if not shards:
+        whole = _sizes(spec, schema, workers, optimizer_bytes)
+        buffers = workers * schema.section_bytes(schema.buffer_section)
+        return whole.background_checkpoint + buffers <= _loading_in_process(whole)
+    partition = divide(spec, schema, shards, allow_empty=True)
+    parts = [_sizes(spec, part, workers, optimizer_bytes) for part in partition.parts]
+    return all(part.background_checkpoint <= part.loading for part in parts)
+
+
+def _loading_in_process(whole: _Sizes) -> int:
+    """Return the peak bytes of an aggregator without shards while it loads a worker's initial model."""
+    received = 2 * (whole.parameters + whole.frozen)  # the chunks, and their concatenation
+    return received + whole.state - whole.optimizer + 2 * whole.parameters
+
+
 def _aggregator_peak(spec: JobSpec, schema: Schema, whole: _Sizes, workers: int) -> int:
     model = whole.parameters + whole.frozen
     has_shards = spec.aggregation.shard_replicas > 0
@@ -157,8 +193,7 @@ def _aggregator_peak(spec: JobSpec, schema: Schema, whole: _Sizes, workers: int)
         loading = model + whole.state
         training = whole.served
     else:
-        received = 2 * model  # the chunks, and their concatenation
-        loading = received + whole.state - whole.optimizer + 2 * whole.parameters
+        loading = _loading_in_process(whole)
         if spec.training.init_from or spec.checkpoint.from_:
             loading += whole.state  # it is built beside the state from the worker's weights
         training = whole.served + whole.checkpoint_copies

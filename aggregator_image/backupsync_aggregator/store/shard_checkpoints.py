@@ -5,10 +5,11 @@ ReadWriteOnce volume, they send their state through the aggregator, which writes
 """
 
 import logging
+import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from itertools import repeat
+from itertools import chain, repeat
 from typing import Any, NamedTuple
 
 import msgspec
@@ -33,6 +34,7 @@ from backupsync_aggregator.checkpoints.serialization import (
 )
 from backupsync_aggregator.checkpoints.tensor_files import DTYPES as STORED_DTYPES
 from backupsync_aggregator.checkpoints.tensor_files import StreamedTensor, bytes_of, entry_of
+from backupsync_aggregator.store.copied_parts import CopiedParts
 from backupsync_aggregator.store.shard_parts import PartMoved, ShardParts
 from backupsync_aggregator.store.shard_transfer import (
     ByteRange,
@@ -40,6 +42,7 @@ from backupsync_aggregator.store.shard_transfer import (
     read,
     require_success,
     section_ranges,
+    take,
     whole,
 )
 from backupsync_aggregator.tensors.flat_storage import DTYPES, copy_in
@@ -54,9 +57,19 @@ class _RemoteTensor(NamedTuple):
     shape: tuple[int, ...]
     ranges: Sequence[ByteRange | bytes]
 
+    @property
+    def size(self) -> int:
+        """The tensor's size in bytes."""
+        return math.prod(self.shape) * self.dtype.itemsize
+
 
 class ShardCheckpoints:
-    """Reads and writes the shards' state for one partition. Any call may raise ShardLost."""
+    """Saves the state of the parameter server's shards to a checkpoint, and restores it from one.
+
+    `sharded_model.py` creates it for one way of dividing the model among the shards. It is called on the
+    event loop, except for `save` with `copied`, which runs on the thread that writes the checkpoint. A
+    checkpoint must load into any number of shards. Any call may raise ShardLost.
+    """
 
     def __init__(self, parts: ShardParts, partition: Partition) -> None:
         self._parts = parts
@@ -100,8 +113,18 @@ class ShardCheckpoints:
         documents = map(partial(build_document, spec), self._partition.parts, repeat(updates), scalars)
         require_success(self._parts.ask_all(map(shard.Restore, documents)))
 
-    def save(self, own: SavedState, buffer_section: bytes, folder: str) -> CheckpointContents:
-        """Return the contents of the checkpoint in `folder`. `own` is the aggregator's part of the state."""
+    def save(
+        self, own: SavedState, buffer_section: bytes, folder: str, copied: CopiedParts | None = None
+    ) -> CheckpointContents:
+        """Save the shards' state for the checkpoint in `folder`; return what the aggregator must write there.
+
+        The shards write their own files if they all can. Otherwise the result streams their tensors, which
+        must then be read in order. `own` is the aggregator's part of the state. `buffer_section` is the
+        model's buffers in their wire format, which is saved only if the job compresses its transfers. With
+        `copied`, snapshots that the shards took earlier are saved instead of their live state, and this may
+        run on another thread.
+        """
+        parts: ShardParts | CopiedParts = copied or self._parts
         schema = self._schema
         spec = own.spec
         remote: dict[str, _RemoteTensor] = {}
@@ -117,7 +140,7 @@ class ShardCheckpoints:
         for slot in schema.frozen:
             key = state_key(slot.entry)
             remote[key] = self._remote(key, slot.entry)
-        optimizer, scalars = self._gather_optimizer(self._parts.ask_all(repeat(shard.ListState())))
+        optimizer, scalars = self._gather_optimizer(parts.ask_all(repeat(shard.ListState())))
         remote |= optimizer
         if spec.aggregation.wire.compresses:
             ranges = [
@@ -126,25 +149,29 @@ class ShardCheckpoints:
             ]
             remote[QUANTIZED] = _RemoteTensor(torch.uint8, (schema.section_bytes(schema.moving),), ranges)
         document = {**own.document, "optimizer_scalars": scalars}
-        if digests := self._write_on_shards(folder):
+        if digests := self._write_on_shards(folder, copied):
             return self._index(remote, document, digests)
+        # One read for all tensors, so that each small one does not wait for a busy shard in turn.
+        all_ranges = chain.from_iterable(tensor.ranges for tensor in remote.values())
+        pieces = read(self._parts, all_ranges) if copied is None else read(copied, all_ranges)
         streamed = {
-            key: StreamedTensor(tensor.dtype, tensor.shape, partial(read, self._parts, tensor.ranges))
+            key: StreamedTensor(tensor.dtype, tensor.shape, partial(take, pieces, tensor.size))
             for key, tensor in remote.items()
         }
         return CheckpointContents(document, streamed)
 
-    def _write_on_shards(self, folder: str) -> dict[str, str]:
-        """Make all shards write their files; return the digests by name, or nothing if any shard cannot."""
-        live = [part.primary for part in self._parts.all]
+    def _write_on_shards(self, folder: str, copied: CopiedParts | None) -> dict[str, str]:
+        """Make each shard write its checkpoint file; return the digests by file name, or {} if any cannot.
+
+        With `copied`, the shards write snapshots that they took earlier instead of their live state.
+        """
+        live = [part.primary for part in self._parts.all] if copied is None else copied.primaries
         if not all(link.hello.writes_checkpoints and not link.write_failed for link in live):
             return {}
         names = [shard_state_file(index, len(live)) for index in range(len(live))]
-        try:
-            with self._parts.without_failover():  # the old primary may still be writing its file
-                replies = self._parts.ask_all(shard.Save(f"{folder}/{name}") for name in names)
-        except PartMoved:
-            self._parts.ask_all(repeat(shard.Ping()))  # the other files can be removed once they are written
+        questions = [shard.Save(f"{folder}/{name}") for name in names]
+        replies = self._save_current(questions) if copied is None else copied.ask_all(questions)
+        if replies is None:
             return {}
         for link, reply in zip(live, replies, strict=True):
             if reply.error and not _is_volume_full(folder, reply.error):
@@ -157,6 +184,18 @@ class ShardCheckpoints:
         if any(reply.error for reply in replies):
             return {}
         return {name: reply.digest for name, reply in zip(names, replies, strict=True)}
+
+    def _save_current(self, questions: Sequence[shard.Save]) -> list[shard.Reply] | None:
+        """Ask the shards to save their live state for a checkpoint, and return their replies.
+
+        Returns None if a shard has failed over to its standby replica meanwhile.
+        """
+        try:
+            with self._parts.without_failover():  # the old primary may still be writing its file
+                return self._parts.ask_all(questions)
+        except PartMoved:
+            self._parts.ask_all(repeat(shard.Ping()))  # the other files can be removed once they are written
+            return None
 
     def _index(
         self, remote: Mapping[str, _RemoteTensor], document: dict[str, Any], digests: dict[str, str]

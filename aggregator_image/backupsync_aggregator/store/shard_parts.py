@@ -18,12 +18,17 @@ from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import Leave
 from backupsync_aggregator.network.shard_links import PendingReply, ShardLink, ShardLinks, ShardLost
+from backupsync_aggregator.store.copied_parts import CopiedParts
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 
 _BACKLOG_BYTES: Final = 256 * 1024 * 1024
 _MIN_BACKLOG_MEANS: Final = 4
 _MAX_BACKLOG_MEANS: Final = 1000
-"""Limits of the means that may queue for a mirror that is being filled. Beyond them, training waits."""
+"""The most mean gradients that may queue for a new mirror while it still receives its primary's state,
+however small they are. Training waits if the mirror falls further behind."""
+_WRITER_POLL_MS: Final = 2
+"""How often the event loop checks for requests from the thread that writes a checkpoint, while training waits
+for that write."""
 
 _log = logging.getLogger(__name__)
 
@@ -97,12 +102,16 @@ class ShardParts:
         self.on_report: Callable[[int, shard.Report], None] = lambda *_: None
         self.on_moved: Callable[[Part], None] = lambda _: None
         self.refill: Callable[[int], None] | None = None
-        """With a chief, sends a part's parameters to its new primary."""
+        """Sends the parameters of the model's part with this index to the shard that takes it over, from the
+        aggregator's own copy. None unless the script runs its own optimizer, and None if the aggregator could
+        not keep that copy."""
         self._spec = spec
         self._pinned: list[bytes] | None = None
+        self._copied: CopiedParts | None = None
         self._means = count(1)
         self._mean = 0
-        """The number of the last mean that the shards may step with. Only a mirror with it can take over."""
+        """The sequence number of the last mean gradient with which the shards may step. Only a mirror that
+        has received it can take over from its primary."""
         links.on_report = self._on_report
         links.awaited = self._silent_last_copies
 
@@ -229,10 +238,50 @@ class ShardParts:
                 self._poll()
         self._mean = number
 
-    # ---- copies
+    # ---- the copy for a checkpoint
+
+    def copy_state(self, wake: Callable[[], None]) -> CopiedParts | None:
+        """Make each primary shard copy its state for a checkpoint, and return a handle to read the copies.
+
+        The thread that reads them calls `wake` to make the event loop send its requests. A shard has room for
+        one such copy, which it also needs to send its state to a new mirror. So the result is None while a
+        mirror is receiving that state or a shard serves several parts of the model, and the copies are
+        released as soon as any part moves or gets a new mirror.
+        """
+        primaries = [part.primary for part in self.all]
+        each_serves_one_part = len(set(primaries)) == len(primaries)
+        is_filling = not all(mirror.filled for part in self.all for mirror in part.mirrors)
+        if is_filling or not each_serves_one_part:
+            return None
+        self._copied = CopiedParts(self.links, primaries, wake)
+        return self._copied
+
+    def serve_copy(self) -> bool:
+        """Briefly relay requests and replies between the thread that writes a checkpoint and the shards.
+
+        Returns False if the shards hold no copy of their state for a checkpoint.
+        """
+        if self._copied is None:
+            return False
+        self.links.poll(_WRITER_POLL_MS)
+        self.check()
+        return True
+
+    def release_copy(self) -> None:
+        """Make the shards free any state copied for a checkpoint, cancelling a write that still needs it."""
+        if self._copied is not None:
+            self._copied.release()
+            self._copied = None
+
+    # ---- mirrors
 
     def add_mirror(self, part: Part, link: ShardLink, *, keeps_training: bool) -> None:
-        """Begin to fill a new copy. Unless the job `keeps_training`, call `wait_for_fills`."""
+        """Make the shard `link` a new mirror (standby copy) of `part`, and start sending it the part's state.
+
+        With `keeps_training`, the primary shard sends a snapshot of its state, so updates can continue
+        meanwhile. Otherwise, call `wait_for_fills` before the next update.
+        """
+        self.release_copy()
         mirror = Mirror(link, self._mean, filled=False)
         part.mirrors.append(mirror)
         self._connect(part, mirror, keeps_training=keeps_training)
@@ -253,7 +302,13 @@ class ShardParts:
             self.links.command(shard.Disconnect(mirror.connection), urgent=False)
 
     def hand_over(self, part: Part, link: ShardLink, *, keeps_copy: bool) -> None:
-        """Make `link` the primary: an up-to-date mirror, or with a chief any shard. Call `check` next."""
+        """Make the shard `link` the primary of `part`, which serves that part of the model to workers.
+
+        Call `check` next, which waits until it serves. `link` must be an up-to-date mirror, unless the script
+        runs its own optimizer: the shard is then filled from the aggregator's copy of the parameters. With
+        `keeps_copy`, the old primary becomes a mirror.
+        """
+        self.release_copy()
         old = part.primary
         current = self.up_to_date(part)
         for served in (*self.served_by(old), *self.served_by(link)):
@@ -272,9 +327,14 @@ class ShardParts:
             self.refill(part.index)
 
     def check(self) -> None:
-        """Replace the shards that have failed, and wait until every part is served."""
+        """Fail over from the shards that have failed, and wait until each new primary shard has answered.
+
+        Raises ShardLost if the last copy of a part of the model is gone.
+        """
         while True:
             self.links.check()
+            if self._copied is not None:
+                self._copied.exchange()
             for part in self.all:
                 self._check_primary(part)
                 self._check_mirrors(part)

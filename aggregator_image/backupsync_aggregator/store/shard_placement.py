@@ -7,21 +7,23 @@ slow, and returns once a lost shard has a successor.
 import logging
 import time
 from collections import Counter
+from collections.abc import Container
 from typing import Final, NamedTuple
 
 from backupsync.mirrors import choose_mirrors
 from backupsync.spec import JobSpec
 from backupsync.wire.messages import Leave
 from backupsync_aggregator.network.shard_links import ShardLink
-from backupsync_aggregator.store.shard_parts import Part, ShardParts
+from backupsync_aggregator.store.shard_parts import Mirror, Part, ShardParts
 
 _MIN_GAIN: Final = 0.1
-"""The share of the iteration time that a slow shard's hand-over must save. Otherwise it is undone,
-because another shard has to serve two parts meanwhile."""
+"""The fraction of the iteration time that must be saved by moving a slow shard's part of the model to another
+shard. Otherwise the move is undone, because that shard has to serve two parts meanwhile."""
 _RETRY_SECONDS: Final = 600.0
 _RETRY_WINDOWS: Final = 100
-"""The time and the number of timing windows after which a slow shard is measured again. It may have
-recovered, which shows only while it serves a part."""
+"""How many measurement windows (periods of at least 10 iterations) must pass, in addition to
+`_RETRY_SECONDS`, before a slow shard gets its part of the model back to be measured again. It may have
+recovered, which shows only while it serves workers."""
 
 _log = logging.getLogger(__name__)
 
@@ -115,18 +117,20 @@ class ShardPlacement:
         for part, wanted in zip(self.parts.all, self._wanted(), strict=True):
             for link in wanted:
                 due = link not in part.holders and link.retry_at <= time.monotonic()
-                if due and not (keeps_training and self._sends_snapshot(part.primary)):
+                if due and not (keeps_training and self._is_filling_mirror(part.primary)):
                     self.parts.add_mirror(part, link, keeps_training=keeps_training)
         if not keeps_training:
             self.parts.wait_for_fills()
 
-    def _sends_snapshot(self, link: ShardLink) -> bool:
-        """Whether a shard is filling a copy. It fills one at a time, as each needs a part's memory."""
+    def _is_filling_mirror(self, link: ShardLink) -> bool:
+        """Whether a shard is still sending its state to a new mirror.
+
+        It serves one new mirror at a time, because each needs memory for a copy of that state.
+        """
         return any(not mirror.filled for part in self.parts.served_by(link) for mirror in part.mirrors)
 
     def _move(self, *, only_urgent: bool) -> None:
         parts = self.parts
-        copies = 2 if self._spec.has_mirrors else 1
         for part, wanted in zip(parts.all, self._wanted(), strict=True):
             old = part.primary
             new = self._best_primary(part, wanted)
@@ -134,13 +138,24 @@ class ShardPlacement:
                 _log.info("%s has taken over part %d from %s", new.name, part.index, old.name)
                 parts.hand_over(part, new, keeps_copy=not self._spec.has_chief)
         parts.check()
-        for part, wanted in zip(parts.all, self._wanted(), strict=True):
-            current = [part.primary, *parts.up_to_date(part)]
+        surplus = self._surplus_mirrors()
+        # This comes first, because a terminating shard exits as soon as it holds nothing. Its exit code would
+        # then not tell the operator that a replacement has taken over.
+        self._dismiss_replaced(surplus)
+        for mirror, part in surplus.items():
+            parts.drop(part, mirror)
+
+    def _surplus_mirrors(self) -> dict[Mirror, Part]:
+        """Return the standby copies (mirrors) that are no longer needed, each with its part of the model."""
+        copies = 2 if self._spec.has_mirrors else 1
+        surplus = {}
+        for part, wanted in zip(self.parts.all, self._wanted(), strict=True):
+            current = [part.primary, *self.parts.up_to_date(part)]
             complete = sum(link in wanted for link in current) == copies
-            for mirror in list(part.mirrors):
+            for mirror in part.mirrors:
                 if copies == 1 or (mirror.link not in wanted and (complete or mirror.link not in current)):
-                    parts.drop(part, mirror)
-        self._dismiss_replaced()
+                    surplus[mirror] = part
+        return surplus
 
     def _best_primary(self, part: Part, wanted: list[ShardLink]) -> ShardLink:
         parts = self.parts
@@ -158,9 +173,12 @@ class ShardPlacement:
             return old
         return parts.least_loaded() or old
 
-    def _dismiss_replaced(self) -> None:
+    def _dismiss_replaced(self, surplus: Container[Mirror]) -> None:
+        """Tell each shard to exit whose replacement has taken over, and that holds only `surplus` copies."""
         links = self.parts.links
-        holders = {link for part in self.parts.all for link in part.holders}
+        holders = {part.primary for part in self.parts.all}
+        for part in self.parts.all:
+            holders.update(mirror.link for mirror in part.mirrors if mirror not in surplus)
         for link in links.connected:
             if link not in holders and any(
                 holder.used

@@ -3,7 +3,7 @@
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 import torch
 
@@ -14,9 +14,23 @@ from backupsync.wire.messages import TensorEntry
 from backupsync.wire.partition import Piece
 from backupsync.wire.schema import ITEM_BYTES, chunks
 from backupsync_aggregator.checkpoints.tensor_files import bytes_of, entry_of
-from backupsync_aggregator.store.shard_parts import PendingAnswer, ShardParts
+from backupsync_aggregator.store.shard_parts import ShardParts
 
 _IN_FLIGHT_BYTES: Final = 8 * shard.TRANSFER_BYTES
+_IN_FLIGHT_READS: Final = 256
+"""The most read requests to shards that may be unanswered at once. This is too few to fill a connection's
+send queue, which would make that shard count as lost."""
+_Pending = TypeVar("_Pending")
+
+
+class PartReader(Protocol[_Pending]):
+    """Reads tensor bytes from the shards, either from their live state or from a copy for a checkpoint."""
+
+    def ask(self, index: int, question: shard.Read) -> _Pending:
+        """Request bytes from the shard that serves part `index`; return a handle to pass to `wait`."""
+
+    def wait(self, pending: _Pending) -> tuple[shard.Reply, Buffer]:
+        """Block until a shard has answered a read request; return its reply and the requested bytes."""
 
 
 class ByteRange(NamedTuple):
@@ -43,9 +57,12 @@ def section_ranges(key: str, pieces: Iterable[Piece]) -> Iterator[ByteRange | by
         yield bytes(size) if index is None else ByteRange(index, key, offset, size)
 
 
-def read(parts: ShardParts, ranges: Iterable[ByteRange | bytes]) -> Iterator[Buffer]:
-    """Yield the bytes of `ranges` in order, while the shards already send the next ones. Raises ShardLost."""
-    queue: deque[tuple[PendingAnswer | bytes, int]] = deque()
+def read(parts: PartReader[_Pending], ranges: Iterable[ByteRange | bytes]) -> Iterator[Buffer]:
+    """Read the byte `ranges` of tensors from the shards, and yield their contents in order.
+
+    Later ranges are requested ahead. An item that is already `bytes` is yielded as it is. Raises ShardLost.
+    """
+    queue: deque[tuple[_Pending | bytes, int]] = deque()
     in_flight = 0
 
     def next_piece() -> Buffer:
@@ -59,7 +76,7 @@ def read(parts: ShardParts, ranges: Iterable[ByteRange | bytes]) -> Iterator[Buf
             queue.append((source, 0))
             continue
         for offset, size in chunks(source.size, shard.TRANSFER_BYTES):
-            while in_flight + size > _IN_FLIGHT_BYTES:
+            while in_flight + size > _IN_FLIGHT_BYTES or len(queue) >= _IN_FLIGHT_READS:
                 yield next_piece()
             queue.append((parts.ask(source.part, shard.Read(source.key, source.offset + offset, size)), size))
             in_flight += size
@@ -67,8 +84,19 @@ def read(parts: ShardParts, ranges: Iterable[ByteRange | bytes]) -> Iterator[Buf
         yield next_piece()
 
 
+def take(pieces: Iterator[Buffer], size: int) -> Iterator[Buffer]:
+    """Yield the next `size` bytes from `pieces`, a stream of data from the shards, piece by piece."""
+    while size > 0:
+        piece = next(pieces)
+        size -= len(piece)
+        yield piece
+
+
 class Writer:
-    """Sends tensors to shards, and waits for them whenever too many bytes are unconfirmed."""
+    """Sends tensors from the aggregator to the shards of the parameter server.
+
+    It pauses whenever the shards have yet to confirm too many bytes.
+    """
 
     def __init__(self, parts: ShardParts) -> None:
         self._parts = parts

@@ -2,7 +2,8 @@
 
 import hashlib
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain, count
 
@@ -20,11 +21,14 @@ from backupsync_aggregator.checkpoints.model_change_migration import cast_to_sta
 from backupsync_aggregator.checkpoints.serialization import (
     CheckpointContents,
     SavedState,
+    StateCopy,
     build_document,
+    copy_tensors,
     saved_tensor,
     state_key,
 )
 from backupsync_aggregator.checkpoints.tensor_files import StreamedTensor, Tensors, bytes_of
+from backupsync_aggregator.store.copied_parts import CopiedParts
 from backupsync_aggregator.store.shard_checkpoints import ShardCheckpoints
 from backupsync_aggregator.store.shard_parts import ShardParts
 from backupsync_aggregator.store.shard_transfer import (
@@ -82,8 +86,36 @@ class Snapshot:
         return read(self._parts, section_ranges(shard.snapshot_key(self._number, section), pieces))
 
 
+@dataclass(frozen=True)
+class _ShardedCopy:
+    """A copy of the job's state for a background checkpoint write, most of which the shards hold."""
+
+    parts: ShardParts
+    copied: CopiedParts
+    state: ShardCheckpoints
+    own: SavedState
+    buffer_section: bytes
+
+    @property
+    def schema(self) -> Schema:
+        return self.own.schema
+
+    def checkpoint(self, folder: str) -> CheckpointContents:
+        return self.state.save(self.own, self.buffer_section, folder, self.copied)
+
+    def serve(self) -> bool:
+        return self.parts.serve_copy()
+
+    def release(self) -> None:
+        self.parts.release_copy()
+
+
 class ShardedModel:
-    """The counterpart of `ModelState` for a job with shards. Any call that reads may raise ShardLost."""
+    """A model whose parameters and optimizer state are split across parameter server processes (shards).
+
+    Its buffers stay in the aggregator. A job without shards uses `ModelState` instead. Any call that reads
+    from the shards may raise ShardLost.
+    """
 
     quantized = shared_memory = None
 
@@ -162,15 +194,34 @@ class ShardedModel:
         self.frozen_digest = _frozen_digest(saved)
 
     def checkpoint(self, folder: str) -> CheckpointContents:
-        """Begin the checkpoint in this folder of the job's checkpoints, and return the rest of it."""
+        """Have the shards save their state in `folder`; return what the aggregator must write there.
+
+        Unless all shards can write their own files, the result streams their tensors too.
+        """
+        return self.state.save(self._own_state(), bytes(self._published), folder)
+
+    def copy(self, wake: Callable[[], None]) -> StateCopy | None:
+        """Have the shards copy their state, so that a checkpoint can be written in the background.
+
+        Returns None while they need their spare memory for something else. The writing thread calls `wake` to
+        make the event loop send its requests to the shards.
+        """
+        copied = self._parts.copy_state(wake)
+        if copied is None:
+            return None
+        return _ShardedCopy(self._parts, copied, self.state, self._own_state(), bytes(self._published))
+
+    def _own_state(self) -> SavedState:
+        """Return a copy of what the aggregator adds to a checkpoint: the model's buffers and metadata."""
         document = build_document(self.spec, self.schema, self.updates, {}, self._earlier_schemas)
         buffers = dict(zip(map(state_key, self.schema.buffers), self.buffers.tensors(), strict=True))
-        return self.state.save(
-            SavedState(self.spec, self.schema, document, buffers), bytes(self._published), folder
-        )
+        return SavedState(self.spec, self.schema, document, copy_tensors(buffers))
 
     def change_roles(self, schema: Schema) -> None:
-        """Convert all shards to a schema in which tensors have new roles. Raises ManifestError."""
+        """Switch all shards to the tensor layout `schema`, as after parameters were frozen or unfrozen.
+
+        Raises ManifestError if the manifest does not fit the new layout.
+        """
         check_training(self.spec.training, schema, self.spec.aggregation.outer_optimizer)
         before = {entry.name: entry for entry in self.schema.entries}
         values = dict(zip((entry.name for entry in self.schema.buffers), self.buffers.tensors(), strict=True))

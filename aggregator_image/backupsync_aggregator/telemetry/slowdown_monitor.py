@@ -84,11 +84,14 @@ class SlowdownMonitor:
         self._history = History()
         self._sums: _Sums | None = None
         self._is_warm = False
-        """Whether the first window, which includes one-off setup, is over."""
+        """Whether the first measurement window is over. That one is ignored, because it includes one-off
+        setup."""
         self._has_pause = False
         """Whether the current iteration includes a checkpoint, an evaluation or a wait for a worker."""
+        self._skips_iterations = False
         self._working_seconds = 0.0
-        """The longest step among the accepted gradients of the current iteration."""
+        """The longest time that a worker spent loading data and computing, among the accepted gradients of
+        the current iteration."""
 
     @property
     def timing(self) -> AggregatorTiming | None:
@@ -122,8 +125,8 @@ class SlowdownMonitor:
 
     @contextmanager
     def pause(self) -> Iterator[None]:
-        """Leave out work that is not part of every iteration, such as writing a checkpoint."""
-        sums = self._sums
+        """Return a context whose work, such as a checkpoint, does not make the aggregator seem slow."""
+        sums = None if self._skips_iterations else self._sums
         before = self._read_cpu() if sums is not None else CpuTimes()
         try:
             yield
@@ -132,8 +135,21 @@ class SlowdownMonitor:
             if sums is not None:
                 sums.cpu_before = sums.cpu_before.plus(self._read_cpu()).plus(before, -1)
 
+    @contextmanager
+    def skip_iterations(self) -> Iterator[None]:
+        """Return a context in which iterations are left out of the measurement of the aggregator's speed.
+
+        It is used while another thread writes a checkpoint.
+        """
+        with self.pause():
+            self._skips_iterations = True
+            try:
+                yield
+            finally:
+                self._skips_iterations = False
+
     def take(self, line: Line) -> None:
-        """Note a line of the trace."""
+        """Use a trace line, such as a gradient or an iteration, to measure the aggregator's speed."""
         match line:
             case Traffic():
                 self._is_judged = not line.one_host
@@ -157,7 +173,9 @@ class SlowdownMonitor:
     def _add_iteration(self, line: Iteration) -> None:
         sums = self._sums
         live = max(1, line.live)
-        if sums is None or (sums.live, sums.required) != (live, line.required):
+        if self._skips_iterations:
+            pass
+        elif sums is None or (sums.live, sums.required) != (live, line.required):
             self._sums = _Sums(self._read_cpu(), live, line.required)
         else:
             share = 1 / live if self._is_async else 1.0

@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 
 from backupsync import reasons
+from backupsync.control_api import CheckpointIntervals
+from backupsync.lifecycle.roles.aggregator_desired_state import INTERVALS_VERSION
 from backupsync.lifecycle.roles.ddp.workers import replacement_counts, why_no_restart
 from backupsync.lifecycle.state.descriptions import can_detect
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
@@ -28,12 +30,32 @@ def ineffective_settings(draft: PlanBuilder) -> Iterator[str]:
         yield f"stragglers.replacementSeconds is ignored: the job uses Threshold, because {choice.reason}"
     progress = draft.status.progress
     trace = draft.spec.trace
-    limit = progress.trace_limit if progress and draft.has_responded and draft.observed.pods else None
+    limit = progress.trace_limit if progress and draft.has_responded and draft.observed.uses_pods else None
     if limit is not None and limit != trace.limit_bytes:
         yield (
             f"trace.limitMebibytes is {trace.limit_mebibytes}, but the aggregator keeps the limit of "
             f"{limit // 2**20} that it started with; suspend and resume the job to apply the new one"
         )
+    yield from _unapplied_intervals(draft)
+
+
+def _unapplied_intervals(draft: PlanBuilder) -> Iterator[str]:
+    progress = draft.status.progress
+    launched = draft.status.intervals_at_launch
+    if progress is None or launched is None or not draft.has_responded:
+        return
+    wanted = CheckpointIntervals.of(draft.spec)
+    if progress.speaks < INTERVALS_VERSION and launched != wanted:
+        yield (
+            f"the edit to {_describe_intervals(wanted)} applies only from the aggregator's next start, "
+            f"because its older version keeps {_describe_intervals(launched)}; suspend and resume the job to "
+            "apply it now"
+        )
+
+
+def _describe_intervals(intervals: CheckpointIntervals) -> str:
+    fields = intervals.manifest_fields.items()
+    return " and ".join(f"checkpoint.{name}: {value:.12g}" for name, value in fields if value is not None)
 
 
 def _obstacles_to_remediation(draft: PlanBuilder) -> Iterator[str]:
@@ -53,7 +75,7 @@ def _obstacles_to_remediation(draft: PlanBuilder) -> Iterator[str]:
             f"needs 3 workers); the job uses the rule Threshold, because {choice.reason}"
         )
     metrics = draft.find_condition("MetricsAvailable")
-    if draft.observed.pods and metrics is not None and metrics.reason == reasons.NOT_CONFIGURED:
+    if draft.observed.uses_pods and metrics is not None and metrics.reason == reasons.NOT_CONFIGURED:
         yield "the operator has no Prometheus; set the chart's prometheus.url, or prometheus.bundled=true"
     if choice.rule is StragglerRule.THRESHOLD and _misses_too_many_windows(draft):
         interval = draft.observed.samples_interval

@@ -93,8 +93,10 @@ def resume(draft: PlanBuilder) -> None:
     if draft.status.phase != "Suspended":
         return
     message = "training resumes from the latest checkpoint"
+    if draft.spec.checkpoint.resume_iteration is not None:  # only the aggregator knows whether it is due
+        message = "training resumes"
     # A job that was restored without its volume must not start over: the backup may hold its checkpoints.
-    unrestored = draft.status.restored_as and draft.observed.losing
+    unrestored = draft.status.restored_as and draft.observed.checkpoint_loss_cause
     if draft.status.halt == "Suspended" and not can_restart(draft) and not unrestored:
         message = _discard_progress(draft)
     elif not check_resumable(draft):

@@ -6,7 +6,7 @@ trains without its aggregator, and therefore never fails because of it.
 """
 
 from backupsync import reasons
-from backupsync.control_api import SHARD_LOST, TERMINATED
+from backupsync.control_api import SHARD_LOST, TERMINATED, CheckpointIntervals
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.aggregator_desired_state import is_asked_to_leave, is_removed_without_sigterm
 from backupsync.lifecycle.roles.membership import wait_for_backoff
@@ -113,6 +113,8 @@ def start_replica(draft: PlanBuilder, id_: ReplicaId, reason: str) -> None:
     """
     if id_.role == draft.kind.checkpoint_owner:
         draft.update_aggregator(durable=_durable_next(draft))
+    if id_.role == "aggregator":
+        draft.update(intervals_at_launch=CheckpointIntervals.of(draft.spec))
     draft.add_action(Start(id_, reason))
 
 

@@ -11,20 +11,28 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, SendDesired
 
 RESEND_SECONDS = 2.0
-"""The pause before the desired state is sent again, because a request that is lost causes no new plan."""
+"""The pause before an unacknowledged desired state is sent to the aggregator again. It needs a timer, because
+a lost request triggers no reconcile."""
 WAITING_SECONDS = 60.0
-"""How long pods may be pending before the aggregator is told that the job is waiting for them."""
+"""The longest time for which pending pods hold up training before the aggregator is told so. Once told, it
+does not fail the job for the missing workers."""
 _WAITING_DEADLINE_SHARE: Final = 0.25
-"""It is told after this share of `belowQuorum.deadlineSeconds` at the latest, well before it would fail the
-job for the missing workers."""
+"""The fraction of `belowQuorum.deadlineSeconds` after which, at the latest, the aggregator is told that the
+job waits for pending pods. That is well before it would fail the job for the missing workers."""
 _WAITING_VERSION: Final = 2
-"""The control version that added `Desired.waiting`."""
+"""The first version of the aggregator's control protocol in which it can be told that the job waits for
+pending pods (`Desired.waiting`)."""
 _NOTICE_VERSION: Final = 3
-"""The control version that added `Desired.notice`."""
+"""The first version of the aggregator's control protocol in which it can be told that a node is about to be
+removed (`Desired.notice`)."""
 HANDOVER_VERSION: Final = 6
-"""The control version that added `Desired.hand_over`."""
+"""The first version of the aggregator's control protocol in which it can be asked to save and exit for a
+successor (`Desired.hand_over`)."""
+INTERVALS_VERSION: Final = 8
+"""The first version of the aggregator's control protocol in which its checkpoint intervals can be changed
+while it runs (`LiveSettings.checkpoint_intervals`)."""
 _UNREACHABLE: Final = "node.kubernetes.io/unreachable"
-"""The taint of a node whose kubelet is silent."""
+"""The taint of a node whose kubelet has stopped reporting to the API server."""
 
 
 def update_desired(draft: PlanBuilder) -> None:
@@ -66,6 +74,8 @@ def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:
     wanted = LiveSettings.of(draft.spec)
     if agg.settings is None:  # this aggregator's version cannot apply them
         return None
+    if agg.speaks < INTERVALS_VERSION:
+        wanted = structs.replace(wanted, checkpoint_intervals=None)
     was_edited = sent is not None or agg.settings != wanted
     return wanted if was_edited else None
 

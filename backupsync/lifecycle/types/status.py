@@ -11,7 +11,14 @@ from typing import Literal
 from msgspec import Struct
 
 from backupsync import reasons
-from backupsync.control_api import SHARD_LOST, AggregatorStatus, AggregatorTiming, Desired, PartStatus
+from backupsync.control_api import (
+    SHARD_LOST,
+    AggregatorStatus,
+    AggregatorTiming,
+    CheckpointIntervals,
+    Desired,
+    PartStatus,
+)
 from backupsync.lifecycle.types.observed import ReplicaId, Role
 from backupsync.lifecycle.types.quota_order import QuotaWait
 from backupsync.lifecycle.types.stored_status import FLAT_FIELDS
@@ -660,14 +667,19 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     straggler_rule: RuleChoice = RuleChoice()
     start_timer: StartTimer = StartTimer()
     halt: Halt = ""
-    """Why the job is suspended or suspending: by its spec, or by Ctrl-C (Stopped)."""
+    """Why the job is suspended or being suspended: "Suspended" if its spec or a queue asks for it, "Stopped"
+    after Ctrl-C, and empty otherwise."""
     halting_since: Timestamp | None = None
-    """When the aggregator was first asked to suspend; None unless the job is suspending."""
+    """When the job's suspension began; None unless the job is still being suspended."""
     halted_at: Timestamp | None = None
     desired: Desired | None = None
+    intervals_at_launch: CheckpointIntervals | None = None
+    """The checkpoint intervals that the latest aggregator was started with. They are stored because an
+    aggregator of an older version neither applies later edits nor reports its intervals."""
     start_time: float | None = None
     active_seconds: float = 0.0
-    """Time spent running, excluding suspensions."""
+    """The seconds for which the job has had a pod or process, other than a shard, that had not exited. Time
+    in which the job was suspended does not count."""
     time: TimeAccount = TimeAccount()
     observed_at: Timestamp | None = None
     completion_time: float | None = None

@@ -102,26 +102,27 @@ spec:
             == has(oldSelf.spec.checkpoint.from) && (!has(self.spec.checkpoint.from) || self.spec.checkpoint.from
             == oldSelf.spec.checkpoint.from) && has(self.spec.checkpoint.resumeFrom) == has(oldSelf.spec.checkpoint.resumeFrom)
             && (!has(self.spec.checkpoint.resumeFrom) || self.spec.checkpoint.resumeFrom == oldSelf.spec.checkpoint.resumeFrom)
-            && has(self.spec.checkpoint.everySeconds) == has(oldSelf.spec.checkpoint.everySeconds) &&
-            (!has(self.spec.checkpoint.everySeconds) || self.spec.checkpoint.everySeconds == oldSelf.spec.checkpoint.everySeconds)
-            && (has(self.spec.checkpoint.everyIterations) ? self.spec.checkpoint.everyIterations : (has(self.spec.checkpoint.everySeconds)
-            ? 0 : 100)) == (has(oldSelf.spec.checkpoint.everyIterations) ? oldSelf.spec.checkpoint.everyIterations
-            : (has(oldSelf.spec.checkpoint.everySeconds) ? 0 : 100)) && self.spec.checkpoint.keep == oldSelf.spec.checkpoint.keep
-            && has(self.spec.checkpoint.best) == has(oldSelf.spec.checkpoint.best) && (!has(self.spec.checkpoint.best)
-            || self.spec.checkpoint.best == oldSelf.spec.checkpoint.best) && self.spec.checkpoint.retention
-            == oldSelf.spec.checkpoint.retention && has(self.spec.checkpoint.storage) == has(oldSelf.spec.checkpoint.storage)
-            && has(self.spec.checkpoint.volumeClaimTemplate) == has(oldSelf.spec.checkpoint.volumeClaimTemplate)
-            && (!has(self.spec.checkpoint.volumeClaimTemplate) || self.spec.checkpoint.volumeClaimTemplate
-            == oldSelf.spec.checkpoint.volumeClaimTemplate) && has(self.spec.checkpoint.runDirectory)
-            == has(oldSelf.spec.checkpoint.runDirectory) && (!has(self.spec.checkpoint.runDirectory) ||
-            self.spec.checkpoint.runDirectory == oldSelf.spec.checkpoint.runDirectory)) || (has(self.status)
-            && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            && has(self.spec.checkpoint.resumeIteration) == has(oldSelf.spec.checkpoint.resumeIteration)
+            && (!has(self.spec.checkpoint.resumeIteration) || self.spec.checkpoint.resumeIteration ==
+            oldSelf.spec.checkpoint.resumeIteration) && self.spec.checkpoint.keep == oldSelf.spec.checkpoint.keep
+            && has(self.spec.checkpoint.keepEverySeconds) == has(oldSelf.spec.checkpoint.keepEverySeconds)
+            && (!has(self.spec.checkpoint.keepEverySeconds) || self.spec.checkpoint.keepEverySeconds ==
+            oldSelf.spec.checkpoint.keepEverySeconds) && has(self.spec.checkpoint.best) == has(oldSelf.spec.checkpoint.best)
+            && (!has(self.spec.checkpoint.best) || self.spec.checkpoint.best == oldSelf.spec.checkpoint.best)
+            && self.spec.checkpoint.retention == oldSelf.spec.checkpoint.retention && has(self.spec.checkpoint.storage)
+            == has(oldSelf.spec.checkpoint.storage) && has(self.spec.checkpoint.volumeClaimTemplate) ==
+            has(oldSelf.spec.checkpoint.volumeClaimTemplate) && (!has(self.spec.checkpoint.volumeClaimTemplate)
+            || self.spec.checkpoint.volumeClaimTemplate == oldSelf.spec.checkpoint.volumeClaimTemplate)
+            && has(self.spec.checkpoint.runDirectory) == has(oldSelf.spec.checkpoint.runDirectory) &&
+            (!has(self.spec.checkpoint.runDirectory) || self.spec.checkpoint.runDirectory == oldSelf.spec.checkpoint.runDirectory))
+            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            checkpoint cannot be changed once the job exists, except for a larger checkpoint.storage.
-            To continue with the change, run `backupsync submit FILE --resume` when the job is suspended
-            or has ended. Or note its metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom;
-            if that field is already set, keep its value. Otherwise a new job starts at iteration 0
+            checkpoint cannot be changed once the job exists, except for checkpoint.everySeconds, checkpoint.everyIterations
+            and a larger checkpoint.storage. To continue with the change, run `backupsync submit FILE
+            --resume` when the job is suspended or has ended. Or note its metadata.uid, delete it, and
+            create it again with that UID in checkpoint.resumeFrom; if that field is already set, keep
+            its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.checkpoint
         - rule: >-
             !has(self.spec.checkpoint.storage) || !has(oldSelf.spec.checkpoint.storage) || !quantity(self.spec.checkpoint.storage).isLessThan(quantity(oldSelf.spec.checkpoint.storage))
@@ -739,6 +740,12 @@ spec:
                 training.minBatchSize cannot be used with mode Async or localSteps: remove minBatchSize,
                 or whichever of these the job sets
             - rule: >-
+                !has(self.training) || !has(self.training.loader.groupByLength) || !self.training.loader.groupByLength
+                || !has(self.aggregation.droppedBatches) || self.aggregation.droppedBatches != 'Discard'
+              message: >-
+                training.loader.groupByLength cannot be true with aggregation.droppedBatches: Discard,
+                because the longest examples would never be trained on: remove droppedBatches
+            - rule: >-
                 !has(self.program.chief) || !self.program.chief || self.aggregation.mode != 'Async'
               message: >-
                 program.chief cannot be used with mode Async, because the script steps once per mean gradient:
@@ -765,6 +772,15 @@ spec:
               message: >-
                 with program.chief, the script loads and saves its own checkpoints: remove checkpoint.from,
                 checkpoint.best, checkpoint.everyIterations, checkpoint.everySeconds and checkpoint.keep
+            - rule: >-
+                !has(self.program.chief) || !self.program.chief || !has(self.checkpoint.keepEverySeconds)
+              message: >-
+                with program.chief, the script decides which of its checkpoints to keep: remove checkpoint.keepEverySeconds
+            - rule: >-
+                !has(self.program.chief) || !self.program.chief || !has(self.checkpoint.resumeIteration)
+              message: >-
+                with program.chief, the script decides which of its checkpoints to load: remove checkpoint.resumeIteration,
+                and pass the checkpoint to the script
             - rule: >-
                 !has(self.aggregation.localSteps) || self.aggregation.localSteps == 1 || !has(self.training)
                 || self.training.scaling == 'None'
@@ -885,7 +901,8 @@ spec:
               fieldPath: .training.autocast
             - rule: >-
                 !has(self.program.chief) || !self.program.chief || !has(self.training) || (self.training.loader.workers
-                == 0 && self.training.loader.pinMemory == true && self.training.loader.dropLast == false)
+                == 0 && self.training.loader.pinMemory == true && self.training.loader.dropLast == false
+                && !has(self.training.loader.groupByLength))
               message: >-
                 with program.chief, the script decides this: remove the field, and set it in the script
               fieldPath: .training.loader
@@ -1028,6 +1045,16 @@ spec:
                 with program.ddp, the script loads and saves its own checkpoints: remove the field
               fieldPath: .checkpoint.keep
             - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.checkpoint.keepEverySeconds))
+              message: >-
+                with program.ddp, the script loads and saves its own checkpoints: remove the field
+              fieldPath: .checkpoint.keepEverySeconds
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.checkpoint.resumeIteration))
+              message: >-
+                with program.ddp, the script loads and saves its own checkpoints: remove the field
+              fieldPath: .checkpoint.resumeIteration
+            - rule: >-
                 !has(self.program.ddp) || !self.program.ddp || (!has(self.runPolicy.afterLoopSeconds))
               message: >-
                 with program.ddp, the job runs until the script exits or runPolicy.activeDeadlineSeconds
@@ -1158,7 +1185,8 @@ spec:
               fieldPath: .training.autocast
             - rule: >-
                 !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (self.training.loader.workers
-                == 0 && self.training.loader.pinMemory == true && self.training.loader.dropLast == false)
+                == 0 && self.training.loader.pinMemory == true && self.training.loader.dropLast == false
+                && !has(self.training.loader.groupByLength))
               message: >-
                 with program.ddp, the script decides this: remove the field, and set it in the script
               fieldPath: .training.loader
@@ -1435,11 +1463,11 @@ spec:
                       message: must be Auto, or a number from 1 to 128
                   mirrorShards:
                     description: >-
-                      Whether each shard's part is also kept on a second shard, on another node, which
-                      takes over if the first is lost or slow. The job then loses no iteration. Each shard
-                      holds twice the state, or three times while a lost shard is replaced. A job with
-                      a chief needs no mirrors, and ignores this field. Defaults to false. `shards: Auto`
-                      includes mirrors, unless this field is false.
+                      Whether each shard's parameters and optimizer state are also kept on a second shard,
+                      on another node, which takes over if the first is lost or slow. The job then loses
+                      no iteration. Each shard holds twice the state, or three times while a lost shard
+                      is replaced. A job with a chief needs no mirrors, and ignores this field. Defaults
+                      to false. `shards: Auto` includes mirrors, unless this field is false.
                     type: boolean
                   adaptiveWait:
                     description: >-
@@ -1581,7 +1609,8 @@ spec:
                     description: >-
                       Requeue assigns the mini-batch of a dropped gradient to another worker. Discard
                       skips it, so up to b of every N + b mini-batches are never trained on. Defaults
-                      to Requeue with `epochs`, with `adaptiveWait` and for streams, and to Discard otherwise.
+                      to Requeue with `epochs`, `adaptiveWait` or `groupByLength` and for streams, and
+                      to Discard otherwise.
                     type: string
                     enum:
                     - Discard
@@ -1686,9 +1715,9 @@ spec:
                         default: 10.0
                       stallSeconds:
                         description: >-
-                          Seconds without progress (a chunk, a micro-batch or a wait) after which a worker
-                          counts as hung. Workers also wait this long for a silent aggregator, for example
-                          while it writes a checkpoint.
+                          Seconds without progress (sending a chunk, computing a micro-batch, or waiting
+                          for the aggregator) after which a worker counts as hung. Workers also wait this
+                          long for a silent aggregator, for example while it writes a checkpoint.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
@@ -1833,8 +1862,9 @@ spec:
                   seed:
                     description: >-
                       Random seed. Together with the mini-batch's index, it determines every random number
-                      in the job. If a job with a chief omits it, `run` and `submit` add the label `backupsync.dev/random-seed:
-                      "true"`, with which a script that sets no seed gets a new one in each job.
+                      in the job. If a job with `program.chief` omits it, `run` and `submit` add the label
+                      `backupsync.dev/random-seed: "true"`, with which a script that sets no seed gets
+                      a new one in each job.
                     type: integer
                     minimum: 0
                     format: int64
@@ -1928,8 +1958,8 @@ spec:
                     description: >-
                       How the learning rate scales with the number of gradients (k) in an update. Linear
                       multiplies it by k / referenceWorkers, and Sqrt by the square root of that. Adaptive
-                      uses a gain estimated from gradient noise (the square root for Adam-like optimizers),
-                      and advances step-based schedules by the same gain.
+                      multiplies it by AdaScale's gain ratio, estimated from gradient noise (the square
+                      root for Adam-like optimizers), and advances step-based schedules by the same ratio.
                     type: string
                     enum:
                     - None
@@ -2045,6 +2075,13 @@ spec:
                           examples. Batch normalization cannot train on a single example.
                         type: boolean
                         default: false
+                      groupByLength:
+                        description: >-
+                          Whether examples of similar length are trained together, which saves padding
+                          and waiting. The program's method `lengths(dataset)` must return the length
+                          of each example, so the data cannot be a stream. Late mini-batches are requeued.
+                          A resumed job must keep the value.
+                        type: boolean
               checkpoint:
                 description: Where and how often checkpoints are written.
                 type: object
@@ -2099,24 +2136,36 @@ spec:
                       On a cluster, the UID of an earlier job to continue, which may have been deleted
                       since. This job takes over its checkpoints, with the iteration, the schedule and
                       the position in the data. It needs the same name if they are on the job's claim,
-                      and otherwise the same `path`. To continue such a job in turn, keep the value. `submit
-                      --resume` sets it, and a local run ignores it.
+                      and otherwise the same `path`. To continue such a job in turn, keep the first job's
+                      UID. `submit --resume` sets it, and a local run ignores it.
                     type: string
                     pattern: ^[a-z0-9][a-z0-9-]*$
                     maxLength: 63
+                  resumeIteration:
+                    description: >-
+                      Makes a resumed job go back to the checkpoint of this iteration, with its optimizer
+                      state, schedule and position in the data. The later checkpoints are abandoned, and
+                      deleted once the job has written a new one. Each value applies only once, so a restart
+                      or a later resume continues from the latest checkpoint. On a cluster it needs `resumeFrom`.
+                      `backupsync checkpoints` lists the iterations.
+                    type: integer
+                    minimum: 0
+                    format: int64
                   everySeconds:
                     description: >-
                       Seconds between checkpoints, counted from the end of the previous one. The current
-                      iteration completes first. About this much training is lost at most if the aggregator
-                      fails.
+                      iteration completes first. If the aggregator fails, at most about this much training
+                      is lost, plus the time to write two checkpoints in the background. It can be edited
+                      while the job runs.
                     type: number
                     minimum: 0
                     exclusiveMinimum: true
                   everyIterations:
                     description: >-
                       Iterations between checkpoints; by default 100, unless `everySeconds` is set. With
-                      both fields, whichever comes first applies. At most this many are lost if the aggregator
-                      fails.
+                      both fields, whichever comes first applies. If the aggregator fails, at most this
+                      many are lost, or twice as many during a background write. It can be edited while
+                      the job runs.
                     type: integer
                     minimum: 1
                     format: int64
@@ -2126,6 +2175,14 @@ spec:
                     minimum: 1
                     format: int64
                     default: 3
+                  keepEverySeconds:
+                    description: >-
+                      Also keeps a second series of `keep` checkpoints that are at least this many seconds
+                      apart, so that the job can go back further. With `keep: 3` and 10800, the oldest
+                      is six to nine hours old. The volume then needs room for twice as many checkpoints.
+                    type: number
+                    minimum: 0
+                    exclusiveMinimum: true
                   best:
                     description: Also saves the parameters of the best evaluation so far.
                     type: object
@@ -2171,8 +2228,9 @@ spec:
                     description: >-
                       On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints.
                       Use it instead of `storage` to choose a StorageClass or access modes. In a job with
-                      a chief, the claim holds the chief's working directory. In a DDP job it holds that
-                      of worker 0, or with ReadWriteMany of all workers.
+                      a chief (the copy of the script that runs the optimizer), the claim holds the chief's
+                      working directory. In a DDP job it holds that of worker 0, or with ReadWriteMany
+                      of all workers.
                     type: object
                     properties:
                       metadata:
@@ -2185,10 +2243,11 @@ spec:
                         x-kubernetes-preserve-unknown-fields: true
                   runDirectory:
                     description: >-
-                      With a chief or in a DDP job, the name of the working directory on that claim; by
-                      default the job's UID, or `resumeFrom`. `submit --replace` sets it to the earlier
-                      job's, and `backupsync checkpoints` lists the others. It brings only the files:
-                      to continue a job, use `resumeFrom`.
+                      For a script that runs its own optimizer, with or without DDP, the name of its working
+                      directory on the checkpoint volume; by default the job's UID, or `resumeFrom`. `submit
+                      --replace` sets it to the earlier job's, and `backupsync checkpoints` lists the
+                      other directories. An earlier job's directory provides only its files: to continue
+                      a job, use `resumeFrom`.
                     type: string
                     pattern: ^[a-z0-9][a-z0-9-]*$
                     maxLength: 63
@@ -2240,7 +2299,7 @@ spec:
                     description: >-
                       Under the rule BreakEven, the time in seconds that a replacement is taken to cost.
                       If unset, it is the time for which a replacement stops training, and at least 30.
-                      Only a DDP job stops.
+                      Only a DDP job stops training for a replacement.
                     type: number
                     minimum: 0
                     exclusiveMinimum: true
@@ -2252,16 +2311,17 @@ spec:
                     properties:
                       iterations:
                         description: >-
-                          Minimum number of iterations in a window. Shorter windows detect stragglers
-                          sooner, but raise far more false alarms.
+                          Minimum number of iterations in a window, the period over which step times are
+                          compared. Shorter windows detect stragglers sooner, but raise far more false
+                          alarms.
                         type: integer
                         minimum: 4
                         format: int64
                         default: 60
                       seconds:
                         description: >-
-                          Minimum duration of a window in seconds. It must be long enough for Prometheus
-                          to scrape it.
+                          Minimum duration in seconds of a window, the period over which step times are
+                          compared. It must be long enough for Prometheus to scrape it.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
@@ -2276,7 +2336,8 @@ spec:
                         default: 5
                   slow:
                     description: >-
-                      For the rule Threshold, the limits above which a worker is slow in a window.
+                      For the rule Threshold, the step times above which a worker is slow in a metrics
+                      window.
                     type: object
                     default: {}
                     properties:
@@ -2291,16 +2352,17 @@ spec:
                         default: 1.5
                       deviations:
                         description: >-
-                          Threshold in robust standard deviations (1.4826 × MAD) above the other workers'
-                          median. It prevents false alarms when busy times vary widely by nature.
+                          Threshold for a worker's step time, in robust standard deviations (1.4826 ×
+                          MAD) above the other workers' median. It prevents false alarms when step times
+                          vary widely by nature.
                         type: number
                         minimum: 0
                         maximum: 100
                         default: 3.0
                       floorSeconds:
                         description: >-
-                          Threshold in seconds above the other workers' median. It prevents false alarms
-                          when iterations take only milliseconds.
+                          Threshold for a worker's step time, in seconds above the other workers' median.
+                          It prevents false alarms when iterations take only milliseconds.
                         type: number
                         minimum: 0
                         default: 0.01
@@ -2311,7 +2373,9 @@ spec:
                     default: {}
                     properties:
                       minimum:
-                        description: Lower bound of the threshold, as a fraction of iterations.
+                        description: >-
+                          Lower bound of the threshold for how often a slow worker's gradient must also
+                          be among the last to arrive, as a fraction of iterations.
                         type: number
                         minimum: 0
                         maximum: 1
@@ -2319,8 +2383,8 @@ spec:
                         default: 0.5
                       factor:
                         description: >-
-                          Threshold as a multiple of the fraction of iterations in which a healthy worker
-                          is late.
+                          Threshold for how often a slow worker's gradient must also be among the last
+                          to arrive, as a multiple of how often a healthy worker's is.
                         type: number
                         maximum: 100
                         minimum: 0
@@ -2328,8 +2392,9 @@ spec:
                         default: 1.5
                       maximum:
                         description: >-
-                          Upper bound of the threshold, as a fraction of iterations. With many backup
-                          workers, the threshold would otherwise reach 1 and never be exceeded.
+                          Upper bound of the threshold for how often a slow worker's gradient must also
+                          be among the last to arrive, as a fraction of iterations. With many backup workers,
+                          the threshold would otherwise reach 1 and never be exceeded.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
@@ -2338,22 +2403,25 @@ spec:
                         default: 0.9
                   patience:
                     description: >-
-                      Number of consecutive windows in which a worker must be slow to count as a straggler.
+                      Number of consecutive metrics windows in which a worker must be slow to count as
+                      a straggler.
                     type: object
                     default: {}
                     properties:
                       withSlack:
                         description: >-
-                          Slow windows in a row that make a straggler while at most b workers are slow,
-                          so that the backup workers still cover for them.
+                          Consecutive metrics windows in which a worker must be slow to count as a straggler
+                          while at most b workers are slow, so that the backup workers still cover for
+                          them.
                         type: integer
                         minimum: 1
                         maximum: 1000
                         default: 6
                       withoutSlack:
                         description: >-
-                          Slow windows in a row that make a straggler while more than b workers are slow,
-                          so that every iteration waits for one of them.
+                          Consecutive metrics windows in which a worker must be slow to count as a straggler
+                          while more than b workers are slow, so that every iteration waits for one of
+                          them.
                         type: integer
                         minimum: 1
                         maximum: 1000
@@ -2365,9 +2433,9 @@ spec:
                     properties:
                       ratio:
                         description: >-
-                          Multiple of the other workers' median below which the busy time must stay. It
-                          must be lower than slow.ratio, to prevent flapping. If another threshold in
-                          `slow` is higher, it is reduced in the same proportion.
+                          To recover, a straggler's step time must stay below this multiple of the other
+                          workers' median. It must be lower than slow.ratio, to prevent flapping. If another
+                          threshold in `slow` is higher, it is reduced in the same proportion.
                         type: number
                         maximum: 100
                         minimum: 1
@@ -2375,17 +2443,18 @@ spec:
                         default: 1.2
                       windows:
                         description: >-
-                          Consecutive healthy windows after which a straggler has recovered, or paused
-                          remediation resumes.
+                          Consecutive healthy metrics windows after which a straggler has recovered, or
+                          paused restarts and replacements resume.
                         type: integer
                         minimum: 1
                         maximum: 1000
                         default: 2
                   warmUpWindows:
                     description: >-
-                      Number of windows before a worker is evaluated, the first of which is always partial.
-                      The count restarts when the worker starts, restarts or takes over, and for all workers
-                      when the aggregator restarts or N or b changes.
+                      Number of metrics windows before a worker's speed is judged, the first of which
+                      is always partial. The count restarts when the worker starts, restarts or takes
+                      over from one that it replaces, and for all workers when the aggregator restarts
+                      or N or b changes.
                     type: integer
                     minimum: 1
                     maximum: 1000
@@ -2393,7 +2462,7 @@ spec:
                   minimumPeers:
                     description: >-
                       Minimum number of other workers that a worker must be compared with for the thresholds
-                      to apply.
+                      in `slow` to apply.
                     type: integer
                     minimum: 2
                     maximum: 1000
@@ -2405,55 +2474,67 @@ spec:
                     default: {}
                     properties:
                       seconds:
-                        description: Cooldown in seconds after the first remediation.
+                        description: >-
+                          Seconds after a rank's first restart or replacement before it may get another.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
                         default: 600.0
                       factor:
-                        description: Factor by which the cooldown grows with each further remediation.
+                        description: >-
+                          Factor by which the pause between a rank's restarts or replacements grows with
+                          each further one.
                         type: number
                         minimum: 1
                         maximum: 100
                         default: 2.0
                       maximumSeconds:
-                        description: Maximum cooldown in seconds.
+                        description: Longest pause in seconds between a rank's restarts or replacements.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
                         default: 7200.0
                   budget:
-                    description: Limits the number of remediations within a sliding period.
+                    description: >-
+                      Limits the number of restarts and replacements of slow workers within a sliding
+                      period.
                     type: object
                     default: {}
                     properties:
                       perRank:
-                        description: Maximum number of remediations of one rank per period.
+                        description: >-
+                          Maximum number of restarts and replacements of one slow rank within `periodSeconds`.
                         type: integer
                         minimum: 1
                         maximum: 100
                         default: 3
                       perJob:
-                        description: Maximum number of remediations in the whole job per period.
+                        description: >-
+                          Maximum number of restarts and replacements of slow workers in the whole job
+                          within `periodSeconds`.
                         type: integer
                         minimum: 1
                         maximum: 100
                         default: 10
                       periodSeconds:
-                        description: Length of the sliding period in seconds.
+                        description: >-
+                          Length in seconds of the sliding period within which restarts and replacements
+                          of slow workers are counted.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
                         default: 21600.0
                   breaker:
-                    description: Pauses remediation while the whole job is slow.
+                    description: >-
+                      Pauses restarts and replacements of slow workers while the whole job is slow.
                     type: object
                     default: {}
                     properties:
                       share:
                         description: >-
-                          Remediation pauses while more than this fraction of all workers, and more than
-                          b + 1, are slow. It must be below 0.5, at which the median itself would be slow.
+                          Restarts and replacements of slow workers pause while more than this fraction
+                          of all workers, and more than b + 1, are slow. It must be below 0.5, at which
+                          the median itself would be slow.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
@@ -2462,8 +2543,8 @@ spec:
                         default: 0.4
                       slowdown:
                         description: >-
-                          Remediation pauses when iterations take this many times their usual time and
-                          no single worker is slow.
+                          Restarts and replacements of slow workers pause when iterations take this many
+                          times their usual time and no single worker is slow.
                         type: number
                         maximum: 100
                         minimum: 1
@@ -2471,9 +2552,10 @@ spec:
                         default: 1.5
                   restartFirst:
                     description: >-
-                      Whether to restart a straggler in place before replacing it, while spare backups
-                      remain. A restart keeps the node and takes only seconds. The rule BreakEven tries
-                      one only if the evidence points to the process.
+                      Whether to restart a straggler in place before replacing it, while backup workers
+                      cover for all slow workers. A restart keeps the node and takes only seconds. The
+                      rule BreakEven tries one only if the process, rather than its node, seems to be
+                      the cause.
                     type: boolean
                     default: true
                   surge:
@@ -2503,8 +2585,8 @@ spec:
                   annotateNodes:
                     description: >-
                       On a cluster, whether to annotate the nodes on which stragglers were detected, for
-                      other tools to read. The annotation is removed when the suspicion has decayed. Requires
-                      stragglers.annotateNodes in the Helm chart.
+                      other tools to read. The annotation is removed once the node is no longer suspected
+                      of being slow. Requires stragglers.annotateNodes in the Helm chart.
                     type: boolean
                     default: false
               runPolicy:
@@ -2530,9 +2612,9 @@ spec:
                     description: >-
                       Number of crashes of one rank, or of the aggregator, that the job tolerates before
                       it fails. The count resets after 10 minutes and 10 gradients of training. In a DDP
-                      job, it limits the number of restarts, and six hours of training give one back.
-                      Evictions, preemptions and lost nodes do not count there either, as long as the
-                      job trains in between.
+                      job, it limits the number of restarts, and the count falls by one for every six
+                      hours of training. Evictions, preemptions and lost nodes do not count, unless a
+                      DDP job has not trained since its previous restart.
                     type: integer
                     minimum: 0
                     format: int64
@@ -2875,33 +2957,38 @@ spec:
                     format: int64
               chief:
                 description: >-
-                  The chief, if program.chief is true: its pod, its timing and its failure history.
+                  The pod that runs the script's optimizer, if program.chief is true: its timing and failure
+                  history.
                 type: object
                 properties:
                   stepSeconds:
                     description: >-
-                      Median time between sending the chief a mean gradient and receiving its new parameters.
+                      Median time between sending a mean gradient to the chief, which runs the script's
+                      optimizer, and receiving its new parameters.
                     type: number
                   busySeconds:
                     description: >-
-                      How long the workers have been waiting for the chief's current step, evaluation
-                      or checkpoint.
+                      How long the workers have been waiting for the current step, evaluation or checkpoint
+                      of the chief, which runs the script's optimizer.
                     type: number
                   busyAt:
-                    description: The script's current line, during a long wait.
+                    description: >-
+                      The line of the script that the chief, which runs the optimizer, is at. Set only
+                      while the workers have waited long for it.
                     type: string
                     maxLength: 1024
                   attempt:
                     description: >-
-                      Number of chiefs created so far. The current pod is named JOB-chief-ATTEMPT.
+                      Number of pods created so far to run the script's optimizer. The current one is
+                      named JOB-chief-ATTEMPT.
                     type: integer
                     format: int64
                   pod:
-                    description: Name of the chief's pod.
+                    description: Name of the pod that runs the script's optimizer.
                     type: string
                     maxLength: 253
                   node:
-                    description: The node that the pod runs on.
+                    description: The node of the pod that runs the script's optimizer.
                     type: string
                     maxLength: 253
                   phase:
@@ -2910,12 +2997,13 @@ spec:
                     maxLength: 1024
                   state:
                     description: >-
-                      As the running aggregator reports it: Live or Lost. Not set before the script's
-                      first step.
+                      State of the process that runs the script's optimizer, as the running aggregator
+                      reports it: Live or Lost. Not set before the script's first step.
                     type: string
                     maxLength: 1024
                   crashesTotal:
-                    description: Total number of crashes of the chief.
+                    description: >-
+                      Total number of crashes of the chief, which runs the script's optimizer.
                     type: integer
                     format: int64
                   losses:
@@ -2925,7 +3013,8 @@ spec:
                     format: int64
                   evictions:
                     description: >-
-                      Total number of pods that were evicted, preempted or shut down with their node.
+                      How often the pod that runs the script's optimizer was evicted, preempted or shut
+                      down with its node.
                     type: integer
                     format: int64
               ranks:
@@ -2953,17 +3042,18 @@ spec:
                       maxLength: 1024
                     skippedRatio:
                       description: >-
-                        In a DDP job, the fraction of its backward passes that this rank skipped, over
-                        all its attempts.
+                        In a DDP job, the fraction of its backward passes that this rank skipped because
+                        it was late, across all restarts.
                       type: number
                     batchSize:
-                      description: The worker's current batch size, if the job balances its batches.
+                      description: >-
+                        The worker's current batch size, if the job gives slower workers smaller batches.
                       type: integer
                       format: int64
                     attempt:
                       description: >-
-                        Number of times that this rank's worker has started. A pod is named after its
-                        first attempt.
+                        The worker's attempt number, which rises with each replacement, and with each
+                        restart of a DDP job's ranks. A pod is named after its first attempt.
                       type: integer
                       format: int64
                     pod:
@@ -2994,7 +3084,8 @@ spec:
                       format: int64
                     evictions:
                       description: >-
-                        Total number of pods that were evicted, preempted or shut down with their node.
+                        Total number of this worker's pods that were evicted, preempted or shut down with
+                        their node.
                       type: integer
                       format: int64
                     restarts:
@@ -3016,18 +3107,20 @@ spec:
                       type: number
                     cause:
                       description: >-
-                        Where a slow worker spends its time: data, compute, push, contention or throttling.
+                        Where a slow worker spends its time: data (loading), compute, push (sending gradients),
+                        contention (waiting for a CPU) or throttling (by its CPU limit).
                       type: string
                       maxLength: 32
                     lostSeconds:
                       description: >-
-                        What a slow worker has cost the job since it became slow, including the capacity
-                        that a backup worker, a skipped pass or a smaller batch hides.
+                        The time that a slow worker has cost the job since it became slow. It includes
+                        lost capacity that caused no delay, thanks to a backup worker, a skipped backward
+                        pass or a smaller batch.
                       type: number
                     reason:
                       description: >-
-                        Explanation of the assessment, including why no action was taken. Not set for
-                        a healthy worker.
+                        Explanation of the worker's health verdict, including why no action was taken.
+                        Not set for a healthy worker.
                       type: string
                       maxLength: 512
                     decision:
@@ -3045,7 +3138,8 @@ spec:
                 x-kubernetes-list-map-keys:
                 - index
                 items:
-                  description: 'The shard at one index: its pod, its timing and its failure history.'
+                  description: >-
+                    The parameter server shard at one index: its pod, its timing and its failure history.
                   type: object
                   required:
                   - index
@@ -3072,7 +3166,9 @@ spec:
                         for that.
                       type: boolean
                     attempt:
-                      description: The current shard's attempt. Its pod is named JOB-shard-INDEX-ATTEMPT.
+                      description: >-
+                        The shard's attempt number, which rises each time it is replaced. Its pod is named
+                        JOB-shard-INDEX-ATTEMPT.
                       type: integer
                       format: int64
                     pod:
@@ -3089,24 +3185,25 @@ spec:
                       maxLength: 1024
                     state:
                       description: >-
-                        As the running aggregator reports it: Waiting (for its parameters), Live, Leaving
-                        or Lost.
+                        The shard's state, as the running aggregator reports it: Waiting (for its parameters),
+                        Live, Leaving or Lost.
                       type: string
                       maxLength: 1024
                     servedBy:
                       description: >-
-                        With mirrors or a chief, the index of the shard that serves this shard's part
-                        to the workers now.
+                        The index of the shard that now serves this shard's parameters to the workers.
+                        Set if shards can take over from each other (if they hold copies of each other's
+                        parameters, or with program.chief).
                       type: integer
                       format: int64
                     mirroredBy:
                       description: >-
-                        The index of the shard that holds a second, up-to-date copy of this shard's part,
+                        The index of the shard that holds a second, up-to-date copy of this shard's parameters,
                         if one does.
                       type: integer
                       format: int64
                     crashesTotal:
-                      description: Total number of crashes at this index.
+                      description: Total number of crashes of this shard, over all its pods.
                       type: integer
                       format: int64
                     losses:
@@ -3116,7 +3213,8 @@ spec:
                       format: int64
                     evictions:
                       description: >-
-                        Total number of pods that were evicted, preempted or shut down with their node.
+                        Total number of this shard's pods that were evicted, preempted or shut down with
+                        their node.
                       type: integer
                       format: int64
               progress:
@@ -3141,7 +3239,8 @@ spec:
                     type: number
                   best:
                     description: >-
-                      The best evaluation so far. Its parameters are in model-best.safetensors.
+                      The best evaluation so far, by the metric that the manifest selects. Its parameters
+                      are in model-best.safetensors.
                     type: object
                     properties:
                       metric:
@@ -3177,8 +3276,8 @@ spec:
                     format: int64
                   dataEpochs:
                     description: >-
-                      Number of passes over the dataset so far. Unset for a stream, with a chief and in
-                      a DDP job.
+                      Number of passes over the dataset so far. Unset for a stream, and if the script
+                      runs its own optimizer (program.chief or program.ddp).
                     type: number
                   checkpointIteration:
                     description: Iteration of the latest checkpoint, from which training would resume.
@@ -3198,12 +3297,14 @@ spec:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   skippedRatio:
-                    description: In a DDP job, the fraction of all backward passes that were skipped.
+                    description: >-
+                      In a DDP job, the fraction of all backward passes that slow workers skipped, so
+                      that the others need not wait.
                     type: number
                   savedSeconds:
                     description: >-
-                      In a DDP job, the estimated time saved over plain DDP. With b = 0, what b = 1 would
-                      have saved.
+                      In a DDP job, the estimated time saved over plain DDP. Without backup workers, what
+                      one would have saved.
                     type: number
                   timeBreakdown:
                     description: >-
@@ -3216,52 +3317,62 @@ spec:
                         type: number
                       waitingRatio:
                         description: >-
-                          The fraction of that time for which the other ranks waited for the last one,
-                          on average.
+                          The fraction of the training time for which the other ranks waited for the last
+                          one, on average.
                         type: number
                       communicationRatio:
-                        description: The fraction that communication took after the last rank was ready.
+                        description: >-
+                          The fraction of the training time that communication took after the last rank
+                          was ready.
                         type: number
                       loadingRatio:
-                        description: The fraction for which a typical rank waited for its own data.
+                        description: >-
+                          The fraction of the training time for which a typical rank waited for its own
+                          data.
                         type: number
                       gcRatio:
-                        description: The fraction in which all ranks collected garbage together.
+                        description: >-
+                          The fraction of the training time in which all ranks collected garbage together.
                         type: number
                       checkpointRatio:
                         description: >-
-                          The fraction for which the workers waited for the aggregator's checkpoints.
+                          The fraction of the training time for which the workers waited for the aggregator's
+                          checkpoints.
                         type: number
                       evaluationRatio:
-                        description: The fraction for which training paused for evaluations.
+                        description: >-
+                          The fraction of the training time for which training paused for evaluations.
                         type: number
                       missingWorkersRatio:
                         description: >-
-                          The fraction in which the live workers computed the mini-batches of missing
-                          ones.
+                          The fraction of the training time in which the live workers computed the mini-batches
+                          of missing ones.
                         type: number
                       findings:
                         description: >-
-                          The causes of the waiting, and of delays that all ranks have, the largest first.
+                          The reasons why ranks waited for one another or were all delayed, the costliest
+                          first.
                         type: array
                         maxItems: 16
                         x-kubernetes-list-type: atomic
                         items:
                           description: >-
-                            The causes of the waiting, and of delays that all ranks have, the largest
+                            The reasons why ranks waited for one another or were all delayed, the costliest
                             first.
                           type: object
                           properties:
                             cause:
                               description: >-
-                                One of compute, contention, throttling, push, data, batches, gc, extra
-                                and unknown; or, for a delay that all workers have, communication, evaluation,
-                                checkpoints or missing.
+                                Why the workers waited. One of compute (a slow machine), contention (for
+                                CPUs), throttling, push (network), data, batches (of uneven size), gc,
+                                extra (work of only one rank) and unknown; or, for a delay that all workers
+                                have, communication, evaluation, checkpoints or missing (workers).
                               type: string
                               maxLength: 1024
                             ratio:
                               description: >-
-                                The fraction of the training time that was spent waiting because of it.
+                                The fraction of the training time that was spent waiting because of this
+                                cause.
                               type: number
                             ranks:
                               description: >-
@@ -3276,26 +3387,29 @@ spec:
                                 type: integer
                                 format: int64
                             nodes:
-                              description: The nodes of these ranks.
+                              description: Up to 16 nodes of the ranks that were waited for.
                               type: array
                               maxItems: 16
                               x-kubernetes-list-type: atomic
                               items:
-                                description: The nodes of these ranks.
+                                description: Up to 16 nodes of the ranks that were waited for.
                                 type: string
                                 maxLength: 1024
                             message:
-                              description: The ranks and the cause, in words.
+                              description: Which ranks the job waited for, and why, in words.
                               type: string
                               maxLength: 1024
                             remedy:
-                              description: What to do about it. Empty if the evidence fits several causes.
+                              description: >-
+                                The suggested fix for this waiting. Empty if the evidence fits several
+                                causes.
                               type: string
                               maxLength: 1024
                             hiddenRatio:
                               description: >-
-                                The further fraction of the job's capacity that was lost behind a backup,
-                                a skip or a smaller batch.
+                                The fraction of the job's capacity that slow workers lost without making
+                                it wait, through dropped gradients, skipped backward passes or smaller
+                                batches.
                               type: number
                       slowWorkers:
                         description: >-
@@ -3313,49 +3427,56 @@ spec:
                               type: integer
                               format: int64
                             attempt:
-                              description: The attempt that is slow.
+                              description: The slow worker's attempt number, which rises with each replacement.
                               type: integer
                               format: int64
                             cause:
-                              description: One of compute, contention, throttling, push and data.
+                              description: >-
+                                Why the worker is slow: compute, contention (for CPUs), throttling, push
+                                (its network) or data.
                               type: string
                               maxLength: 1024
                             slowdown:
-                              description: Its time over that of the faster workers, on equal inputs.
+                              description: >-
+                                The factor by which the worker is slower than the faster workers, on equal
+                                inputs.
                               type: number
                             seconds:
                               description: >-
-                                How long it has been slow, less half of the time for which it was fast
-                                in between.
+                                How long the worker has been slow, less half of the time for which it
+                                was fast in between.
                               type: number
                             lostSeconds:
                               description: >-
-                                What it has cost in that time, including what a backup, a skip or a smaller
-                                batch has hidden.
+                                The seconds that the worker has cost the job while it was slow, including
+                                work lost to its dropped gradients, skipped backward passes or smaller
+                                batches.
                               type: number
                             isConfirmed:
                               description: >-
-                                Whether it has been slow for 60 iterations and a minute, or with long
-                                steps for four minutes.
+                                Whether the worker has been slow for long enough to report: for a minute
+                                and three blocks of up to 20 iterations, or for four minutes.
                               type: boolean
                       slowWorkerSeconds:
                         description: The time by which slow workers have lengthened the job.
                         type: number
                       hiddenSeconds:
-                        description: The capacity that they have cost besides, as seconds of the whole
-                          job.
+                        description: >-
+                          The work that slow workers have lost without making the job wait, as when their
+                          gradients were dropped. It is their lost time divided by the number of ranks.
                         type: number
                   hang:
                     description: >-
-                      In a DDP job, set while ranks have waited for a minute and far longer than an iteration
-                      takes, or while they wait for a silent worker.
+                      The current hang of a DDP job. It is set once ranks have waited for another for
+                      a minute and far longer than an iteration takes, or while they wait for a frozen
+                      or unreachable worker.
                     type: object
                     properties:
                       cause:
                         description: >-
                           Stuck (in the script's code), DataLoader, OutOfData, Exited, Mismatch (of collectives),
-                          StuckGpu, Unresponsive (the rank's process does not answer), Silent (nor does
-                          its worker's agent) or Unknown.
+                          StuckGpu, Unresponsive (the rank's process does not answer), Silent (its whole
+                          worker is frozen or unreachable) or Unknown.
                         type: string
                         maxLength: 1024
                       seconds:
@@ -3363,51 +3484,52 @@ spec:
                         type: number
                       ranks:
                         description: >-
-                          Up to 16 of the missing ranks, as the script's process group numbers them. Empty
-                          if unknown.
+                          Up to 16 of the ranks that the others wait for in a hung DDP job, as the script's
+                          process group numbers them. Empty if unknown.
                         type: array
                         maxItems: 16
                         x-kubernetes-list-type: atomic
                         items:
                           description: >-
-                            Up to 16 of the missing ranks, as the script's process group numbers them.
-                            Empty if unknown.
+                            Up to 16 of the ranks that the others wait for in a hung DDP job, as the script's
+                            process group numbers them. Empty if unknown.
                           type: integer
                           format: int64
                       workers:
-                        description: The workers of these ranks.
+                        description: The workers that run the ranks for which the others wait.
                         type: array
                         maxItems: 16
                         x-kubernetes-list-type: atomic
                         items:
-                          description: The workers of these ranks.
+                          description: The workers that run the ranks for which the others wait.
                           type: integer
                           format: int64
                       message:
                         description: >-
-                          The missing ranks with their nodes and lines, and the collective in which the
-                          others wait.
+                          The ranks that the others wait for, with their nodes and source lines, and the
+                          collective in which the others wait.
                         type: string
                         maxLength: 1024
                       remedy:
-                        description: What to do about it. Empty if the facts fit several causes.
+                        description: What to do about the hang. Empty if the facts fit several causes.
                         type: string
                         maxLength: 1024
                   standstillNote:
                     description: >-
-                      What the job waits for, after a minute without progress. In a DDP job, each rank's
-                      line, if none waits for another. This may be normal, so it is no hang, and `runPolicy.hangTimeoutSeconds`
-                      ignores it.
+                      What the job waits for, after a minute without progress. In a DDP job, the source
+                      line at which each rank is, if none waits for another. This may be normal, so it
+                      is no hang, and `runPolicy.hangTimeoutSeconds` ignores it.
                     type: string
                     maxLength: 1024
                   catchingUp:
                     description: >-
-                      Which workers are still reading their stream up to the job's position, and how far
-                      they are.
+                      Which workers are still fast-forwarding their streaming dataset past the data that
+                      the job has already used, and how far they are.
                     type: string
                     maxLength: 1024
                   iterations:
-                    description: Total number of updates, exact or estimated, if known.
+                    description: >-
+                      Number of updates that the whole job will have, exact or estimated, if known.
                     type: integer
                     format: int64
                   percent:
@@ -3418,14 +3540,14 @@ spec:
                     type: number
                   windowIterations:
                     description: >-
-                      The value of stragglers.window.iterations that the aggregator uses. Older aggregators
-                      omit it.
+                      The value of stragglers.window.iterations that the aggregator uses, for the period
+                      over which step times are compared. Older aggregators omit it.
                     type: integer
                     format: int64
                   windowSeconds:
                     description: >-
-                      The value of stragglers.window.seconds that the aggregator uses. Older aggregators
-                      omit it.
+                      The value of stragglers.window.seconds that the aggregator uses, for the period
+                      over which step times are compared. Older aggregators omit it.
                     type: number
                   lastUpdateTime:
                     description: When these values were recorded.
@@ -3453,8 +3575,9 @@ spec:
                     type: number
                   hiddenSeconds:
                     description: >-
-                      The capacity that slow workers lost behind a backup worker, a skipped pass or a
-                      smaller batch, in seconds of the whole job. It is part of the training time.
+                      The capacity lost to slow workers without delaying the job, thanks to a backup worker,
+                      a skipped backward pass or a smaller batch, as the equivalent running time of the
+                      whole job. It is part of the training time.
                     type: number
                   repeatedSeconds:
                     description: >-
@@ -3466,22 +3589,25 @@ spec:
                 type: object
                 properties:
                   name:
-                    description: BreakEven or Threshold.
+                    description: >-
+                      The rule that decides when a slow worker is replaced: BreakEven (once it has cost
+                      the job twice as much time as a replacement would) or Threshold (once its step times
+                      persistently exceed stragglers.slow).
                     type: string
                     maxLength: 1024
                   reason:
-                    description: Why this rule applies.
+                    description: Why the job uses this rule for replacing slow workers.
                     type: string
                     maxLength: 1024
                   priceSeconds:
                     description: >-
-                      Under BreakEven, the time that the next replacement is taken to cost. A slow worker
-                      is replaced once it has cost the job twice as much.
+                      Under the rule BreakEven, the training time that replacing a worker is taken to
+                      cost. A slow worker is replaced once it has cost the job twice as much.
                     type: number
                   missedSavingSeconds:
                     description: >-
-                      Under BreakEven in the modes Observe and DryRun, the time that Enforce would have
-                      saved so far.
+                      Under the rule BreakEven in the modes Observe and DryRun, the time that replacing
+                      slow workers (mode Enforce) would have saved so far.
                     type: number
               remarks:
                 description: Warnings about problems that do not stop training.

@@ -49,6 +49,11 @@ def print_message(text: str) -> None:
     Console(stderr=True, highlight=False, soft_wrap=True).print(text, markup=False)
 
 
+def print_warning(text: str) -> None:
+    """Print a warning to stderr."""
+    print_message(f"warning: {text}")
+
+
 def exit_with_error(error: BackupSyncError) -> NoReturn:
     """Print the error and exit with code 2."""
     console = Console(stderr=True, soft_wrap=True, highlight=False)

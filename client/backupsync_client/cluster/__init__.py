@@ -13,7 +13,7 @@ from backupsync_client.cluster.errors import (
     TimedOut,
     Unreachable,
 )
-from backupsync_client.cluster.types import File, LogLine, Run, Suspicion
+from backupsync_client.cluster.types import File, LogLine, Run, SavedCheckpoint, Suspicion
 from backupsync_client.cluster.watch import Until
 from backupsync_client.job_types import Aggregation, Condition, Decision, Event, Job, JobState
 
@@ -41,6 +41,7 @@ __all__ = [
     "NotInstalled",
     "Progress",
     "Run",
+    "SavedCheckpoint",
     "Suspicion",
     "TimedOut",
     "Unreachable",

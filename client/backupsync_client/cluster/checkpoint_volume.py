@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from backupsync.checkpoints.layout import MODEL, PATTERN
+from backupsync.checkpoints.layout import ABANDONED, MODEL, PATTERN
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import CheckpointLocation, checkpoint_location, run_directory, run_uid
 from backupsync.kube.names import CHECKPOINT_DIRECTORY, claim_name, pod_name
@@ -22,6 +22,7 @@ from backupsync_client.cluster.connection import Connection, Object, with_retrie
 from backupsync_client.cluster.errors import ClusterError, Forbidden, Invalid, NotFound, TimedOut, Unreachable
 from backupsync_client.cluster.pod_exec import CommandOutput
 from backupsync_client.cluster.pods import is_running, list_pods
+from backupsync_client.cluster.stored_run import stored_runs
 from backupsync_client.cluster.types import Run, job_of
 
 CONTAINER: Final = "reader"
@@ -72,6 +73,7 @@ same name, but not those of the current job."""
 # job's is rejected before anything is removed.
 RUNS_SCRIPT: Final = (
     f"{FIND_RUNS}\nALL, MODEL, PATTERN, OWN = {ALL!r}, {MODEL!r}, {PATTERN!r}, {OWN_DIRECTORY!r}"
+    f"\nABANDONED = {ABANDONED!r}"
     r"""
 import json, re, shutil, sys
 root, current, *remove = sys.argv[1:]
@@ -96,6 +98,19 @@ def iteration(path):
     found = [re.fullmatch(PATTERN, name) for name in os.listdir(path)]
     keys = [(int(match[2]), int(match[1])) for match in found if match]
     return max(keys)[1] if keys else None
+def checkpoints(path):
+    found = []
+    for name in os.listdir(path):
+        abandoned = name.startswith(ABANDONED)
+        match = re.fullmatch(PATTERN, name[len(ABANDONED):] if abandoned else name)
+        if match:
+            try:
+                written = os.path.getmtime(os.path.join(path, name))
+            except FileNotFoundError:
+                continue
+            entry = {"iteration": int(match[1]), "written": written, "abandoned": abandoned}
+            found.append(((int(match[2]), int(match[1]), name), entry))
+    return [entry for _, entry in sorted(found)]
 listing = [
     {
         "uid": uid,
@@ -106,6 +121,7 @@ listing = [
         "written": os.path.getmtime(path),
         "current": uid == current,
         "removed": uid in remove,
+        "checkpoints": checkpoints(path),
     }
     for uid, path in sorted(runs.items(), key=lambda run: os.path.getmtime(run[1]))
 ]
@@ -391,9 +407,15 @@ def _await_running(connection: Connection, namespace: str, name: str, what: str)
 
 
 def list_runs(connection: Connection, job: Object, remove: Sequence[str], image: str | None) -> list[Run]:
-    """List the runs on the claim of `job`, and remove some; see `Client.checkpoints`."""
+    """List the checkpoints of `job` and of earlier jobs with its name, as one `Run` for each job.
+
+    The runs whose UIDs are in `remove` are deleted from the volume. If a temporary pod has to read it, that
+    pod runs `image`, by default the aggregator's. See `Client.checkpoints`.
+    """
     info = job_of(job)
     place = checkpoint_location(parse_job(job), run_uid(job))
+    if place.kind == "Store" and not remove:
+        return stored_runs(place.directory, run_uid(job))
     if place.kind != "Claim":
         raise Invalid(
             f"job {info.name}: has no checkpoint PersistentVolumeClaim, so there are no earlier runs to "

@@ -27,6 +27,7 @@ from backupsync_client.cluster.explain import (
 )
 from backupsync_client.cluster.files import read_files
 from backupsync_client.cluster.logs import Selection, follow_logs, read_logs
+from backupsync_client.cluster.outdated_model import outdated_model_warning
 from backupsync_client.cluster.pods import Endpoint, endpoints_of, list_pods
 from backupsync_client.cluster.project_upload.upload import UploadProgress
 from backupsync_client.cluster.references import Reference, check_references, claim_warnings
@@ -170,9 +171,16 @@ class Client:
         return [*about_references, *claim_warnings(self._connection, submission.job, submission.others)]
 
     def replace(
-        self, submission: Submission, progress: UploadProgress | None = None, *, resume: bool = False
+        self,
+        submission: Submission,
+        progress: UploadProgress | None = None,
+        *,
+        resume: bool = False,
+        on_wait: Callable[[str], object] | None = None,
     ) -> tuple[Job, str]:
-        """Like `send`, but first delete a finished or suspended job with the same name, and keep its files.
+        """Create a job in place of a finished or suspended one with the same name, whose files are kept.
+
+        If that job is being suspended, this waits for up to its `suspendGraceSeconds` and two more minutes.
 
         Args:
             submission: The result of `read_submission`.
@@ -189,7 +197,7 @@ class Client:
             NotFound: With `resume`, there is neither an earlier job nor a checkpoint of one.
             BackupSyncError: With `resume`, the manifest changes a setting that must stay the same.
         """
-        return replace_job(self._connection, submission, progress, resume=resume)
+        return replace_job(self._connection, submission, progress, resume=resume, on_wait=on_wait)
 
     def get(self, name: str) -> Job:
         """Get a job.
@@ -468,14 +476,26 @@ class Client:
 
         Raises:
             NotFound: Neither the job nor its volume exists, or its checkpoints were not kept.
-            Invalid: The job has a chief or is a DDP job; use `get_files`.
+            Invalid: The job's script saves its own model (`program.chief` or `program.ddp`); use
+                `get_files`.
         """
-        if (job := find_job(self._connection, name)) is None:
-            return fetch_retained(self._connection, name, out, averaged, image, best)
-        return fetch_model(self._connection, job, out, averaged, image, best)
+        if (document := find_job(self._connection, name)) is None:
+            files = fetch_retained(self._connection, name, out, averaged, image, best)
+            warning = outdated_model_warning(files[0], 0, is_running=False)
+        else:
+            files = fetch_model(self._connection, document, out, averaged, image, best)
+            job = job_of(document)
+            iteration = job.progress.iteration if job.progress else 0
+            warning = outdated_model_warning(files[0], iteration, is_running=job.state == "Running")
+        if warning:
+            warn(f"job {name}: {warning}")
+        return files
 
     def files(self, name: str, paths: Sequence[str] = (), *, image: str | None = None) -> Sequence[File]:
-        """List the files in the working directory of a chief or DDP job, or else in the checkpoint directory.
+        """List the files that a job's script has written, or else those in the job's checkpoint directory.
+
+        A script's files are listed for a DDP job, and for a job with a chief (the copy of the script that
+        runs its optimizer).
 
         Args:
             name: The job's name.

@@ -5,6 +5,7 @@ import json
 import shutil
 import tarfile
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ from backupsync.checkpoints.layout import (
     is_checkpoint_file,
     newest_checkpoint_files,
 )
+from backupsync.checkpoints.model_metadata import origin_metadata
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
 from backupsync.checkpoints.shard_files import is_sharded, merge_shard_files
 from backupsync.errors import CheckpointError
@@ -153,9 +155,11 @@ def write_model_files(folder: Path, out: Path, averaged: bool) -> list[Path]:
         document = _whole_checkpoint(folder)
         entries = document["schema"]
         iteration = document.get("iteration")
-        extract_model(folder / STATE, entries, folder / MODEL, averaged=False, iteration=iteration)
+        origin = origin_metadata(document.get("progress", {}))
+        extract = partial(extract_model, folder / STATE, entries, iteration=iteration, origin=origin)
+        extract(folder / MODEL, averaged=False)
         if averaged:
-            extract_model(folder / STATE, entries, folder / AVERAGED, averaged=True, iteration=iteration)
+            extract(folder / AVERAGED, averaged=True)
     elif averaged and not (folder / AVERAGED).exists():
         raise CheckpointError(
             "the job kept no moving average of its weights; set spec.training.emaDecay to keep one"

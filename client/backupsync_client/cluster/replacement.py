@@ -1,5 +1,7 @@
 """Replaces a stopped job by a new one with the same name, which resumes it or only takes over its files."""
 
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -17,34 +19,46 @@ from backupsync_client.cluster import paths
 from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job
 from backupsync_client.cluster.connection import MERGE_PATCH, Connection, Object, with_retries
 from backupsync_client.cluster.deletion import delete_job
-from backupsync_client.cluster.errors import Conflict, Forbidden, Invalid
+from backupsync_client.cluster.errors import Conflict, Ended, Forbidden, Invalid, NotFound, TimedOut
 from backupsync_client.cluster.project_upload.upload import UploadProgress
 from backupsync_client.cluster.references import find_object
 from backupsync_client.cluster.resume import resuming, with_checkpoint_fields
 from backupsync_client.cluster.submission import Submission, check_on_server, send
 from backupsync_client.cluster.types import job_of
-from backupsync_client.cluster.watch import find_job
+from backupsync_client.cluster.watch import describe_job, find_job, wait_for_job
 from backupsync_client.job_types import Job
 
 _REPLACED_RUN: Final = f"{names.GROUP}/replaced-run"
-"""Names the working directory on the claim between the two jobs, in case the command is interrupted."""
+"""An annotation on the checkpoint PersistentVolumeClaim that names a script's working directory while `submit
+--replace` swaps the jobs. If the command is interrupted, the next one still finds the directory."""
 _DRY_RUN: Final = (("dryRun", "All"),)
 _DELETION_SECONDS: Final = 300
-"""How long to wait until the earlier job and its pods are gone."""
+"""How long `submit --replace` and `--resume` wait until the job that they replace and its pods are gone."""
+_POD_EXIT_SECONDS: Final = 120.0
+"""Extra time, beyond `runPolicy.suspendGraceSeconds`, that `submit --replace` and `--resume` wait for a job
+that is being suspended. A suspension is complete only once its pods have exited."""
 
 
 def replace_job(
-    connection: Connection, submission: Submission, progress: UploadProgress | None, *, resume: bool = False
+    connection: Connection,
+    submission: Submission,
+    progress: UploadProgress | None,
+    *,
+    resume: bool = False,
+    on_wait: Callable[[str], object] | None = None,
 ) -> tuple[Job, str]:
-    """Delete the earlier job, if any, once the new one is known to be valid; then send that.
+    """Create a job in place of a stopped one with the same name, for `submit --replace` or `--resume`.
 
-    Also returns a sentence about the earlier job's files. Raises Conflict if that job has not stopped.
+    With `resume`, the new job continues from the earlier one's checkpoints. The earlier job, if any, is
+    deleted only once the new one is known to be valid. `progress` is told how the project's upload advances.
+
+    Returns the new job, and a sentence about the earlier job's files, which may be empty. Raises Conflict if
+    the earlier job has not stopped, unless it is being suspended: `on_wait` is then called with a message,
+    and the suspension is awaited.
     """
     connection = connection.within(submission.job["metadata"]["namespace"])
-    earlier = find_job(connection, submission.name)
     option = "--resume" if resume else "--replace"
-    if earlier is not None:
-        _require_stopped(job_of(earlier), option)
+    earlier = _stopped_job(connection, submission.name, option, on_wait)
     claim = find_object(
         connection, connection.namespace, "PersistentVolumeClaim", names.claim_name(submission.name)
     )
@@ -83,16 +97,72 @@ def replace_job(
     return job, f"deleted the earlier job with this name; {_where_files_stay(earlier, submission.job)}"
 
 
-def _require_stopped(job: Job, option: str) -> None:
+def _stopped_job(
+    connection: Connection, name: str, option: str, on_wait: Callable[[str], object] | None
+) -> Object | None:
+    """Return the finished or suspended job with this name, which is to be replaced; None if there is none.
+
+    If the job is being suspended, this waits for that. Raises Conflict for any other job that has not
+    stopped. `option` is `--replace` or `--resume`, for messages.
+    """
+    job = find_job(connection, name)
+    if job is not None and _is_being_suspended(job_of(job)):
+        _wait_for_suspension(connection, job, option, on_wait)
+        job = find_job(connection, name)
+    if job is not None:
+        _require_stopped(job_of(job), option)
+    return job
+
+
+def _has_stopped(job: Job) -> bool:
     accepted = job.condition("Accepted")
     if accepted is not None and accepted.reason in (reasons.UPLOAD_PENDING, reasons.UPLOAD_FAILED):
-        return  # it has never started
-    if not (job.finished or job.deleting or (job.suspend and job.state == "Suspended")):
-        raise Conflict(
-            f"job {job.name} in namespace {job.namespace}: is {job.state}, but {option} needs a job that "
-            f"has finished or is suspended; wait for it, stop it with `backupsync suspend {job.name}`, or "
-            "pass another --name"
-        )
+        return True  # it has never started
+    return job.finished or job.deleting or (job.suspend and job.state == "Suspended")
+
+
+def _suspension_refusal(job: Job) -> str:
+    """Return why the operator refuses to suspend the job, or an empty string."""
+    suspension = job.condition("Suspended")
+    if suspension is None or suspension.reason != reasons.SUSPEND_REFUSED:
+        return ""
+    return suspension.message
+
+
+def _is_being_suspended(job: Job) -> bool:
+    return job.suspend and not _has_stopped(job) and not _suspension_refusal(job)
+
+
+def _wait_for_suspension(
+    connection: Connection, job: Object, option: str, on_wait: Callable[[str], object] | None
+) -> None:
+    """Wait until the job is suspended, or no longer can be. Raises TimedOut.
+
+    `on_wait` is first called with a message for the user. `option` is `--replace` or `--resume`, for the
+    error.
+    """
+    name = job["metadata"]["name"]
+    seconds = parse_job(job).spec.run_policy.suspend_grace_seconds + _POD_EXIT_SECONDS
+    if on_wait is not None:
+        on_wait(f"job {name}: is being suspended; waiting up to {seconds:g} s for it to stop")
+    try:
+        with suppress(Ended, NotFound):  # a job that has ended or was deleted meanwhile can be replaced too
+            wait_for_job(connection, name, "suspended", seconds, None)
+    except TimedOut as error:
+        raise TimedOut(
+            f"{describe_job(connection, name)}: is still being suspended after {seconds:g} s, so {option} "
+            f"has changed nothing; see why with `backupsync explain {name}`, and submit it again"
+        ) from error
+
+
+def _require_stopped(job: Job, option: str) -> None:
+    if _has_stopped(job):
+        return
+    remedy = f"wait for it, stop it with `backupsync suspend {job.name}`, or pass another --name"
+    raise Conflict(
+        f"job {job.name} in namespace {job.namespace}: is {job.state}, but {option} needs a job that has "
+        f"finished or is suspended; {_suspension_refusal(job) or remedy}"
+    )
 
 
 def _require_own_checkpoints(earlier: Object, new: Object) -> None:

@@ -7,6 +7,7 @@ with dtype, shape and byte range of each tensor, then the bytes.
 import json
 import math
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -84,12 +85,21 @@ def model_iteration(path: Path) -> int | None:
 
 
 def extract_model(
-    state: Path, entries: list[dict[str, Any]], target: Path, *, averaged: bool, iteration: int | None = None
+    state: Path,
+    entries: list[dict[str, Any]],
+    target: Path,
+    *,
+    averaged: bool,
+    iteration: int | None = None,
+    origin: Mapping[str, str] | None = None,
 ) -> None:
-    """Write the model of a checkpoint's `state.safetensors` to `target`, under the names of its `state_dict`.
+    """Write the model in a checkpoint's tensor file `state` to `target`, with the names of its `state_dict`.
 
-    `entries` are the checkpoint's schema; `averaged` takes the moving average of the trainable parameters.
-    Raises CheckpointError where the checkpoint keeps no average, or lacks a tensor.
+    `entries` are the checkpoint's descriptions of the model's tensors, such as their names and dtypes.
+    `averaged` takes the moving average of the trainable parameters. `iteration` goes into the new file's
+    metadata, and so does `origin`, with which `load_model` rebuilds frozen parameters that the file lacks.
+
+    Raises CheckpointError if the checkpoint lacks a tensor, or lacks the average that is asked for.
     """
     tensors, data_offset = read_header(state)
     if averaged and not any(name.startswith("average.") for name in tensors):
@@ -112,7 +122,7 @@ def extract_model(
             pieces.append((stored, dtype_name))
     with state.open("rb") as source, target.open("xb") as file:
         metadata = {} if iteration is None else {ITERATION_KEY: str(iteration)}
-        file.write(safetensors_header(sizes, {"format": "pt"} | metadata))
+        file.write(safetensors_header(sizes, {"format": "pt", **(origin or {}), **metadata}))
         for tensor, dtype in pieces:
             source.seek(data_offset + tensor.begin)
             _copy(source, file, tensor, dtype)

@@ -14,11 +14,23 @@ class Suspicion(CamelCase, frozen=True, kw_only=True):
 
     node: str
     job: str
-    """The job, as NAMESPACE/NAME. It may no longer exist."""
+    """The job that found the node slow, as NAMESPACE/NAME. It may no longer exist."""
     evidence: str
-    """Which worker was slow, by how much, and why."""
+    """Why the node is suspected: which worker was slow on it, by how much, and why."""
     found: datetime
     expires: datetime
+
+
+class SavedCheckpoint(CamelCase, frozen=True, kw_only=True):
+    """One of a job's saved checkpoints, to which `checkpoint.resumeIteration` can send the job back."""
+
+    iteration: int
+    """The number of updates that the job had made when it saved this checkpoint."""
+    written: datetime
+    """When the checkpoint was written."""
+    abandoned: bool = False
+    """Whether the job has gone back to a checkpoint before this one. It then deletes this one after its next
+    save."""
 
 
 class Run(CamelCase, frozen=True, kw_only=True):
@@ -29,17 +41,20 @@ class Run(CamelCase, frozen=True, kw_only=True):
     iteration: int | None
     """Iteration of the latest checkpoint, or None if there is no checkpoint."""
     model: bool
-    """Whether the final model exists."""
+    """Whether the job's directory on the checkpoint volume has its final model."""
     size: int
-    """Total size in bytes."""
+    """Total size of the job's files on the volume, in bytes."""
     written: datetime
-    """When the directory was last modified."""
+    """When the job's directory on the checkpoint volume was last modified."""
     current: bool = False
-    """Whether the directory belongs to the current job."""
+    """Whether these are the current job's files, rather than those of an earlier job with its name."""
     removed: bool = False
-    """Whether this call removed the directory."""
+    """Whether the `Client.checkpoints` call that returned this run has deleted its files."""
     chief: bool = False
-    """Whether the job had a chief or used DDP, so that the directory holds its script's files."""
+    """Whether the job's script saved its own files in this directory, as with `program.chief` or
+    `program.ddp`."""
+    checkpoints: tuple[SavedCheckpoint, ...] = ()
+    """The run's checkpoints, oldest first. Those that a script saves itself are not listed."""
 
 
 class File(CamelCase, frozen=True, kw_only=True):

@@ -16,8 +16,9 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from backupsync.checkpoints.layout import CLAIMS, EVALUATING, INITIAL, MODELS, PATTERN, PROGRESS
+from backupsync.checkpoints.layout import ABANDONED, CLAIMS, EVALUATING, INITIAL, MODELS, PATTERN, PROGRESS
 from backupsync.checkpoints.object_store import ObjectStore
+from backupsync.checkpoints.resume_iteration import RECORD_PATTERN
 from backupsync.errors import BackupSyncError
 from backupsync_client.local.files import write_atomically
 
@@ -26,13 +27,14 @@ with suppress(ImportError):  # the command line also imports this module on Wind
 
 MARKER: Final = ".backupsync-job.json"
 LOCK: Final = ".backupsync-lock"
-_FILES: Final = (*MODELS, EVALUATING, INITIAL, PROGRESS)
-WRITTEN_NAMES: Final = re.compile(
-    "|".join([PATTERN, r"\.writing-(\d{8,}|removed)-[0-9a-f]{32}", *map(re.escape, _FILES)])
-)
-"""Matches what the aggregator writes at the top of the directory, except `claims/`."""
+_FILES: Final = (*MODELS, *(ABANDONED + name for name in MODELS), EVALUATING, INITIAL, PROGRESS)
+_PATTERNS: Final = (f"({ABANDONED})?{PATTERN}", r"\.writing-(\d{8,}|removed)-[0-9a-f]{32}", RECORD_PATTERN)
+WRITTEN_NAMES: Final = re.compile("|".join([*_PATTERNS, *map(re.escape, _FILES)]))
+"""Matches the names of the checkpoints, models and other files that the aggregator writes directly in a
+checkpoint directory, except for its `claims/` folder."""
 _LOCK_TIMEOUT_SECONDS: Final = 1.0
-"""A rejected run or `backupsync delete` holds the lock only briefly."""
+"""How long to wait for a checkpoint directory's lock before reporting that another job uses it. A rejected
+run or `backupsync delete` holds the lock only briefly."""
 
 
 class Owner(Struct, frozen=True):

@@ -12,6 +12,8 @@ from msgspec import UNSET, Struct, UnsetType
 
 from backupsync import reasons
 from backupsync.checkpoints.layout import MODEL
+from backupsync.checkpoints.object_store import ObjectStore
+from backupsync.checkpoints.resume_iteration import CheckpointListing, no_checkpoints_error, record_file
 from backupsync.errors import BackupSyncError
 from backupsync.inject import Profile
 from backupsync.launch_config import hash_seed
@@ -107,6 +109,8 @@ def check_can_start(job: BackupSyncJob, directory: JobDirectory, options: RunOpt
     choose_port(job.spec)
     if _resumes(directory, options):
         _check_resume(job, directory, options)
+    elif (iteration := job.spec.checkpoint.resume_iteration) is not None:
+        raise no_checkpoints_error(iteration)
     else:
         checkpoint_ownership.check(
             checkpoint_path(job, directory), job.metadata.name, replace=options.replace
@@ -251,6 +255,20 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
     if has_saved:
         best = status.progress.best if status.progress else None
         check_fixed_settings(name, job.spec, FixedSettings.of(stopped), best)
+    location = settings.checkpoint_directory
+    if (iteration := due_resume_iteration(job.spec, location)) is not None:
+        CheckpointListing.of_files(ObjectStore(location).names()).require(iteration, location)
+
+
+def due_resume_iteration(spec: JobSpec, location: str) -> int | None:
+    """Return the iteration that `checkpoint.resumeIteration` asks the job to go back to, or None.
+
+    Each value applies only once, so this is also None if a file in the checkpoint `location` records its use.
+    """
+    iteration = spec.checkpoint.resume_iteration
+    if iteration is None or ObjectStore(location).read(record_file(iteration)):
+        return None
+    return iteration
 
 
 def _check_program(job: BackupSyncJob, stopped: JobSpec, status: JobStatus, settings: RunSettings) -> None:

@@ -27,6 +27,6 @@ spec:
     mode: Enforce  # replaces a slow worker once that pays; Observe only reports it
   checkpoint:
     path: out
-    everySeconds: 600  # training waits for each checkpoint, and a crash loses at most this much
+    everySeconds: 300  # a crash loses about this much training
     # On a cluster, the volume for the checkpoints and the model. AdamW needs 75 bytes per parameter.
     storage: 25Gi  # enough for 350 M parameters

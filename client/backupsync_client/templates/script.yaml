@@ -14,6 +14,7 @@ spec:
   aggregation:
     workers: 2  # N: each step averages this many gradients, like the world size under DDP
     backupWorkers: 1  # b: extra workers, so that no step waits for the b slowest
+    shards: Auto  # on a cluster, splits the parameter server into one shard per worker
   stragglers:
     mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:

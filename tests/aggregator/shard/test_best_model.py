@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 import torch
 from message_facts import mentions
+from real_jobs.small_volume import SmallVolume, bytes_on_disk, checkpoints_in
 from safetensors.torch import load_file
 from simulations.simulated_sharded_job import AGGREGATOR, Program, ShardedJob
-from real_jobs.small_volume import SmallVolume, bytes_on_disk, checkpoints_in
 
 from backupsync.checkpoints.layout import BEST, EVALUATING, MODEL
 from backupsync.control_api import DesiredShard
@@ -100,7 +100,9 @@ def test_the_evaluation_of_the_checkpoint_is_repeated(layout, crashes):
 def test_the_evaluation_of_an_earlier_iteration_is_repeated_on_its_own_parameters(layout, crashes, decay):
     with job_of(layout, backups=1, every=6 if crashes else 1000, emaDecay=decay) as job:
         train_until_evaluating(job, 7)
-        if not crashes:
+        if crashes:
+            job.network.run_until(Path(job.checkpoints, EVALUATING).exists)
+        else:
             stop(job)
         resume(job)
         assert len(job.program.evaluated) == 2
@@ -143,7 +145,7 @@ def test_a_stop_during_the_final_evaluation_writes_the_model_and_leaves_the_best
 
 @each_layout
 def test_a_best_model_that_could_not_be_written_is_taken_from_its_checkpoint(layout, monkeypatch):
-    def refuse(*_):
+    def refuse(*_, **__):
         raise CheckpointError("the volume is full")
 
     with job_of(layout) as job:

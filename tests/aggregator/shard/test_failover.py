@@ -202,9 +202,28 @@ def test_a_drained_shard_hands_over_at_once_and_stays_a_mirror_until_it_is_repla
             return not job.network.processes[old].alive
 
         job.network.run_until(replaced)
-        assert job.exit_code(old) in (Exit.FENCED, Exit.RESTART)
+        assert job.exit_code(old) == Exit.FENCED
         job.train(2)
         assert places(job) == [(0, 1), (1, 2), (2, 0)]
+
+
+@pytest.mark.parametrize("mirrors", [None, True])
+def test_a_terminated_shard_exits_as_replaced_however_slowly_its_messages_arrive(mirrors):
+    """The operator may see the exit before the aggregator's status, and then tells a move by its code."""
+    with ShardedJob(mirrors=mirrors, workers=1) as job:
+        job.start().train(1)
+        old = job.network.processes[job.shard(0)]
+        job.signals[old.name].count = 1
+        job.add_attempt(0)
+
+        def has_exited() -> bool:
+            if old.alive and old.can_run():  # it handles each message before the next one arrives
+                old.take_turn()
+            return not old.alive
+
+        job.network.run_until(has_exited)
+        assert old.result == Exit.FENCED
+        job.train(1)
 
 
 @pytest.mark.parametrize(("seconds", "primary"), [(0.89, 2), (0.91, 1)], ids=["faster", "too little gain"])

@@ -22,7 +22,8 @@ def on_its_way(job: ShardedJob, name: str, kind: type) -> bool:
         decoder = shard.AGGREGATOR_TO_SHARD if pipe.ends[0] == AGGREGATOR else shard.PRIMARY_TO_MIRROR
         sent = (decode(frames[:1], 0, decoder)[0] for frames in pipe.messages if frames)
         messages += [getattr(message, "message", message) for message in sent]
-    return any(isinstance(getattr(message, "question", message), kind) for message in messages)
+    questions = [getattr(message, "question", message) for message in messages]
+    return any(isinstance(getattr(question, "question", question), kind) for question in questions)
 
 
 def evaluating(job: ShardedJob) -> list[int]:

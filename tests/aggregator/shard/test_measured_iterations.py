@@ -7,9 +7,17 @@ from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.slowdown_monitor import SlowdownMonitor
 
 
-@pytest.mark.parametrize("mirrors", [True, False])
-@pytest.mark.parametrize(("observer", "method"), [(Recorder, "wrote_checkpoint"), (SlowdownMonitor, "pause")])
-def test_only_an_iteration_with_a_checkpoint_is_excused(monkeypatch, mirrors, observer, method):
+@pytest.mark.parametrize(
+    ("mirrors", "observer", "method", "expected"),
+    [
+        (False, Recorder, "wrote_checkpoint", 1),
+        (False, SlowdownMonitor, "pause", 1),
+        # With mirrors, another thread writes. It slows the aggregator, but no worker waits for it.
+        (True, Recorder, "wrote_checkpoint", 0),
+        (True, SlowdownMonitor, "pause", 1),
+    ],
+)
+def test_only_an_iteration_with_a_checkpoint_is_excused(monkeypatch, mirrors, observer, method, expected):
     """In an excused iteration, neither a slow worker nor a slow aggregator is charged with the waiting."""
     excused = []
     original = getattr(observer, method)
@@ -25,4 +33,4 @@ def test_only_an_iteration_with_a_checkpoint_is_excused(monkeypatch, mirrors, ob
         job.train(3)
         assert not excused
         job.train(3)
-        assert len(excused) == 1
+        assert len(excused) == expected

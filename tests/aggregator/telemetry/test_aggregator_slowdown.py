@@ -162,6 +162,19 @@ def test_checkpoints_and_evaluations_are_left_out():
     assert job.first_slow_at is None
 
 
+def test_the_iterations_during_a_background_write_are_left_out():
+    job = Job().run(60)
+    for _ in range(10):
+        with job.monitor.skip_iterations():
+            job.run(60, running=0.5)
+            with job.monitor.pause():
+                job.cpu = job.cpu.plus(CpuTimes(running=3.0))
+        job.run(3)
+    assert job.first_slow_at is None
+    assert job.monitor.timing.iteration_seconds == pytest.approx(0.3, rel=0.05)
+    assert job.run(90, **THROTTLED).cause == "throttling"
+
+
 def test_a_slow_start_does_not_become_the_usual_time():
     job = Job().run(4, running=0.5).run(23)
     assert job.monitor.timing.usual_exchange_seconds == pytest.approx(0.1, rel=0.1)
@@ -209,9 +222,9 @@ def test_shards_are_not_advised_for_an_aggregator_that_has_become_slow():
 
     assert advises_shards(Job().run(200, **THROTTLED)), "it has always been too slow"
     assert advises_shards(Job().run(60).run(200, elsewhere=2.0))
-    job = Job().run(30, compute=0.2)
+    job = Job().run(30, compute=0.3)  # with shorter steps, shards would help a healthy aggregator too
     for conditions in 200 * [THROTTLED] + 200 * [{}]:
-        job.iterate(**conditions)
+        job.iterate(compute=0.3, **conditions)
         assert not advises_shards(job)
     assert (job.first_slow_at is not None, job.cause) == (True, None)
 

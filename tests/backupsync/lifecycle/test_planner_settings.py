@@ -3,9 +3,10 @@
 import msgspec
 import pytest
 from message_facts import mentions
+from msgspec import structs
 from simulations.slow_workers import begin, members
 
-from backupsync.control_api import LiveSettings
+from backupsync.control_api import CheckpointIntervals, LiveSettings
 
 
 @pytest.fixture
@@ -58,6 +59,58 @@ def test_the_next_aggregator_is_launched_without_them_as_it_may_be_older(running
     running.vanish(running.epoch)
     running.reconcile()
     assert (running.status.aggregator.attempt, running.status.desired.settings) == (2, None)
+
+
+def test_checkpoint_intervals_are_set_changed_and_removed_without_a_restart(running):
+    running.reconcile()
+    replicas = set(running.replicas)
+    for checkpoint, intervals in (
+        ({"everySeconds": 600}, CheckpointIntervals(seconds=600)),
+        ({"everySeconds": 60, "everyIterations": 7}, CheckpointIntervals(iterations=7, seconds=60)),
+        ({}, CheckpointIntervals(iterations=100)),
+    ):
+        running.sections["checkpoint"] = checkpoint
+        running.reconcile()
+        assert running.aggregator.settings.checkpoint_intervals == intervals
+        assert not running.reconcile().actions
+    assert (set(running.replicas), running.events("SettingHasNoEffect")) == (replicas, [])
+
+
+@pytest.fixture(params=["this operator", "an older operator"])
+def with_version_7(running, request):
+    """A job whose aggregator applies edited windows but no intervals, by who has started it."""
+    running.aggregator.speaks = 7
+    running.aggregator.settings = structs.replace(running.aggregator.settings, checkpoint_intervals=None)
+    if request.param == "an older operator":
+        running.status = structs.replace(running.status, intervals_at_launch=None)
+    running.reconcile()
+    assert (running.status.desired.settings, running.events("SettingHasNoEffect")) == (None, [])
+    return running
+
+
+def test_an_older_aggregator_keeps_its_intervals_and_still_takes_other_edits(with_version_7):
+    world = with_version_7
+    world.sections["checkpoint"] = {"everySeconds": 600}
+    world.stragglers = {"window": {"seconds": 20}}
+    facts = ("checkpoint.everySeconds: 600", "next start", "checkpoint.everyIterations: 100", "suspend")
+    assert mentions(warning(world), *facts)
+    assert world.aggregator.settings.window_seconds == 20
+    assert "checkpoint_intervals" not in msgspec.to_builtins(world.status.desired.settings)
+    world.sections["checkpoint"] = {}
+    world.reconcile()
+    assert world.condition("Accepted").reason == "Accepted"
+
+
+def test_the_warning_about_intervals_ends_with_the_older_aggregator(with_version_7):
+    world = with_version_7
+    world.sections["checkpoint"] = {"everySeconds": 600}
+    assert warning(world)
+    world.vanish(world.epoch)
+    world.up()
+    world.aggregator.speaks = 7
+    world.reconcile()
+    assert (world.status.progress.epoch, world.status.progress.speaks) == (2, 7)
+    assert world.condition("Accepted").reason == "Accepted"
 
 
 def test_an_edited_trace_limit_is_reported(running):

@@ -29,6 +29,7 @@ QUESTIONS = (
     shard.Save("checkpoint/part.safetensors"),
     shard.Restore({"updates": 7}),
     shard.ChangeRoles((TENSOR,)),
+    shard.AskCopy(shard.Read(TENSOR.name, offset=16, size=32)),
 )
 BY_DECODER = {
     shard.WORKER_TO_SHARD: {
@@ -39,6 +40,9 @@ BY_DECODER = {
     shard.SHARD_TO_AGGREGATOR: {
         "shard-hello": shard.ShardHello(
             "uid", 1, 2, 6, "tcp://10.0.0.7:5556", NONCE, writes_checkpoints=True
+        ),
+        "shard-hello/memory-limit": shard.ShardHello(
+            "uid", 1, 2, 17, "tcp://10.0.0.7:5556", NONCE, memory_limit=2**30
         ),
         "shard-proof": shard.ShardProof(MAC),
         "report/heartbeat": shard.Report(progress=9),
@@ -59,6 +63,8 @@ BY_DECODER = {
         "follow": shard.Follow(5, "tcp://10.0.0.7:5556", NONCE, mean=7),
         "replicate": shard.Replicate(5, send_state=True, keeps_training=True),
         "drop": shard.Drop(),
+        "copy-state": shard.CopyState(),
+        "release-copy": shard.ReleaseCopy(),
         "publish-parameters": shard.PublishParameters(),
         "write": shard.Write(TENSOR, offset=16),
         "allocate": shard.Allocate((TENSOR,)),

@@ -43,6 +43,13 @@ def test_every_run_is_listed_with_its_contents(claim):
     assert old.written.year >= 2024
 
 
+def test_a_runs_checkpoints_are_listed_and_an_abandoned_one_is_not_the_latest(claim):
+    (claim / "old" / "abandoned-checkpoint-00000500-epoch-00000001").mkdir()
+    (old,) = (run for run in read_runs(kept(claim).stdout) if run.uid == "old")
+    listed = [(checkpoint.iteration, checkpoint.abandoned) for checkpoint in old.checkpoints]
+    assert (old.iteration, listed) == (400, [(900, False), (400, False), (500, True)])
+
+
 @pytest.mark.parametrize(("remove", "left"), [(["older"], {"old", "now"}), (["all"], {"now"})])
 def test_named_runs_are_removed_but_never_the_current_one(claim, remove, left):
     runs = read_runs(kept(claim, *remove).stdout)

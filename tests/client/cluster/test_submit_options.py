@@ -1,11 +1,12 @@
 """`submit` against an API server: Secrets and claims, `--replace` and `--resume`."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from kubernetes_fakes.api_errors import status
 from documents import manifest_text
+from kubernetes_fakes.api_errors import status
 from message_facts import mentions
 from typer.testing import CliRunner
 
@@ -14,7 +15,7 @@ from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location
 from backupsync_client.cli.app import app
-from backupsync_client.cluster import resume
+from backupsync_client.cluster import replacement, resume
 from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job
 
 from .cluster_objects import JOBS
@@ -222,6 +223,44 @@ def test_a_job_is_resumed_again_and_again_in_its_first_directory(fake, options, 
         assert resumed["spec"]["checkpoint"]["resumeFrom"] == "uid-train"
         assert checkpoint_location(parse_job(resumed), successor) == checkpoint_location(before, "uid-train")
         fake.put(JOB, resumed | {"metadata": resumed["metadata"] | {"uid": successor}, "status": TRAINED})
+
+
+def suspending_job(fake, **status):
+    """Leave a job that still runs although it has been asked to suspend, and its claim."""
+    failed_job(fake, ON_CLAIM, "job.yaml")
+    job = fake.objects[JOB]
+    spec = job["spec"] | {"runPolicy": {"suspend": True, "suspendGraceSeconds": 0.25}}
+    return fake.put(JOB, job | {"spec": spec, "status": {"state": "Running"} | status})
+
+
+@pytest.mark.parametrize("state", ["Suspended", "Failed"])
+def test_a_resume_waits_for_a_suspension_and_continues_from_its_end(fake, state):
+    job = suspending_job(fake)
+    with ThreadPoolExecutor() as pool:
+        submitting = pool.submit(submit, f"--resume {ON_CLAIM}", "job.yaml")
+        fake.wait_until(lambda requests: any((r.method, r.path) == ("GET", JOBS) for r in requests))
+        assert fake.asked("DELETE", JOB) == []
+        fake.put(JOB, job | {"status": TRAINED | {"state": state}})
+    result = submitting.result()
+    assert result.exit_code == 0 and mentions(result.stderr, "is being suspended", "waiting", "120.25 s")
+    assert fake.objects[JOB]["spec"]["checkpoint"]["resumeFrom"] == "uid-train"
+
+
+def test_a_suspension_that_does_not_end_in_time_changes_nothing(fake, monkeypatch):
+    monkeypatch.setattr(replacement, "_POD_EXIT_SECONDS", -0.25)
+    suspending_job(fake)
+    before = fake.objects
+    refused = submit(f"--resume {ON_CLAIM}", "job.yaml")
+    assert mentions(refused.stderr, "still being suspended", "backupsync explain train")
+    assert refused.exit_code == 2 and fake.objects == before
+
+
+def test_a_refused_suspension_is_explained_without_a_wait(fake):
+    refusal = {"type": "Suspended", "status": "False", "reason": "SuspendRefused", "message": "no volume"}
+    suspending_job(fake, conditions=[refusal])
+    refused = submit(f"--resume {ON_CLAIM}", "job.yaml")
+    assert refused.exit_code == 2 and mentions(refused.stderr, "is Running", "no volume")
+    assert "waiting" not in refused.stderr and "backupsync suspend" not in refused.stderr
 
 
 def test_a_resumed_script_keeps_the_directory_that_a_replacement_gave_it(fake):

@@ -7,8 +7,11 @@ import signal
 import forked_python
 import psutil
 import pytest
+from message_facts import mentions
 
 from backupsync.trace import Ended, Iteration, Resized, Resumed
+from backupsync_client.cli.local_backend import edit_spec
+from backupsync_client.local.aggregator_client import AggregatorClient, UnreachableError
 
 pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
 
@@ -31,13 +34,27 @@ def test_an_interrupted_job_resumes_to_an_identical_result(jobs):
     assert job.finish() == 130, job.explain()
     assert f"resume with `backupsync run {job.manifest} --state-dir {job.state}`" in job.output
     assert "and lose" not in job.output
+    assert mentions(job.output, "SpeedSettingsUnset", "aggregation.overlapForward: true")
     job.wait_until_nothing_is_left()
     assert job.run() == 0, job.explain()
     assert "resuming from its latest checkpoint" in job.output
+    assert job.call("events", job.name, "--local").stdout.count("SpeedSettingsUnset") == 1
     begun = next(line for line in job.output.splitlines() if "Pending  iteration" in line)
     assert "0 of 1 workers live" in begun  # those of the earlier run are gone
     assert job.report["iterations"] == 40
     assert digest(job) == digest(whole)
+
+
+def test_get_model_warns_until_the_job_has_saved_a_trained_model(job):
+    job.write(training=LONG, program=SLOW, checkpoint={"everySeconds": 3600}).start()
+    job.wait_for_iteration(3)
+    early = job.call("get-model", job.name, "--local")
+    assert early.returncode == 0
+    assert mentions(early.stderr, "warning", "untrained", "behind the running job", "checkpoint.everySeconds")
+    job.interrupt()
+    assert job.finish() == 130, job.explain()
+    stopped = job.call("get-model", job.name, "--local")
+    assert (stopped.returncode, stopped.stderr) == (0, "")
 
 
 def test_sigterm_stops_like_ctrl_c(job):
@@ -94,6 +111,18 @@ def test_scaling_restarts_no_other_worker(threaded_job):
 
 
 @pytest.mark.integration
+def test_an_edited_checkpoint_interval_restarts_no_process(threaded_job):
+    job = threaded_job
+    job.write(training=LONG, program=SLOW, checkpoint={"everyIterations": 50_000}).start()
+    job.wait_for_iteration(3)
+    before = (job.aggregator_pid(), job.worker_pid(0))
+    edit_spec(job.home, "checkpoint", {"everyIterations": None, "everySeconds": 0.1})
+    job.wait(lambda: bool(job.status.progress.checkpoint_iteration))
+    assert (job.aggregator_pid(), job.worker_pid(0)) == before
+    assert job.stop() == 130, job.explain()
+
+
+@pytest.mark.integration
 def test_a_suspended_job_runs_nothing_until_it_is_resumed(threaded_job):
     job = threaded_job
     job.write(training=LONG, program=SLOW).start()
@@ -140,3 +169,20 @@ def test_a_copy_leaves_the_checkpoints_of_its_original_alone(jobs):
 
 def resizes(job):
     return [(line.required, line.backups) for line in job.trace if isinstance(line, Resized)]
+
+
+def test_a_stop_names_its_checkpoint_even_if_no_poll_has_seen_the_end(threaded_job, monkeypatch):
+    ask = AggregatorClient.status
+
+    def miss_the_end(client):
+        status = ask(client)
+        if status.phase == "Suspended":
+            raise UnreachableError("the response came too late")
+        return status
+
+    monkeypatch.setattr(AggregatorClient, "status", miss_the_end)
+    job = threaded_job
+    job.write(training=LONG, program=SLOW, aggregation={"workers": 1}).start().wait_for_iteration(3)
+    assert job.stop() == 130, job.explain()
+    assert f"it has a checkpoint at iteration {job.traced_iterations()}" in job.explain()
+    assert job.status.progress.members

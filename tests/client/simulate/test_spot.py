@@ -20,7 +20,9 @@ from backupsync_client.simulate.cluster.spot_simulation import (
 HOUR = 3600
 MACHINES = tuple("abcdefgh")
 PULL_SECONDS = 100
-JOB = REDISTRIBUTING_JOB._replace(hours=1.0, save_seconds=0.0)
+JOB = REDISTRIBUTING_JOB._replace(
+    hours=1.0, checkpoint_seconds=600.0, save_seconds=0.0, background_save_seconds=0.0
+)
 
 
 def simulate(*changes, job=JOB):
@@ -51,8 +53,28 @@ def test_as_many_machines_run_as_in_the_trace(market, running_share):
 def test_the_start_and_the_checkpoints_are_paid_for():
     start_seconds = PULL_SECONDS + JOB.start_seconds
     assert wasted_seconds(simulate()) == pytest.approx(8 * start_seconds, abs=8 * 10)
-    with_checkpoints = simulate(job=JOB._replace(save_seconds=10.0))
+    with_checkpoints = simulate(job=JOB._replace(save_seconds=100.0, background_save_seconds=10.0))
     assert wasted_seconds(with_checkpoints) - wasted_seconds(simulate()) == 8 * 5 * 10
+
+
+@pytest.mark.parametrize(("first_loss", "is_cancelled"), [(650, True), (705, False)])
+def test_a_loss_cancels_the_running_write(first_loss, is_cancelled):
+    changes = (MachineChange(first_loss, lost=MACHINES[:1]), MachineChange(790, lost=MACHINES[1:6]))
+    result = simulate(*changes, job=JOB._replace(hours=0.23, save_seconds=100.0))
+    assert result.returns_to_checkpoint == 1
+    assert (result.trained_seconds == 0) == is_cancelled
+
+
+def test_training_waits_for_a_checkpoint_only_if_the_copies_stay_incomplete():
+    def waited_seconds(count):
+        changes = losses(MACHINES[:count], 590, COPY_SECONDS)
+        slow, fast = (
+            simulate(*changes, job=JOB._replace(hours=0.3, save_seconds=one)) for one in (50.0, 0.0)
+        )
+        assert slow.returns_to_checkpoint == 0
+        return (fast.trained_seconds - slow.trained_seconds) / (8 - count)
+
+    assert (waited_seconds(1), waited_seconds(3)) == (0, pytest.approx(50))
 
 
 def test_a_replacement_waits_for_the_old_pods_deletion_and_for_its_own_start():

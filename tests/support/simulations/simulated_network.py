@@ -19,12 +19,14 @@ import pytest
 import zmq
 
 from backupsync import connector
+from backupsync.checkpoints import background_write
 from backupsync.wire.frames import decode, encode
 from backupsync.zmq_client import ConnectionLost
 from backupsync_aggregator import event_loop
 from backupsync_aggregator.network.transport import PeerUnreachable
 from backupsync_aggregator.service import base as service
 from backupsync_aggregator.shard import main as shard_main
+from backupsync_aggregator.store import copied_parts
 from backupsync_worker.connection import join, shard_connections
 
 _PATIENCE = (0.1, 0.1, 0.2, 0.5, 1, 2, 5, 10, *[30] * 50)
@@ -207,6 +209,25 @@ class Poller:
         return [(socket, zmq.POLLIN) for socket in watched if socket.inbox]
 
 
+class Event:
+    """Takes the place of `threading.Event` between a process and the thread that writes its checkpoint."""
+
+    def __init__(self, network: "Network") -> None:
+        self._network, self._is_set = network, False
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        self._network.wakes += 1
+
+    def wait(self) -> None:
+        if not self._is_set:
+            self._network.wakes += 1
+            self._network.current.pause(self.is_set)
+
+
 class Network:
     """The processes, their connections and their clock."""
 
@@ -221,6 +242,8 @@ class Network:
         """The first of these processes cannot connect to the second."""
         self.frozen: set[str] = set()
         """These processes get no turn, and nothing reaches or leaves them."""
+        self.wakes = 0
+        """Counts the signals between the threads of a process, each of which ends a wait for messages."""
         self.on_sent = self.on_delivered = lambda *_: None
         self._patches = pytest.MonkeyPatch()
         self._replace_sockets_and_time()
@@ -237,7 +260,9 @@ class Network:
         for client in self.clients:
             if name in client.up.ends:
                 client.cut()
-        self.processes[name].kill()
+        for process in (writer_of(name), name):
+            if process in self.processes:
+                self.processes[process].kill()
 
     def cut(self, client: str, server: str) -> None:
         for one in self.clients:
@@ -250,8 +275,8 @@ class Network:
 
     def wait(self, sockets) -> None:
         """Wait for a message, or for any time to pass; called by a process."""
-        since = self.now
-        self.current.pause(lambda: self.now > since or any(socket.inbox for socket in sockets))
+        since = (self.now, self.wakes)
+        self.current.pause(lambda: (self.now, self.wakes) != since or any(socket.inbox for socket in sockets))
 
     def act(self) -> bool:
         """Deliver a random message or give a random process a turn; return whether any was possible."""
@@ -291,6 +316,10 @@ class Network:
         end = self.now + seconds
         self.current.pause(lambda: self.now >= end)
 
+    def _writing_thread(self, target, args, **_):
+        start = partial(self.start, writer_of(self.current.name), partial(target, *args))
+        return SimpleNamespace(start=start)
+
     def _replace_sockets_and_time(self) -> None:
         patch, server, client = self._patches.setattr, partial(Server, self), partial(Client, self)
         patch(service, "Link", server)
@@ -300,9 +329,17 @@ class Network:
         patch(join, "Link", client)
         for module in (event_loop, shard_connections):
             patch(module, "zmq", SimpleNamespace(Poller=partial(Poller, self), POLLIN=zmq.POLLIN))
+        threads = SimpleNamespace(Event=partial(Event, self), Thread=self._writing_thread)
+        for module in (background_write, copied_parts):
+            patch(module, "threading", threads)
         clock = SimpleNamespace(**vars(time) | {"monotonic": lambda: self.now, "sleep": self._sleep})
         for name, module in list(sys.modules.items()):
             ours = name.startswith(("backupsync_aggregator.", "backupsync_worker.connection."))
             if (ours or module is connector) and vars(module).get("time") is time:
                 patch(module, "time", clock)
         patch(join.Joiner, "_pause", lambda *_: self._sleep(1.0))  # its own pauses are random
+
+
+def writer_of(process: str) -> str:
+    """The name of the thread that writes a process's checkpoint. It takes turns like a process."""
+    return f"writer of {process}"

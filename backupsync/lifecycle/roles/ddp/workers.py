@@ -224,10 +224,10 @@ def report_downtime(draft: PlanBuilder) -> None:
 
 
 def earlier_pods(draft: PlanBuilder) -> list[Replica]:
-    """Return the pods that are no longer members, but whose ranks may still be saving."""
+    """Return a DDP job's replaced pods that still run, where the script may still be saving a checkpoint."""
     abandoned = draft.status.group.abandoned
     earlier = [pod for pod in _unwanted_pods(draft) if last_attempt_of(draft, pod.id)]
-    if draft.observed.pods:  # a dead node never confirms a deletion
+    if draft.observed.uses_pods:  # a dead node never confirms a deletion
         return [pod for pod in earlier if not (pod.stopping and pod.id.rank in abandoned)]
     return earlier
 

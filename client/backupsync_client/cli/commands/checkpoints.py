@@ -12,12 +12,15 @@ from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
 from backupsync.spec.store_urls import is_store_url, store_url_problem
 from backupsync_client.cli.backend import Backend, CommandResult
-from backupsync_client.cli.backend_selection import with_cluster, with_cluster_default
+from backupsync_client.cli.backend_selection import with_cluster_default
 from backupsync_client.cli.cluster_backend import ClusterBackend
+from backupsync_client.cli.local_backend import LocalBackend
 from backupsync_client.cli.options import JobName, Output, OutputOption, ReaderImage
 from backupsync_client.cli.output import print_result
-from backupsync_client.cluster import Run
+from backupsync_client.cluster import Run, SavedCheckpoint
 from backupsync_client.cluster.safetensors_file import model_iteration
+from backupsync_client.cluster.stored_run import stored_runs
+from backupsync_client.local.job_kinds import kind_of
 
 
 @with_cluster_default
@@ -105,9 +108,9 @@ def _store_at(out: str) -> ObjectStore | None:
     return ObjectStore(out, "--out")
 
 
-@with_cluster
+@with_cluster_default
 def checkpoints(
-    target: ClusterBackend,
+    jobs: Backend,
     job: JobName,
     remove: Annotated[
         list[str] | None,
@@ -130,10 +133,48 @@ def checkpoints(
     """
     # Handle SIGTERM like Ctrl-C, so that the temporary pod is deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with target.client(announce=bool(remove)) as client:
-        runs = client.checkpoints(job, remove=remove or (), image=image)
-    text = [_line(run) for run in runs] or [f"job {job}: no checkpoints yet"]
-    print_result(CommandResult(text=text, data=runs), output)
+    if isinstance(jobs, ClusterBackend):
+        with jobs.client(announce=bool(remove)) as client:
+            runs = client.checkpoints(job, remove=remove or (), image=image)
+    else:
+        assert isinstance(jobs, LocalBackend)
+        runs = _local_runs(jobs, job, remove, image)
+    text = []
+    for run in runs:
+        text.append(_line(run))
+        if not run.removed:
+            text.extend(map(_checkpoint_line, run.checkpoints))
+    print_result(CommandResult(text=text or [f"job {job}: no checkpoints yet"], data=runs), output)
+
+
+def _local_runs(jobs: LocalBackend, job: str, remove: list[str] | None, image: str | None) -> list[Run]:
+    """List the checkpoints of a local job, which unlike a cluster job has no earlier runs.
+
+    Raises BackupSyncError if `--remove` or `--image` was given, or if the job's script saves its own
+    checkpoints.
+    """
+    if remove:
+        raise BackupSyncError(
+            f"--remove {remove[0]}: a local job keeps no checkpoints of earlier jobs; to delete this one's, "
+            f"run `backupsync delete {job} --local --checkpoints`"
+        )
+    if image is not None:
+        raise BackupSyncError(f"--image {image}: applies only to a cluster; omit it with --local")
+    directory = jobs.job(job)
+    spec = directory.read_job().spec
+    settings = directory.read_settings()
+    if spec.script_owns_state:
+        raise BackupSyncError(
+            f"job {job}: {kind_of(spec).description}, so its script saves its own checkpoints; the script "
+            f"ran in {settings.working_directory}"
+        )
+    return stored_runs(settings.checkpoint_directory, settings.uid)
+
+
+def _checkpoint_line(checkpoint: SavedCheckpoint) -> str:
+    written = checkpoint.written.strftime("%Y-%m-%d %H:%M UTC")
+    note = "  abandoned" if checkpoint.abandoned else ""
+    return f"  {f'iteration {checkpoint.iteration}':<34}  {written}{note}"
 
 
 def _line(run: Run) -> str:

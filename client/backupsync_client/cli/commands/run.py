@@ -10,24 +10,32 @@ from typing import Annotated, Any
 import typer
 from rich.console import Console
 
+from backupsync.checkpoints.resume_iteration import already_used
 from backupsync.errors import BackupSyncError
 from backupsync.formatting import format_count
 from backupsync.inject import Profile, load_profile
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.runtime.operating_system import require_linux
-from backupsync.spec import BackupSyncJob
+from backupsync.spec import BackupSyncJob, suggestions
 from backupsync.spec.manifest import manifest_warnings, parse_manifest_file
 from backupsync_client.cli.commands.run_debug import check_debug_options, run_debug
 from backupsync_client.cli.job_source import DryRunOption, JobOptions, JobSource, is_script, to_yaml
 from backupsync_client.cli.options import Manifest, SetOption, StateDir, option_group, parse_overrides
-from backupsync_client.cli.output import INTERRUPTED, print_message
+from backupsync_client.cli.output import INTERRUPTED, print_message, print_warning
 from backupsync_client.cli.script_rerun import reason_to_replace
 from backupsync_client.cli.validation import check_job, raise_problems, read_job
 from backupsync_client.cli.worker_template import parse_variables
 from backupsync_client.formatting import with_option
 from backupsync_client.local.events import NullObserver, Observer
 from backupsync_client.local.job_kinds import kind_of
-from backupsync_client.local.job_setup import PreparedJob, RunOptions, admitted, checkpoint_path, start
+from backupsync_client.local.job_setup import (
+    PreparedJob,
+    RunOptions,
+    admitted,
+    checkpoint_path,
+    due_resume_iteration,
+    start,
+)
 from backupsync_client.local.outputs import Outputs, TraceLinker
 from backupsync_client.local.progress.reporters import ChiefProgress, LiveProgress, PlainProgress
 from backupsync_client.local.progress.summary import render_summary
@@ -309,6 +317,7 @@ def _check_virtual_options(
 
 def _run(prepared: PreparedJob, outputs: Outputs, options: RunOptions, quiet: bool) -> int:
     observer = _observer(prepared, quiet)
+    _warn_about_used_iteration(prepared)
     if (
         prepared.settings.virtual_processes
         and prepared.directory.read_job().spec.stragglers.mode != "Observe"
@@ -361,11 +370,28 @@ def _observer(prepared: PreparedJob, quiet: bool) -> Observer:
         elif _injects(prepared):
             injected = "; artificial stragglers are still injected (pass --inject none to turn them off)"
         changed = f"; with these changes: {prepared.changes}" if prepared.changes else ""
-        whose = "the script's" if shows_script else "its"
-        print_message(
-            f"job {prepared.directory.name}: resuming from {whose} latest checkpoint{changed}{injected}"
-        )
+        print_message(f"job {prepared.directory.name}: resuming from {_origin(prepared)}{changed}{injected}")
     return observer
+
+
+def _origin(prepared: PreparedJob) -> str:
+    """Return a phrase such as "its latest checkpoint" for the message on where a job resumes from."""
+    spec = prepared.directory.read_job().spec
+    if (iteration := due_resume_iteration(spec, prepared.settings.checkpoint_directory)) is not None:
+        return f"its checkpoint of iteration {iteration}, and abandoning the later ones"
+    return "the script's latest checkpoint" if spec.script_owns_state else "its latest checkpoint"
+
+
+def _warn_about_used_iteration(prepared: PreparedJob) -> None:
+    """Warn if `checkpoint.resumeIteration` is ignored, because the job has already gone back to it once.
+
+    The aggregator does not warn itself, because it cannot tell a resumed job from its own restart.
+    """
+    spec = prepared.directory.read_job().spec
+    location = prepared.settings.checkpoint_directory
+    iteration = spec.checkpoint.resume_iteration
+    if iteration is not None and due_resume_iteration(spec, location) is None:
+        print_warning("; ".join(already_used(iteration, location)))
 
 
 def _injects(prepared: PreparedJob) -> bool:

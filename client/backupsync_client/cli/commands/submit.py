@@ -36,7 +36,7 @@ _Resume = Annotated[
     typer.Option(
         "--resume",
         help="Continue a finished, suspended or deleted job with this name from its latest checkpoint, for "
-        "example with corrected code or more iterations.",
+        "example with corrected code or more iterations. Waits for a job that is being suspended.",
     ),
 ]
 _Follow = Annotated[
@@ -157,7 +157,9 @@ def _send(client: Client, pods: PodOptions, replace: bool, resume: bool, submiss
     _print_notes([*submission.remarks, *client.check(submission, pods.references)])
     with upload_progress(submission.archive) as progress:
         if replace or resume:
-            job, about_earlier_job = client.replace(submission, progress, resume=resume)
+            job, about_earlier_job = client.replace(
+                submission, progress, resume=resume, on_wait=print_message
+            )
         else:
             job = client.send(submission, progress)
             about_earlier_job = ""

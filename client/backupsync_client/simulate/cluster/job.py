@@ -12,12 +12,16 @@ class Job(NamedTuple):
     workers: int = 4
     backups: int = 0
     hours: float = 4.0
-    """The sum of its steps on healthy machines."""
+    """The job's length, as the hours that its steps take on healthy machines."""
     step_seconds: float = 2.0
     start_seconds: float = 50.0
-    """From the start of a worker's process until it trains at full speed."""
+    """The time from the start of a worker's process until it trains at full speed."""
     save_seconds: float = 10.0
-    """The time in which a DDP script writes a checkpoint when it is stopped."""
+    """The time in which a DDP script writes a checkpoint when it is stopped. A job on spot machines
+    takes this long to write or read any checkpoint."""
+    background_save_seconds: float = 1.0
+    """The training time that a job on spot machines loses for each checkpoint that is written in the
+    background."""
     checkpoint_seconds: float = 1800.0
     """The time between periodic checkpoints, on healthy machines."""
     is_ddp: bool = False

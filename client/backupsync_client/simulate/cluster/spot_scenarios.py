@@ -12,16 +12,17 @@ from backupsync_client.simulate.cluster.spot_market import G4DN, P3, SpotMarket
 from backupsync_client.simulate.cluster.spot_simulation import SpotJobResult, simulate_spot_job
 
 SPOT: Final = "spot"
-"""The name that selects all of SPOT_SCENARIOS."""
+"""The scenario name that selects all of `SPOT_SCENARIOS`, which run on spot machines."""
 PULL_SECONDS: Final = 120.0
-"""From when a new machine is paid for until a worker's process starts on it."""
+"""The time from when a new machine is paid for until a worker's process starts on it."""
 _JOB: Final = Job(
     hours=11.0,
-    checkpoint_seconds=600.0,
+    checkpoint_seconds=300.0,
     run_policy=RunPolicy(pending_deadline_seconds=86_400.0),
 )
-"""It is as long as the traces, and has the template's checkpoints. With the default deadline, most jobs that
-wait would fail, and so stop paying."""
+"""The base of the jobs on spot machines. It is as long as the AWS spot traces of the Bamboo paper, and writes
+checkpoints as often as the project template. Its deadline for pending pods is a day: with the default, most
+jobs that wait for machines would fail, and so stop paying for them."""
 WAITING_JOB: Final = _JOB._replace(workers=7, backups=1)
 REDISTRIBUTING_JOB: Final = _JOB._replace(workers=8, below_quorum=BelowQuorum.REDISTRIBUTE)
 

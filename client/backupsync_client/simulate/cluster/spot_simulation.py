@@ -8,10 +8,11 @@ import math
 import random
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
+from backupsync.checkpoints.background_write import LONGEST_DELAY_SECONDS
 from backupsync.mirrors import choose_mirrors
 from backupsync.spec import WireSpec
 from backupsync.stragglers import Samples
@@ -76,8 +77,16 @@ def takes_both_copies(
     return any(node in lost and nodes[mirror] in lost for node, mirror in zip(nodes, mirrors, strict=True))
 
 
+class _Write(NamedTuple):
+    """A checkpoint that is being written."""
+
+    trained: tuple[float, float]
+    ends_at: float
+    is_in_background: bool
+
+
 class _SpotRun:
-    """One job, its backend and the account of its machines' time."""
+    """Simulates one job on spot machines, and adds up the machine time that it pays for and trains in."""
 
     def __init__(self, job: Job, pull_seconds: float, choose: random.Random) -> None:
         self._job = job
@@ -95,9 +104,11 @@ class _SpotRun:
         self._returns_to_checkpoint = 0
         self._paid_seconds = 0.0
         self._trained = (0.0, 0.0)
-        """The machine time that has trained: with proportional passes, and with passes of a fixed time."""
+        """The machine seconds that have gone into training so far, in two estimates. The first assumes that a
+        forward and backward pass takes a time proportional to its batch size, and the second a fixed time."""
         self._saved = self._trained
-        self._saved_at = START_TIME
+        self._due_at = START_TIME + job.checkpoint_seconds
+        self._write: _Write | None = None
         self._trained_at = START_TIME
         self._longest_standstill_seconds = 0.0
 
@@ -144,9 +155,15 @@ class _SpotRun:
         if takes_both_copies([*lost, *recent], [*in_use, *recent], job.pods, self._choose):
             self._returns_to_checkpoint += 1
             self._trained = self._saved
-            self._pause_seconds = job.start_seconds + WireSpec().timeout_seconds
+            self._pause_seconds = job.start_seconds + WireSpec().timeout_seconds + job.save_seconds
             self._lost_at.clear()
-        elif (survivors := len(in_use) - len(lost)) < job.workers:
+            self._write = None
+            self._due_at = self._now + self._pause_seconds + job.checkpoint_seconds
+            return
+        if self._write is not None and self._write.is_in_background:  # the failover cancels it
+            self._write = None
+            self._due_at = self._now
+        if (survivors := len(in_use) - len(lost)) < job.workers:
             self._pause_seconds += _SILENT_SECONDS + job.step_seconds * job.workers / max(1, survivors)
 
     def _account_for_tick(self) -> None:
@@ -156,14 +173,29 @@ class _SpotRun:
             self._pause_seconds -= paused_seconds
             self._train(TICK_SECONDS - paused_seconds)
         self._longest_standstill_seconds = max(self._longest_standstill_seconds, self._now - self._trained_at)
-        is_checkpoint_due = self._now >= self._saved_at + self._job.checkpoint_seconds
-        if is_checkpoint_due and self._trained_at == self._now:
-            self._saved = self._trained
-            self._saved_at = self._now
-            self._pause_seconds += self._job.save_seconds
+        if self._write is None and self._now >= self._due_at and self._trained_at == self._now:
+            self._begin_write()
+        if self._write is not None and self._now >= self._write.ends_at:
+            self._saved = self._write.trained
+            self._due_at = self._write.ends_at + self._job.checkpoint_seconds
+            self._write = None
+
+    def _begin_write(self) -> None:
+        """Begin to write the checkpoint that is due.
+
+        It is postponed for a limited time while a lost parameter server shard is being restored.
+        """
+        job = self._job
+        has_all_copies = all(self._now - at > COPY_SECONDS for at in self._lost_at.values())
+        if has_all_copies or self._now - self._due_at >= min(LONGEST_DELAY_SECONDS, job.checkpoint_seconds):
+            self._write = _Write(self._trained, self._now + job.save_seconds, has_all_copies)
+            self._pause_seconds += job.background_save_seconds if has_all_copies else job.save_seconds
 
     def _train(self, seconds: float) -> None:
-        """Count the live workers' time. A backup worker trains too, although its gradient may be dropped."""
+        """Add `seconds` for each live worker to the total machine time that has gone into training.
+
+        A backup worker counts too, although its gradient may be dropped.
+        """
         if not seconds:
             return
         live = len(self._training.live())

@@ -1,0 +1,160 @@
+"""Returns a job to the checkpoint that `checkpoint.resumeIteration` names, once.
+
+The later models and checkpoints are abandoned first, and the record is written last. Training begins only
+after that, so an aggregator that crashes in between leaves its successor the same task.
+"""
+
+import logging
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from backupsync import reasons
+from backupsync.best_and_mean_metrics import Best
+from backupsync.checkpoints.layout import (
+    ABANDONED,
+    AVERAGED,
+    BEST,
+    EVALUATING,
+    ITERATION_KEY,
+    MODEL,
+    CheckpointKey,
+)
+from backupsync.checkpoints.resume_iteration import ResumeRecord, already_used, record_file
+from backupsync.errors import BackupSyncError
+from backupsync.spec import JobSpec
+from backupsync.trace import Noticed
+from backupsync.wire.schema import Schema
+from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint, NoIntactCheckpoint
+from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker
+from backupsync_aggregator.checkpoints.saver import Checkpoints
+from backupsync_aggregator.checkpoints.tensor_files import write_pieces
+
+_RECORD_BYTES: Final = 4096
+
+_log = logging.getLogger(__name__)
+
+
+class Rollback:
+    """Takes a job back to the earlier checkpoint that `checkpoint.resumeIteration` names, only once.
+
+    Its methods raise CheckpointError if storage fails, and Fenced if a newer aggregator has taken over.
+    """
+
+    def __init__(self, directory: Checkpoints, iteration: int, job: str) -> None:
+        """Prepare a rollback to `iteration`, and read whether it has been done before.
+
+        `job` is this job's own UID, even if it continues another job's checkpoints with `resumeFrom`.
+        """
+        self.iteration = iteration
+        self._directory = directory
+        self._job = job
+        self._record = directory.read(record_file(iteration), _RECORD_BYTES)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the job has yet to go back to the checkpoint that `checkpoint.resumeIteration` names."""
+        return not self._record
+
+    def load(self, spec: JobSpec, on_schema: Callable[[Schema], None] | None) -> LoadedCheckpoint:
+        """Load the checkpoint to roll back to, without changing any file.
+
+        `on_schema` is called with the checkpoint's tensor list before the model is restored. If the
+        checkpoint is missing or damaged, raises BackupSyncError with a message that lists the other
+        checkpoints.
+        """
+        listing = self._directory.listing()
+        listing.require(self.iteration, str(self._directory.path))
+        try:
+            loaded = self._directory.load_newest(spec, on_schema, self.iteration)
+        except NoIntactCheckpoint as error:
+            raise BackupSyncError(
+                f"spec.checkpoint.resumeIteration = {self.iteration}: this checkpoint is damaged "
+                f"({error.problems}); {listing.remedy(self.iteration)}"
+            ) from error
+        assert loaded is not None, "only this aggregator deletes checkpoints"
+        return loaded
+
+    def abandon_later_files(self, chosen: CheckpointKey) -> Best | None:
+        """Set aside the checkpoints and model files that are later than `chosen`, making it the newest.
+
+        Returns the score of the best model if that was set aside too, and otherwise None.
+        """
+        current = self._directory.listing().current
+        # If the chosen checkpoint is itself abandoned, the models are on its path only up to the current one.
+        last_shared = min(key.iteration for key in (chosen, *current[:1]))
+        if self._is_later(EVALUATING, last_shared):
+            self._directory.delete((EVALUATING,))
+        for name in (AVERAGED, MODEL):
+            if self._is_later(name, last_shared):
+                self._directory.abandon_model(name)
+        best = self._score_of(BEST)
+        abandoned_best = best if best is not None and best.iteration > last_shared else None
+        if abandoned_best is not None:
+            self._abandon_best(abandoned_best)
+        self._directory.make_newest(chosen)
+        _log.info("went back to %s, as spec.checkpoint.resumeIteration asks", chosen.name)
+        return abandoned_best
+
+    def write_record(self, chosen: CheckpointKey) -> None:
+        """Write a file that marks this rollback as done, so that no later aggregator repeats it."""
+        name = record_file(self.iteration)
+
+        def write(folder: Path) -> list[str]:
+            text = msgspec.json.encode(ResumeRecord(checkpoint=chosen.name, job=self._job))
+            write_pieces(folder / name, [text + b"\n"], {})
+            return [name]
+
+        self._directory.save_files(write)
+
+    def already_used_warning(self, iteration: int, at: float) -> Noticed | None:
+        """Return a warning that `resumeIteration` is ignored, because an earlier job has rolled back to it.
+
+        `iteration` and `at` (a time in seconds) date the warning in the trace. Returns None if this job did
+        the rollback itself, and its aggregator has merely restarted.
+        """
+        with suppress(msgspec.MsgspecError):
+            if msgspec.json.decode(self._record, type=ResumeRecord).job == self._job:
+                return None
+        fact, remedy = already_used(self.iteration, str(self._directory.path))
+        return Noticed(
+            at=at, iteration=iteration, reason=reasons.RESUME_ITERATION_USED, fact=fact, remedy=remedy
+        )
+
+    def _abandon_best(self, best: Best) -> None:
+        """Set aside the best model's file, or delete it if an earlier rollback set aside a better one."""
+        if best.beats(self._score_of(ABANDONED + BEST)):
+            self._directory.abandon_model(BEST)
+        else:
+            self._directory.delete((BEST,))
+
+    def _score_of(self, name: str) -> Best | None:
+        return BestModelTracker(head=self._directory.read(name, HEAD_BYTES)).written
+
+    def _is_later(self, name: str, iteration: int) -> bool:
+        """Whether the model file `name` exists and may hold parameters from after `iteration`.
+
+        Files of older versions do not record their iteration, so they count as later.
+        """
+        head = self._directory.read(name, HEAD_BYTES)
+        match = re.search(rf'"{re.escape(ITERATION_KEY)}": ?"(\d+)"'.encode(), head)
+        return bool(head) and (match is None or int(match[1]) > iteration)
+
+
+def abandoned_best_warning(best: Best, iteration: int, at: float) -> Noticed:
+    """Return the warning that a rollback to `iteration` has set aside the best model, which came later.
+
+    `best` is that model's score, and `at` the warning's time in the trace, in seconds.
+    """
+    return Noticed(
+        at=at,
+        iteration=iteration,
+        reason=reasons.BEST_MODEL_ABANDONED,
+        fact=f"the job went back to iteration {iteration}, so its best model ({best}) is abandoned, and "
+        f"{BEST} will hold the best of the evaluations from now on",
+        remedy=f"if you need the best of the abandoned models, copy {ABANDONED}{BEST} from the checkpoints",
+    )

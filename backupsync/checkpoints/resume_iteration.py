@@ -1,0 +1,130 @@
+"""The checkpoints that `checkpoint.resumeIteration` can choose, and the record that it was used.
+
+A job that goes back abandons its later checkpoints: their names get the prefix `ABANDONED`, so that no reader
+of any version takes one for the newest checkpoint. In an object store, only the checksum file moves to the
+new name.
+"""
+
+from collections.abc import Collection, Iterable
+from typing import Final, NamedTuple, Self
+
+from msgspec import Struct
+
+from backupsync.checkpoints.layout import ABANDONED, SUMS, CheckpointKey
+from backupsync.errors import BackupSyncError
+
+RECORD_PATTERN: Final = r"backupsync-resumed-\d{8,}\.json"
+"""Matches the name of the file which records that a job has gone back to the checkpoint chosen by
+`checkpoint.resumeIteration`."""
+_MAX_LISTED_ITERATIONS: Final = 100
+"""The most checkpoint iterations that an error about `resumeIteration` offers as alternatives. The error must
+fit into a pod's termination message of 4 kB."""
+
+
+class ResumeRecord(Struct, frozen=True, kw_only=True):
+    """The contents of the file which records that a job has gone back to an earlier checkpoint."""
+
+    format: int = 1
+    checkpoint: str
+    """The name of the checkpoint that `checkpoint.resumeIteration` has chosen."""
+    job: str
+    """The UID of the job that went back to the checkpoint chosen by `checkpoint.resumeIteration`."""
+
+
+class CheckpointListing(NamedTuple):
+    """A job's complete checkpoints. Each list has the newest first."""
+
+    current: list[CheckpointKey]
+    """The job's checkpoints, newest first, without those that it has abandoned by going back to an earlier
+    one. The job resumes from the first one that is intact."""
+    abandoned: list[CheckpointKey]
+    """The checkpoints that the job has left behind by going back to an earlier one, newest first. The job
+    resumes from one of them only if `resumeIteration` names it."""
+    obsolete: list[CheckpointKey]
+    """Checkpoints that the job left behind by going back to an earlier one, and that are due for deletion
+    because it has written a new one since."""
+
+    @classmethod
+    def of_folders(cls, names: Collection[str]) -> Self:
+        """Classify checkpoint folders by name, ignoring other names.
+
+        Those that the job left behind by going back to an earlier checkpoint are abandoned, or obsolete once
+        it has written a new one. The others are current.
+        """
+        current = _keys(names)
+        renamed = _keys(name.removeprefix(ABANDONED) for name in names if name.startswith(ABANDONED))
+        abandoned = [key for key in renamed if not current or key > current[0]]
+        return cls(current, abandoned, [key for key in renamed if key not in abandoned])
+
+    @classmethod
+    def of_files(cls, paths: Iterable[str]) -> Self:
+        """Return the complete checkpoints that are found among the file `paths` of an object store."""
+        return cls.of_folders([path.removesuffix(f"/{SUMS}") for path in paths if path.endswith(f"/{SUMS}")])
+
+    def at(self, iteration: int) -> list[CheckpointKey]:
+        """Return the checkpoints of this iteration, newest first, including abandoned but not obsolete ones.
+
+        They are those that `checkpoint.resumeIteration` can choose.
+        """
+        return [key for key in (*self.abandoned, *self.current) if key.iteration == iteration]
+
+    def require(self, iteration: int, location: str) -> None:
+        """Raise BackupSyncError unless a current or abandoned checkpoint has this iteration.
+
+        The error names `location`, where the checkpoints are stored, and lists the iterations to choose from.
+        """
+        if self.at(iteration):
+            return
+        if not (self.current or self.abandoned):
+            raise no_checkpoints_error(iteration)
+        raise BackupSyncError(
+            f"spec.checkpoint.resumeIteration = {iteration}: {location} has no checkpoint of this iteration; "
+            f"{self.remedy(iteration)}"
+        )
+
+    def remedy(self, iteration: int) -> str:
+        """Return the advice for a `resumeIteration` that names no usable checkpoint.
+
+        It lists the iterations of the other checkpoints that are nearest to `iteration`.
+        """
+        others = {key.iteration for key in (*self.current, *self.abandoned)} - {iteration}
+        if not others:
+            return "there is no other checkpoint, so remove the field and start over"
+        nearest = sorted(others, key=lambda other: abs(other - iteration))[:_MAX_LISTED_ITERATIONS]
+        current = {key.iteration for key in self.current}
+        listed = (str(other) if other in current else f"{other} (abandoned)" for other in sorted(nearest))
+        return f"choose one of {', '.join(listed)}, or remove the field to resume from the latest checkpoint"
+
+
+def record_file(iteration: int) -> str:
+    """Return the name of the file that exists once a job has gone back to this iteration."""
+    return f"backupsync-resumed-{iteration:08d}.json"
+
+
+def no_checkpoints_error(iteration: int) -> BackupSyncError:
+    """Build the error of a job that sets `resumeIteration` although it starts from the beginning."""
+    return BackupSyncError(
+        f"spec.checkpoint.resumeIteration = {iteration}: this job starts from the beginning, so it has no "
+        "checkpoint to go back to; remove the field, or continue the earlier job with --resume (with "
+        "kubectl, set spec.checkpoint.resumeFrom)"
+    )
+
+
+def already_used(iteration: int, location: str) -> tuple[str, str]:
+    """Return the message and the advice for a `resumeIteration` that the job has already gone back to.
+
+    `location` is where the job's checkpoints are stored, along with the file that records this.
+    """
+    fact = (
+        f"spec.checkpoint.resumeIteration = {iteration} was already used, so the job continues from its "
+        "latest checkpoint"
+    )
+    remedy = (
+        f"remove the field; to go back to iteration {iteration} again, delete "
+        f"{location}/{record_file(iteration)} and resume the job"
+    )
+    return fact, remedy
+
+
+def _keys(names: Iterable[str]) -> list[CheckpointKey]:
+    return sorted(filter(None, map(CheckpointKey.of, names)), reverse=True)
