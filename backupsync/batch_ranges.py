@@ -9,12 +9,26 @@ from typing import Final, Literal, NamedTuple, Self
 
 INDICES: Final = 2**32
 MAX_BATCH_SIZE: Final = 2**15
-"""The largest `batchSize` whose tickets fit into the 62 bits of the wire protocol."""
+"""The largest `batchSize` for which a ticket, the number that encodes a mini-batch's index, offset and size,
+fits into the 62 bits that the wire protocol has for it."""
 
 ExampleRanges = tuple[tuple[int, int], ...]
-"""The start and stop of each range, in examples since the start of the first shuffled epoch."""
+"""Ranges of examples as (start, stop) pairs, counted from the start of the first shuffled epoch."""
 OrderKind = Literal["list", "keyed", "by-size"]
-"""How epochs are shuffled: with a list, with a keyed permutation, or with that only for a large dataset."""
+"""How epochs are shuffled. "list" shuffles a list of all indices, "keyed" computes each index with a keyed
+permutation, and "by-size" uses "keyed" only for a large dataset."""
+
+
+class LengthGrouping(NamedTuple):
+    """The sizes by which the loader option `groupByLength` cuts an epoch into windows of examples.
+
+    Within a window, the examples are sorted by length. A job keeps the sizes that it began with.
+    """
+
+    window: int
+    """The largest number of consecutive examples that are sorted by length together."""
+    batch_size: int
+    """The number of examples that are sorted by length together is a multiple of this batch size."""
 
 
 def batch_index(ticket: int) -> int:

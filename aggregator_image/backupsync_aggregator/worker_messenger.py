@@ -5,7 +5,7 @@ from typing import Literal
 
 from msgspec import UNSET, UnsetType
 
-from backupsync.batch_ranges import OrderKind
+from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
 from backupsync.wire.schema import ITEM_BYTES, Schema, shared_buffers
@@ -30,16 +30,18 @@ class Messenger:
         peers: Peers,
         sender: Sender,
         spec: WireSpec,
-        epoch: int,
+        aggregator_attempt: int,
         order: Callable[[], OrderKind | UnsetType],
         has_legacy_data: Callable[[], bool],
+        grouping: LengthGrouping | None = None,
     ) -> None:
         self._order = order
+        self._grouping = grouping
         self._has_legacy_data = has_legacy_data
         self._peers = peers
         self._sender = sender
         self._spec = spec
-        self._epoch = epoch
+        self._aggregator_attempt = aggregator_attempt
         self._chief: int | UnsetType = UNSET
         self._state: dict[str, bytes] | UnsetType = UNSET
 
@@ -101,7 +103,7 @@ class Messenger:
         shard_position = None if stream is None else stream.shard_position
         legacy_data = peer.hello.protocol >= wire.DATA_LOADING and self._has_legacy_data()
         assign = wire.Assign(
-            self._epoch,
+            self._aggregator_attempt,
             effect.iteration,
             effect.ticket,
             effect.next_ticket,
@@ -120,6 +122,7 @@ class Messenger:
             shard_position=UNSET if shard_position is None else shard_position,
             legacy_data=legacy_data or UNSET,
             data_shards=data_shards or UNSET,
+            grouping=self._grouping or UNSET,
         )
         self._sender.send(peer, assign)
         if sends_parameters and peer.order is not None:  # it starts to compute while they arrive
@@ -212,7 +215,9 @@ class Messenger:
         size = parameters.schema.section_bytes(parameters.schema.frozen)
         original_layout = peer.layout == peer.hello.schema_hash
         if peer.own_frozen and original_layout and peer.own_frozen == parameters.frozen_digest:
-            self._sender.send(peer, wire.Parameters(self._epoch, 0, "frozen", 0, size, form="own"))
+            self._sender.send(
+                peer, wire.Parameters(self._aggregator_attempt, 0, "frozen", 0, size, form="own")
+            )
         elif store.shards is not None:
             store.shards.send(peer.member, "frozen", 0)
         else:
@@ -231,7 +236,9 @@ class Messenger:
             store.shards.send(peer.member, "moving", iteration, exact=exact)
         if peer.maps and memory is not None:
             peer.leases.append(Lease(memory, data))
-            header = wire.Parameters(self._epoch, iteration, "moving", 0, len(data), memory.region)
+            header = wire.Parameters(
+                self._aggregator_attempt, iteration, "moving", 0, len(data), memory.region
+            )
             self._sender.send(peer, header)
         elif exact or parameters.quantized is None:
             self._sender.send_section(peer, "moving", iteration, data)
@@ -240,5 +247,7 @@ class Messenger:
                 None if peer.version is None else iteration - peer.version
             )
             peer.version = iteration
-            for frames in delta_messages(self._epoch, iteration, len(data), versions, peer.order):
+            for frames in delta_messages(
+                self._aggregator_attempt, iteration, len(data), versions, peer.order
+            ):
                 self._sender.send_frames(peer, frames)

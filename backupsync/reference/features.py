@@ -42,6 +42,12 @@ MAIN_FEATURES: Final = (
         "advanced/overlap-forward.md",
     ),
     MainFeature("`minBatchSize`", features.MIN_BATCH_SIZE, 8, "advanced/balance-batches.md"),
+    MainFeature(
+        "Grouping by length",
+        features.GROUP_BY_LENGTH,
+        True,
+        "advanced/samplers.md#group-a-programs-examples-by-length",
+    ),
     MainFeature("Redistributing work", features.REDISTRIBUTE, "Redistribute", "advanced/spot-machines.md"),
     MainFeature(
         "Adapting N and b", features.CHOOSE_ADAPT, "Adapt", "advanced/choose-n-and-b.md#let-the-job-choose"

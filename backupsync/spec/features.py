@@ -210,6 +210,7 @@ COMPRESSION: Final = Feature("aggregation.wire.compression", On.UNLESS_EQUAL, "N
 OTHER_DTYPE: Final = Feature("aggregation.wire.dtype", On.UNLESS_EQUAL, "float32")
 
 MIN_BATCH_SIZE: Final = Feature("training.minBatchSize", On.IF_SET)
+GROUP_BY_LENGTH: Final = Feature("training.loader.groupByLength", On.IF_TRUE)
 SCALING: Final = Feature("training.scaling", On.UNLESS_EQUAL, "None")
 SEVERAL_PROCESSES: Final = Feature("worker.processes", On.UNLESS_EQUAL, 1)
 HANG_TIMEOUT: Final = Feature("runPolicy.hangTimeoutSeconds", On.IF_SET)
@@ -361,6 +362,12 @@ RULES: Final = (
         excludes=(ASYNC, LOCAL_STEPS),
         message="training.minBatchSize cannot be used with mode Async or localSteps: remove minBatchSize, or "
         "whichever of these the job sets",
+    ),
+    Rule(
+        GROUP_BY_LENGTH,
+        excludes=(DISCARD,),
+        message="training.loader.groupByLength cannot be true with aggregation.droppedBatches: Discard, "
+        "because the longest examples would never be trained on: remove droppedBatches",
     ),
     Rule(
         CHIEF,

@@ -19,12 +19,18 @@ class FixedSettings(Struct, frozen=True, kw_only=True):
     seed: int
     local_steps: int
     init_from: str | None
+    group_by_length: bool = False
 
     @classmethod
     def of(cls, spec: JobSpec) -> Self:
-        """Return those of a manifest."""
+        """Return those settings of `spec` that must not change when the job resumes."""
         training = spec.training
-        return cls(seed=training.seed, local_steps=spec.aggregation.steps, init_from=training.init_from)
+        return cls(
+            seed=training.seed,
+            local_steps=spec.aggregation.steps,
+            init_from=training.init_from,
+            group_by_length=bool(training.loader.group_by_length),
+        )
 
 
 def check_same_kind(name: str, spec: JobSpec, before: JobSpec) -> None:
@@ -46,9 +52,14 @@ def check_same_kind(name: str, spec: JobSpec, before: JobSpec) -> None:
 def check_fixed_settings(
     name: str, spec: JobSpec, before: FixedSettings, best: Best | None, start_over: str = WITH_REPLACE
 ) -> None:
-    """Raise BackupSyncError if `spec` cannot continue job `name`, whose best model so far scored `best`."""
+    """Raise BackupSyncError if `spec` changes a setting that job `name` must keep when it resumes.
+
+    `before` has the earlier values, and `best` is the job's best evaluation so far, if any, whose metric must
+    also stay. `start_over` is the advice on how to start from the beginning instead.
+    """
     _check_seed(name, spec, before, start_over)
     _check_local_steps(name, spec, before)
+    _check_grouping(name, spec, before)
     _check_best(name, spec, best)
     _check_initial_weights(name, spec, before, start_over)
 
@@ -80,8 +91,25 @@ def _check_local_steps(name: str, spec: JobSpec, before: FixedSettings) -> None:
         )
 
 
+def _check_grouping(name: str, spec: JobSpec, before: FixedSettings) -> None:
+    """Raise BackupSyncError if a resumed job turns `groupByLength` on or off.
+
+    That would repeat some examples of this epoch and skip others.
+    """
+    is_grouped = bool(spec.training.loader.group_by_length)
+    if is_grouped != before.group_by_length:
+        raise BackupSyncError(
+            f"spec.training.loader.groupByLength = {str(is_grouped).lower()}: job {name} was started "
+            f"{'without' if is_grouped else 'with'} grouping, which determines its data order; restore that "
+            "setting to resume, or start a new job from its weights with training.initFrom"
+        )
+
+
 def _check_best(name: str, spec: JobSpec, best: Best | None) -> None:
-    """A new metric would overwrite the best model."""
+    """Raise BackupSyncError if a resumed job changes the metric or direction of `checkpoint.best`.
+
+    That would overwrite the best model so far, whose evaluation is `best`.
+    """
     wanted = spec.checkpoint.best
     if wanted and best and (wanted.metric, wanted.direction) != (best.metric, best.direction):
         raise BackupSyncError(

@@ -166,6 +166,10 @@ class LoaderSpec(SpecModel):
     drop_last: bool = False
     """Whether to drop the last mini-batch of an epoch if it has fewer than batchSize examples. Batch
     normalization cannot train on a single example."""
+    group_by_length: bool | None = None
+    """Whether examples of similar length are trained together, which saves padding and waiting. The program's
+    method `lengths(dataset)` must return the length of each example, so the data cannot be a stream. Late
+    mini-batches are requeued. A resumed job must keep the value."""
 
 
 class TrainingSpec(SpecModel):

@@ -66,14 +66,19 @@ class Header(_Line, tag="header", frozen=True, kw_only=True):
     aggregator_threads: int = 1
     """Intra-op threads of the aggregator."""
     injection: dict[str, Any] | None = None
-    """The injection profile, with defaults filled in."""
+    """The profile of the artificial slowdowns and faults that were injected into the workers, with defaults
+    filled in; None if there were none."""
     pace: Pace | None = None
-    """How the schedule advances. None in version 1, where it advances by examples."""
+    """How the learning-rate schedule advances. None in trace version 1, where it advances by examples."""
     virtual: bool | UnsetType = UNSET
-    """True if all times are virtual and come from `injection`; omitted otherwise."""
+    """True if the job ran on a simulated clock, with step times from the slowdown profile `injection`;
+    omitted otherwise."""
     groups_tensors: bool | UnsetType = UNSET
-    """True if the job has 16 or more shards, and divides groups of tensors among them. If omitted, a replay
-    divides each tensor by itself."""
+    """True if the job has 16 or more parameter server shards, and so divides tensors of similar size among
+    them in groups. If omitted, a replay divides each tensor separately."""
+    grouping: tuple[int, int] | UnsetType = UNSET
+    """With `groupByLength`, the most examples that are sorted by length together, and the batch size of which
+    each such group is a multiple."""
 
 
 class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
@@ -102,34 +107,45 @@ class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
     examples: int = 0
     """Number of examples in the mini-batch, which is its default weight in the mean."""
     weight: float | UnsetType = UNSET
-    """Its weight in the mean, if the program sets one in place of `examples`."""
+    """The gradient's weight in the mean, if the program sets one in place of `examples`."""
     batch_size: int | UnsetType = UNSET
-    """In a job that balances its batches, the worker's current batch size; in a DDP job, that of its passes
-    on average. A single mini-batch may differ, as at the end of an epoch."""
+    """In a job that gives slower workers smaller batches, the worker's current batch size; in a DDP job, the
+    mean over its processes. A single mini-batch may differ, as at the end of an epoch."""
     share: float | UnsetType = UNSET
-    """In such a job, the size of this mini-batch over the size that it would have without balancing. With
-    `batches`, their size in full mini-batches."""
+    """In a job that gives slower workers smaller batches, the size of this mini-batch over the size that it
+    would have otherwise. If the gradient covers several `batches`, their total size in full mini-batches."""
     ranges: tuple[tuple[int, int], ...] | UnsetType = UNSET
-    """After a line `regrouped`, the examples that it read in place of those of its ticket. Each range is a
-    start and a stop, in examples since the start of the first shuffled epoch."""
+    """After a resume with another batch size (a line `regrouped`), the examples that the worker read in place
+    of those of mini-batch `ticket`. Each range is a start and a stop, in examples since the start of the
+    first shuffled epoch."""
     keyed: bool | UnsetType = UNSET
-    """True if its examples were chosen by the keyed permutation of a large dataset; omitted otherwise."""
+    """True if the dataset is so large that the worker computed its shuffled indices on demand (a keyed
+    permutation), instead of shuffling a list of them; omitted otherwise."""
+    size: float | UnsetType = UNSET
+    """The amount of input data in the gradient's mini-batch, including padding, where 1 is the amount per
+    example in the first gradient that the aggregator received. Without `groupByLength`, it is omitted if it
+    equals `examples`, or if the gradient has a `weight`."""
     batches: tuple[tuple[int, tuple[tuple[int, int], ...]], ...] | UnsetType = UNSET
-    """While workers are missing, the batches that it accumulated, unless that was one whole mini-batch. Each
-    has its ticket, of which `ticket` is the first, and its `ranges`, or none for its usual examples."""
+    """While the worker also computes for missing workers, the batches that its gradient accumulated; omitted
+    if that was one whole mini-batch. Each is a mini-batch index, the first being `ticket`, and the (start,
+    stop) ranges of the examples that were read. No ranges means that the index alone determines the
+    examples."""
     pieces: tuple[tuple[int, float], ...] | UnsetType = UNSET
-    """The same examples by the ticket of their mini-batch, each with their size in full mini-batches."""
+    """If the gradient accumulated several `batches` for missing workers, a pair for each mini-batch that it
+    has examples of: the mini-batch's index, and the number of those examples as a fraction of a full
+    mini-batch."""
     data_shards: tuple[tuple[int, int, int], ...] | UnsetType = UNSET
-    """For a sharded stream, what it read for its ticket, or for each of its `batches`: the index of a data
-    shard, the number of data shards, and the number of the mini-batch in that data shard."""
+    """For a sharded stream, where each of the gradient's mini-batches was read: the index of a data shard,
+    the number of data shards, and the number of the mini-batch in that data shard."""
     scale: float = 1.0
-    """Factor by which norm clipping scaled it."""
+    """Factor by which norm clipping scaled the gradient; 1 if it was not clipped."""
     loss: float | None = None
-    """Mean loss of its mini-batch."""
+    """Mean loss of the gradient's mini-batch."""
     protocol: int | UnsetType = UNSET
-    """With compression, the protocol version whose rounding the worker used, so that a replay can too."""
+    """If the gradient was compressed, the worker's protocol version. It determines how values were rounded,
+    which a replay must repeat."""
     arrival_seconds: float | None = None
-    """Time from the previous update to its arrival."""
+    """Time from the previous update to the gradient's arrival."""
     busy_seconds: float | None = None
     """Time from sending the parameters to receiving the gradient, on the aggregator's clock. Time that the
     gradient waited for a busy aggregator does not count."""

@@ -194,8 +194,8 @@ class GradientWaits:
         late_start = None if has_evaluated else self._late_start(steps)
         arrivals = None if has_evaluated else self._arrivals(update)
         usual_push = median_low(step.push for step in steps.values())
-        steps = {rank: self._with_own_push(rank, step, usual_push) for rank, step in steps.items()}
-        dropped = {rank: self._with_own_push(rank, step, usual_push) for rank, step in dropped.items()}
+        steps = {rank: self._attribute_transfer(rank, step, usual_push) for rank, step in steps.items()}
+        dropped = {rank: self._attribute_transfer(rank, step, usual_push) for rank, step in dropped.items()}
         self._update_seconds += update.apply_seconds + (update.chief_seconds or 0.0)
         idle_seconds = max(0.0, update.seconds - max(step.busy for step in steps.values()))
         self._checkpoint_seconds += min(self._writing_seconds, idle_seconds)
@@ -232,8 +232,13 @@ class GradientWaits:
             return None
         return Arrivals(update.required, {line.rank: line.arrival_seconds or 0.0 for line in self._accepted})
 
-    def _with_own_push(self, rank: int, step: Step, usual_push: float) -> Step:
-        """Keep only the transfer time that a worker's own link adds. The rest counts as communication."""
+    def _attribute_transfer(self, rank: int, step: Step, usual_push: float) -> Step:
+        """Return a step with its transfer time reduced to the delay that the worker's own link causes.
+
+        That is the excess over `usual_push`, the workers' median transfer time in seconds. It is 0 unless
+        many of its transfers in a row were slow, which this call also counts. The rest of the time counts as
+        the job's communication.
+        """
         if step.push > _SLOW_TRANSFER_FACTOR * usual_push:
             self._slow_transfers[rank] += 1
         else:
@@ -242,8 +247,12 @@ class GradientWaits:
             return step._replace(push=0.0)
         return step._replace(push=step.push - usual_push)
 
-    def _with_lone_steps(self, line: Waiting | None, at: float, iteration: int) -> Waiting | None:
-        """Add the iterations of a worker that has trained alone."""
+    def _flush_lone_steps(self, line: Waiting | None, at: float, iteration: int) -> Waiting | None:
+        """Add the time of the iterations with only one live worker to the `Waiting` record `line`; return it.
+
+        If there are any and `line` is None, a record is created with the timestamp `at` and `iteration`. Each
+        such iteration is added only once.
+        """
         if not self._alone:
             return line
         if line is None:
@@ -261,7 +270,7 @@ class GradientWaits:
         return line
 
     def _flush(self, at: float, iteration: int) -> Waiting | None:
-        line = self._with_lone_steps(self._analyzer.flush(at, iteration), at, iteration)
+        line = self._flush_lone_steps(self._analyzer.flush(at, iteration), at, iteration)
         if line is None or not line.seconds:
             return None
         communication = max(0.0, line.communication_seconds - self._update_seconds)
@@ -311,7 +320,7 @@ def _step(line: Gradient) -> Step:
         compute=compute + queued_while_loading,
         data=data - queued_while_loading,
         push=max(0.0, busy - compute - data),
-        size=line.weight or line.examples,
+        size=line.size or line.weight or line.examples,
         batch_size=line.share or 1.0,
         contention=max(0.0, queued - throttled),
         throttling=throttled,

@@ -11,79 +11,105 @@ from typing import Annotated, Final, Literal, NamedTuple
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from backupsync.batch_ranges import OrderKind
+from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.busy_threads import ThreadLoad
 
-PROTOCOL: Final = 16
-"""The preferred protocol version."""
-SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, PROTOCOL)
-"""All supported versions, oldest first. HELLO carries the one that a worker has chosen."""
+PROTOCOL: Final = 17
+"""The newest version of the wire protocol between the workers and the aggregator, which both prefer."""
+SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, PROTOCOL)
+"""The wire protocol versions that the aggregator and workers support, oldest first. A worker's `Hello` names
+the one that it has chosen."""
 WEIGHTS: Final = 3
-"""First version in which a program can set a gradient's weight."""
+"""First wire protocol version in which a program can set its gradient's weight in the average."""
 FINISHING: Final = 3
-"""First version in which a program can end its job."""
+"""First wire protocol version in which the user's program can end its job early, as with `finish()`."""
 UNREADABLE: Final = 3
-"""First version in which a worker survives an unreadable mini-batch."""
+"""First wire protocol version in which a worker tells the aggregator that it cannot read a mini-batch,
+instead of crashing."""
 NOTICES: Final = 3
-"""First version in which a worker can send a warning."""
+"""First wire protocol version in which a worker can send a warning."""
 BUFFERS_APART: Final = 3
-"""First version in which buffers may be sent before COMMIT, or omitted."""
+"""First wire protocol version in which a worker may send the model's buffers before the COMMIT message that
+completes its gradient, or omit them."""
 RESULTS: Final = 3
-"""First version in which a worker receives the final parameters before it exits."""
+"""First wire protocol version in which a worker receives the final parameters before it exits."""
 
 ROLES: Final = 3
-"""First version in which the roles of tensors can change while a job runs."""
+"""First wire protocol version in which a tensor's role can change while a job runs, as when a parameter is
+unfrozen."""
 OWN_FROZEN: Final = 4
-"""First version in which frozen parameters that a worker already has are not sent."""
+"""First wire protocol version in which a worker is not sent frozen parameters that it already has."""
 TENSOR_BLOCKS: Final = 5
-"""First version in which no Int8 block of a gradient spans two tensors."""
+"""First wire protocol version in which each block of an Int8 gradient, whose values share one scale, lies
+within a single tensor."""
 COMPANDED: Final = 6
-"""First version in which the Int8 levels of a gradient may be companded."""
+"""First wire protocol version in which Int8 compression may quantize the fourth roots of a gradient's values,
+which keeps small values more precise."""
 STARTING_WEIGHTS: Final = 5
-"""First version in which a worker fetches the job's starting weights, and loads them itself."""
+"""First wire protocol version in which a worker fetches the job's starting weights, and loads them itself."""
 PROGRAM_DIGESTS: Final = 5
-"""First version in which a worker reports which version of the program's files it runs."""
+"""First wire protocol version in which a worker reports hashes of the program's files that it runs."""
 
 METRIC_WEIGHTS: Final = 5
-"""First version in which a logged value can have a different weight than its gradient."""
+"""First wire protocol version in which a logged metric can have its own weight in the average over workers,
+instead of the weight of the gradient that it is sent with."""
 
 SHARDS: Final = 6
-"""First version in which a worker can exchange tensors with shards."""
+"""First wire protocol version in which a worker can exchange tensors with the shards of a parameter
+server."""
 DEVICES: Final = 7
-"""First version in which a worker names its device."""
+"""First wire protocol version in which a worker tells the aggregator which devices hold its model."""
 CHIEF_STATE: Final = 8
-"""First version in which a chief can publish state with each step, and has a key-value store."""
+"""First wire protocol version in which the chief, which runs the script's optimizer, can pass values to the
+workers: with each step, and through a key-value store."""
 SKIPPING: Final = 8
-"""First version in which the worker of a chief can skip a mini-batch."""
+"""First wire protocol version in which a script that runs its own optimizer (`program.chief`) can skip a
+mini-batch, so that its worker sends no gradient."""
 FAILOVER: Final = 9
-"""First version in which a worker keeps its work when a part moves to another shard."""
+"""First wire protocol version in which a worker keeps its gradient when another shard of the parameter server
+takes over a portion of the parameters."""
 OVERLAP: Final = 10
-"""First version in which a worker can choose the order of its parameters, and announce its progress."""
+"""First wire protocol version in which a worker can choose the order in which it receives the parameters, and
+report its progress within a step."""
 EXAMPLE_RANGES: Final = 11
-"""First version in which a worker reports its dataset's length, and can be told a ticket's examples."""
+"""First wire protocol version in which a worker reports its dataset's length, and can be told which examples
+make up a mini-batch."""
 THREADS: Final = 13
-"""First version in which a worker reports how busy its program's other threads are."""
+"""First wire protocol version in which a worker reports how busy the threads are that its program runs beside
+training."""
 SHARES: Final = 14
-"""First version in which a worker can accumulate several batches into one gradient."""
+"""First wire protocol version in which a worker can accumulate several mini-batches into one gradient, to
+cover for missing workers."""
 KEYED_ORDER: Final = 14
-"""First version in which a worker can shuffle with a keyed permutation."""
+"""First wire protocol version in which a worker can shuffle a very large dataset with a keyed permutation,
+which needs no list of all indices."""
 STREAM_STATES: Final = 14
-"""First version in which a worker reports its place in a stream, and can continue from another's."""
+"""First wire protocol version in which a worker reports its position in a streamed dataset, and can continue
+from another worker's."""
 DATA_LOADING: Final = 15
-"""First version in which a worker reads its data as a DataLoader does, and sends fingerprints of it."""
+"""First wire protocol version in which a worker reads its data as a DataLoader does, for example by passing
+whole micro-batches to `__getitems__`, and sends hashes of it for comparison with other workers."""
 DATA_SHARDS: Final = 16
-"""First version in which the aggregator tells a worker which mini-batch of which data shard it reads."""
+"""First wire protocol version in which the aggregator tells a worker which mini-batch to read, and from which
+shard of a streamed dataset."""
+LENGTH_GROUPING: Final = 17
+"""First wire protocol version in which a worker can group examples by their length, and reports the padded
+size of an example with its gradient."""
 
 MAX_STREAM_STATE_BYTES: Final = 1 << 20
 MAX_THREADS: Final = 16
 WEIGHTS_CHUNK_BYTES: Final = 2 * 1024 * 1024
 MAX_PROGRAM_FILES: Final = 4096
 LOCAL_PARAMETERS: Final = "<frozen parameters>"
-"""The name in `ProgramDigests` of the frozen parameters that every worker loads itself."""
+"""The pseudo file name under which a `ProgramDigests` message reports the hash of the frozen parameters that
+every worker loads itself."""
+EXAMPLE_LENGTHS: Final = "<example lengths>"
+"""The pseudo file name under which a `ProgramDigests` message reports the hash of the example lengths that a
+worker uses for `groupByLength`."""
 NOTES: Final = 5
-"""First version in which a process that has not joined can send a warning."""
+"""First wire protocol version in which a worker's process that has not joined the job can send a warning."""
 AFTER_LOOP: Final = "after-loop"
-"""The phase in the heartbeat of a script that has left its loop."""
+"""The `phase` that a worker's heartbeat reports once its script has left the training loop."""
 
 Index = Annotated[int, Meta(ge=0, le=2**62)]
 Rank = Annotated[int, Meta(ge=0, lt=2000)]
@@ -475,26 +501,39 @@ class Commit(Message, tag="commit", frozen=True):
     timing: Timing = Timing()
     metrics: Annotated[dict[Short, float], Meta(max_length=64)] = {}
     written: bool = False
-    """The gradient has been written to the memory that WELCOME named; no chunk was sent."""
+    """Whether the gradient was written to the shared memory that the aggregator offered in its WELCOME
+    message, instead of being sent in chunks."""
     returns: bool = False
-    """The worker no longer reads the shared parameters, so their memory may be reused."""
+    """Whether the worker has stopped reading the parameters in the aggregator's shared memory, so that the
+    aggregator may reuse that memory."""
     ready: bool = False
-    """Also acts as READY, with the parameters of this iteration."""
+    """Whether this message also asks for the next mini-batch, as a READY message from a worker that has this
+    iteration's parameters would."""
     weight: float | UnsetType = UNSET
-    """The gradient's weight in place of `examples`, such as its labelled tokens. Since version 3."""
+    """The gradient's weight in the average, such as its number of labelled tokens. If it is omitted,
+    `examples` is the weight. Since version 3."""
     apart: bool | UnsetType = UNSET
-    """The buffers were sent in BUFFERS, or written after the gradient in shared memory. Since version 3."""
+    """Whether the model's buffers were delivered outside this message: in BUFFERS messages, or after the
+    gradient in shared memory. Since version 3."""
     metric_weights: Annotated[dict[Short, float], Meta(max_length=64)] | UnsetType = UNSET
-    """The weight of each of the `metrics` that was logged after the previous gradient's push, in place of
-    this gradient's weight. Since version 5."""
+    """The averaging weights of those `metrics` that belong to the previous gradient, but were logged after it
+    was sent. The other metrics get this gradient's weight. Since version 5."""
     outputs: tuple[tuple[bytes, float], ...] | UnsetType = UNSET
-    """For a chief, the encoded output and the weight of each micro-batch. Since version 6."""
+    """For each micro-batch, an encoded value that its forward pass has produced, such as additions to the
+    script's running sums, and the micro-batch's weight in the average. They are passed on to the chief, the
+    copy of the script that runs the optimizer. Since version 6."""
     skipped: Short | UnsetType = UNSET
-    """With a chief, why the script skipped the mini-batch. There is no gradient. Since version 8."""
+    """Why the worker's script skipped the mini-batch, so that there is no gradient; omitted if it did not.
+    Only for a script that runs its own optimizer (`program.chief`). Since version 8."""
     threads: ThreadLoads | UnsetType = UNSET
-    """The program's other threads that are not idle, the busiest first. Since version 13."""
+    """How busy the threads are that the user's program runs beside training, the busiest first. Idle ones are
+    left out. Since version 13."""
     keyed: bool | UnsetType = UNSET
-    """Its examples were chosen by the keyed permutation. Since version 14."""
+    """Whether the gradient's examples were shuffled by the keyed permutation for very large datasets, which
+    needs no list of all indices. Since version 14."""
+    example_size: Annotated[float, Meta(gt=0, le=2**62)] | UnsetType = UNSET
+    """The size of one example with its padding: the mini-batch's tensor elements per example, or with
+    `groupByLength` its greatest length. Since version 17."""
 
 
 class Buffers(Message, tag="buffers", frozen=True):
@@ -780,41 +819,61 @@ class Assign(Message, tag="assign", frozen=True):
     iteration: Index
     ticket: Index
     next_ticket: Index | None
-    """A hint for prefetching."""
+    """The index of the mini-batch that the worker will probably get next, as a hint for prefetching; None for
+    no hint."""
     to_the_end: bool
-    """Compute to completion even when late, for an uncensored sample of the compute time."""
+    """Whether the worker must finish computing even if its gradient is already too late, so that its full
+    compute time is measured."""
     rates: tuple[Keywords, ...] | UnsetType = UNSET
-    """With local steps, the settings of the optimizer's groups for each step. Since version 4."""
+    """If workers take several optimizer steps locally (`localSteps`), the settings of each parameter group,
+    such as `lr`, for each of those steps. Since version 4."""
     shared_blocks: bool | UnsetType = UNSET
-    """To replay an older trace: pack each Int8 chunk as one piece. Since version 5."""
+    """Whether to quantize each Int8 chunk as a whole, so that neighbouring tensors may share a scale, as
+    older versions did. It is used to replay their traces. Since version 5."""
     companded: bool | UnsetType = UNSET
-    """With Int8, send companded chunks. Since version 6."""
+    """With Int8 compression, whether the worker should quantize the fourth roots of the gradient's values.
+    Since version 6."""
     serial: Index | UnsetType = UNSET
-    """With shards, the number under which the gradient is sent to them. Since version 6."""
+    """With a sharded parameter server, the number that identifies this gradient in the worker's messages to
+    the shards. Since version 6."""
     loss: float | UnsetType = UNSET
-    """With a chief, the mean loss of the previous iteration. Since version 6."""
+    """The mean loss of the previous iteration, in a job whose script runs its own optimizer
+    (`program.chief`). Since version 6."""
     chief: Index | UnsetType = UNSET
-    """The attempt of the chief whose parameters these are. Since version 8."""
+    """The generation of the chief, the process that runs the script's optimizer and has produced these
+    parameters. This number rises when the chief is replaced. Since version 8."""
     state: dict[str, bytes] | UnsetType = UNSET
-    """The state that the chief has published with them, if any. Since version 8."""
+    """Small encoded values, by key, that the chief (the copy of the script that runs the optimizer) passes to
+    the workers with this iteration's parameters, if any. Since version 8."""
     ranges: dict[Index, tuple[tuple[Index, Index], ...]] | UnsetType = UNSET
-    """The examples of `ticket` and `next_ticket`, if a resume has changed them. Since version 11. It also has
-    those of each of the `batches` that is not a whole mini-batch."""
+    """By ticket (a mini-batch's index), the [start, stop) ranges of shuffled examples that make up the
+    mini-batch, where they do not follow from its index and the batch size. That applies to `ticket` and
+    `next_ticket` if a resume has regrouped the examples, and to each of `batches` that is not a whole
+    mini-batch. Since version 11."""
     batches: Annotated[tuple[Index, ...], Meta(min_length=1)] | UnsetType = UNSET
-    """While workers are missing, the tickets to accumulate into one gradient, of which `ticket` is the first.
-    Since version 14."""
+    """The indices of the mini-batches to accumulate into one gradient, of which `ticket` is the first. It is
+    set while this worker covers for missing workers. Since version 14."""
     order: OrderKind | UnsetType = UNSET
-    """How to shuffle a map-style dataset; omitted for `list`. Since version 14."""
+    """How to shuffle a map-style dataset. `list`, also if omitted: shuffle a list of all indices. `keyed`:
+    compute each index with a pseudorandom permutation, which needs no such list. `by-size`: use `keyed` only
+    for a very large dataset. Since version 14."""
     stream_state: bytes | UnsetType = UNSET
-    """Until the worker's first gradient, a state of the stream before every unfinished ticket. Since version
+    """A saved state of the streamed dataset, from which a new worker can start reading, because it precedes
+    all unfinished mini-batches. It is sent until the worker has delivered its first gradient. Since version
     14."""
     shard_position: Index | UnsetType = UNSET
-    """With the state of a shard, its first mini-batch that is in no update. Since version 14."""
+    """For a worker that reads its own shard of a streamed dataset, the number of that shard's first
+    mini-batch that has not been trained on. It is sent with `stream_state`, the shard's saved state. Since
+    version 14."""
     legacy_data: bool | UnsetType = UNSET
-    """The job began before version 15, and keeps reading its data as it did then. Since version 15."""
+    """Whether the job began before protocol version 15, so that the worker must keep reading its data as
+    older versions did. Since version 15."""
     data_shards: DataShardReads | UnsetType = UNSET
-    """For a sharded stream, what to read. It replaces `stream_state` and `shard_position`. Since version
-    16."""
+    """For a streamed dataset with shards, which mini-batches of which shards to read. It replaces
+    `stream_state` and `shard_position`. Since version 16."""
+    grouping: LengthGrouping | UnsetType = UNSET
+    """With `groupByLength`, how the shuffled examples are cut into windows that are each sorted by length.
+    Since version 17."""
 
 
 class Verdict(Message, tag="verdict", frozen=True):

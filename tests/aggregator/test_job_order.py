@@ -1,12 +1,18 @@
 """The aggregator fixes a job's kind of order, and never mixes workers with different ones."""
 
+import json
+
 import pytest
 from message_facts import mentions
 from msgspec import UNSET
+from pydantic import ValidationError
 
+from backupsync.batch_ranges import LengthGrouping
+from backupsync.spec import JobSpec
+from backupsync.trace import Header
 from backupsync.wire.frames import Rejected
-from backupsync.wire.messages import KEYED_ORDER, Commit, Hello, RefusalCode
-from backupsync_aggregator.handlers.job_order import JobOrder
+from backupsync.wire.messages import KEYED_ORDER, LENGTH_GROUPING, Commit, Hello, RefusalCode
+from backupsync_aggregator.handlers.job_order import JobOrder, choose_grouping
 
 OLDER = KEYED_ORDER - 1
 
@@ -60,3 +66,64 @@ def test_a_keyed_job_refuses_an_older_worker():
     assert caught.value.code is RefusalCode.UNSUPPORTED
     assert mentions(caught.value.detail, "keyed permutation", "upgrade")
     assert order.for_ticket() == "keyed"
+
+
+def grouped_spec(aggregation=None, **training):
+    training = {"batchSize": 4, "optimizer": {"lr": 0.1}, "loader": {"groupByLength": True}} | training
+    aggregation = {"workers": 7, "backupWorkers": 1} | (aggregation or {})
+    spec = {"program": {"entrypoint": "train:Texts"}, "aggregation": aggregation, "training": training}
+    return JobSpec.model_validate(spec)
+
+
+@pytest.mark.parametrize(
+    ("spec", "window"),
+    [
+        (grouped_spec(epochs=1), 50 * 8 * 4),
+        (grouped_spec({"localSteps": 2}, epochs=1), 50 * 8 * 4 * 2),
+        (grouped_spec(iterations=10_000), 50 * 8 * 4),
+        (grouped_spec(iterations=40), 10 * 7 * 4),
+        (grouped_spec({"mode": "Async", "backupWorkers": 0}, iterations=40), 10 * 4),
+        (grouped_spec(examples=1000), 248),
+        (grouped_spec(examples=1), 4),
+    ],
+)
+def test_a_window_has_fifty_steps_or_a_quarter_of_a_short_job(spec, window):
+    assert choose_grouping(spec, {}, None) == (window, 4)
+
+
+def test_a_job_keeps_its_windows_with_other_workers_and_another_batch_size():
+    grouping = choose_grouping(grouped_spec(epochs=1), {}, None)
+    progress = json.loads(json.dumps(JobOrder({}, grouping).saved()))
+    header = Header(job="j", uid="u", manifest={}, started=0, initial_digest="", threads=1, grouping=grouping)
+    changed = grouped_spec({"workers": 2}, epochs=1, batchSize=6)
+    assert choose_grouping(changed, {}, None) != grouping
+    assert choose_grouping(changed, progress, None) == choose_grouping(changed, {}, header) == grouping
+
+
+def test_a_job_without_the_field_has_no_windows():
+    assert choose_grouping(grouped_spec(epochs=1, loader={}), {}, None) is None
+
+
+def test_a_grouped_job_refuses_an_older_worker():
+    order = JobOrder({}, LengthGrouping(200, 4))
+    order.admit(hello(LENGTH_GROUPING))
+    with pytest.raises(Rejected) as caught:
+        order.admit(hello(LENGTH_GROUPING - 1))
+    assert mentions(caught.value.detail, "groupByLength", "upgrade the worker's image")
+
+
+@pytest.mark.parametrize(
+    ("changes", "remedy"),
+    [
+        ({"aggregation": {"workers": 1, "droppedBatches": "Discard"}}, "remove droppedBatches"),
+        ({"program": {"script": "train.py", "chief": True}}, "set it in the script"),
+        ({"program": {"script": "train.py", "ddp": True}}, "set it in the script"),
+    ],
+)
+def test_jobs_that_cannot_group_refuse_the_field(changes, remedy):
+    spec = grouped_spec(epochs=1).model_dump(by_alias=True, exclude_unset=True) | changes
+    if "program" in changes:
+        spec["training"] = {"loader": {"groupByLength": True}}
+    with pytest.raises(ValidationError) as caught:
+        JobSpec.model_validate(spec)
+    assert mentions(str(caught.value), remedy)

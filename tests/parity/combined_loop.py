@@ -6,10 +6,12 @@ From the product it takes only the seeds, and which examples the accepted ticket
 import copy
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from combined_program import Combined, Net, measure
 from torch.utils.data import default_collate
 
+from backupsync.batch_ranges import LengthGrouping
 from backupsync_worker.data.batches import Batches
 from backupsync_worker.tensors.seeding import seed_everything
 
@@ -55,8 +57,9 @@ def step(optimizer, model, gradients):
 
 
 class PlainLoop:
-    def __init__(self, spec):
-        """`spec`: the manifest's, as a dictionary."""
+    def __init__(self, spec, grouping=None):
+        """`spec`: the manifest's, as a dictionary. `grouping`: the windows in the trace's header, if any."""
+        self.grouping = LengthGrouping(*grouping) if grouping else None
         self.training, self.aggregation, self.args = (
             spec["training"],
             spec["aggregation"],
@@ -118,7 +121,14 @@ class PlainLoop:
             seed_everything(0, "compute", ticket, *([process] if process else []))
             generators.append(torch.get_rng_state())
         samples, examples = [], [0] * self.processes
-        batches = Batches(self.data, size * self.steps, seed=0, balanced="minBatchSize" in self.training)
+        batches = Batches(
+            self.data,
+            size * self.steps,
+            seed=0,
+            balanced="minBatchSize" in self.training,
+            lengths=np.array(Combined().lengths(self.data)),
+        )
+        batches.set_order("list", self.grouping)
         for batch in torch.tensor(batches.indices(ticket)).split(size):
             parts = []
             for number, part in enumerate(batch.tensor_split(self.training["accumulate"] * self.processes)):

@@ -8,9 +8,9 @@ import time
 from pathlib import Path
 
 import torch
-from training_cases.held_back import hold_back_parameters
 from msgspec import structs
 from torch import nn
+from training_cases.held_back import hold_back_parameters
 
 import backupsync
 from backupsync.wire.messages import Timing
@@ -90,6 +90,9 @@ class Combined:
     def dataset(self):
         return list(enumerate(X))
 
+    def lengths(self, dataset):
+        return [index % 7 + 1 for index, _ in dataset]
+
     def measure(self, model, batch):
         while self.gate and model.passes >= self.gate[0] and not Path(self.gate[1]).exists():
             time.sleep(0.005)
@@ -107,7 +110,7 @@ class Combined:
 if __name__ == "__main__":
     with backupsync.join() as session:
         program = Combined(**session.args)
-        model = session.attach(program.model(), program.dataset(), program.evaluate)
+        model = session.attach(program.model(), program.dataset(), program.evaluate, lengths=program.lengths)
         for _ in session:
             loss, weight, values = program.measure(model, session.batch())
             session.log(**({} if program.log_after_push else values))

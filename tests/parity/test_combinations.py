@@ -67,6 +67,7 @@ FACTORS = {
             "program.args.held_back": True,
         },
     },
+    "order": {"": {}, "groupByLength": {"training.loader.groupByLength": True}},
     "average": {"": {}, "ema": {"training.emaDecay": 0.9}},
     "sizes": {
         "": {},
@@ -146,7 +147,7 @@ def test_the_rows_cover_every_pair_but_those_that_are_refused():
 def test_a_combination_trains_logs_and_evaluates_as_a_plain_loop_does(row, job):
     spec = spec_of(row)
     history = train(job, spec)
-    loop = PlainLoop(spec)
+    loop = PlainLoop(spec, history.header.grouping)
     if row["sizes"] and not row["backups"]:  # with a backup, the slow worker may never be measured
         assert any(g.share < 1 and g.outcome == "accepted" for g in history.gradients)
     for iteration in range(iterations := spec["training"]["iterations"]):

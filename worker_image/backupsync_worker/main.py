@@ -33,7 +33,7 @@ from backupsync_worker.connection.membership import RestartRequired, exit_code
 from backupsync_worker.connection.shards import ShardsUnreachable
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.multiprocess.supervisor import SUPERVISOR
-from backupsync_worker.program import Program, build_dataset, build_model, load_program
+from backupsync_worker.program import Program, build_dataset, build_model, example_lengths, load_program
 from backupsync_worker.runtime.debugging import DEBUGGING
 from backupsync_worker.runtime.gil_watchdog import WATCHDOG
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
@@ -192,7 +192,7 @@ def train(session: Session, program: Program) -> None:
     collate = getattr(program, "collate", None)
     report_ignored_methods(program, dataset, session.notice)
     ignored_training_code.report_kept_optimizer(program, model, session.notice)
-    model = session.attach(model, dataset, evaluate, collate)
+    model = session.attach(model, dataset, evaluate, collate, partial(example_lengths, program))
     KEPT_GENERATORS.collect(program=program)
     for _ in session:
         try:

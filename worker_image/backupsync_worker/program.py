@@ -154,6 +154,22 @@ def build_dataset(program: Program) -> Any:
     return dataset
 
 
+def example_lengths(program: Program, dataset: Any) -> Iterable[float]:
+    """Return the length of each example of the dataset, by calling the program's `lengths` method.
+
+    Raises ProgramError if the program has no such method.
+    """
+    lengths_of = getattr(program, "lengths", None)
+    if not callable(lengths_of):
+        raise ProgramError(
+            f"spec.training.loader.groupByLength = true: {type(program).__name__} has no method "
+            "lengths(self, dataset); add one that returns a number for each example, such as its count of "
+            "tokens, or remove groupByLength"
+        )
+    lengths: Iterable[float] = lengths_of(dataset)
+    return lengths
+
+
 def _import(entrypoint: str, name: str, directory: Path) -> ModuleType:
     importlib.invalidate_caches()
     try:

@@ -25,6 +25,7 @@ from backupsync_worker.checks.program_checks import ProgramChecks
 from backupsync_worker.connection.membership import Membership
 from backupsync_worker.connection.shards import ShardedMembership
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
+from backupsync_worker.data.length_groups import GROUP_BY_LENGTH_FIELD
 from backupsync_worker.multiprocess.coordination import Follower
 from backupsync_worker.multiprocess.supervisor import SUPERVISOR
 from backupsync_worker.multiprocess.worker_loops import FollowerMembership, create_worker_loop
@@ -209,6 +210,12 @@ class Session:
                 f"spec.training.epochs = {training.epochs}: counting epochs needs the length of the "
                 "dataset; pass the dataset to attach()"
             )
+        if training.loader.group_by_length and not callable(lengths):
+            raise ProgramError(
+                f"{GROUP_BY_LENGTH_FIELD}: the examples' lengths are unknown; read the data with batch(), "
+                "and pass attach() a function lengths(dataset) that returns one number for each example, or "
+                "remove groupByLength"
+            )
         # A meta tensor cannot be moved; FlatModel reports it by name.
         if not any(tensor.is_meta for tensor in (*model.parameters(), *model.buffers())):
             model = move_model(model, self.device, self.processes)
@@ -217,6 +224,8 @@ class Session:
         script = sys.modules.get("__main__") if self.custom_loop else None
         KEPT_GENERATORS.collect(model=model, evaluate=evaluate, script=script)
         loop = self._create_loop(model, evaluate, collate)
+        if training.loader.group_by_length:
+            loop.lengths_of = lengths
         if dataset is not None:
             loop.use(dataset)
         self._join()

@@ -6,28 +6,75 @@ comes before that gradient, the job uses the list, and if the job is already key
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from msgspec import UNSET, UnsetType
 
-from backupsync.batch_ranges import OrderKind
-from backupsync.checkpoints.layout import ORDER
-from backupsync.trace import Gradient
+from backupsync.batch_ranges import LengthGrouping, OrderKind
+from backupsync.checkpoints.layout import GROUPING, ORDER
+from backupsync.spec import JobSpec, Mode
+from backupsync.trace import Gradient, Header
 from backupsync.wire.frames import Rejected
-from backupsync.wire.messages import KEYED_ORDER, Commit, Hello, RefusalCode
+from backupsync.wire.messages import KEYED_ORDER, LENGTH_GROUPING, Commit, Hello, RefusalCode
+
+_WINDOW_STEPS: Final = 50
+"""With `groupByLength`, the number of training steps whose examples are sorted by length together. On chat
+data, twice as many would save only 3 % more of the padded length, while the model would see only long or only
+short examples for twice as long."""
+_MIN_WINDOWS_PER_JOB: Final = 4
+"""With `groupByLength`, the fewest separately sorted windows of examples that a job with a set number of
+iterations or examples must span. A job that ended within its first window would train on only the longest or
+the shortest examples."""
+
+
+def choose_grouping(
+    spec: JobSpec, progress: Mapping[str, Any], header: Header | None
+) -> LengthGrouping | None:
+    """Return how many examples a job with `groupByLength` sorts by length together; None for other jobs.
+
+    A job keeps the grouping that is saved in its checkpoint's `progress`, or in the `header` of a trace that
+    it continues or replays. The order of its examples thus stays the same if the number of workers or the
+    batch size changes.
+    """
+    training = spec.training
+    if not training.loader.group_by_length:
+        return None
+    if GROUPING in progress:
+        return LengthGrouping(*progress[GROUPING])
+    if header is not None and header.grouping:
+        return LengthGrouping(*header.grouping)
+    ticket_size = training.batch_size * spec.aggregation.steps
+    window = _WINDOW_STEPS * spec.aggregation.total * ticket_size
+    planned_examples = training.examples
+    if training.iterations is not None:
+        gradients_per_update = 1 if spec.aggregation.mode is Mode.ASYNC else spec.aggregation.workers
+        planned_examples = training.iterations * gradients_per_update * ticket_size
+    if planned_examples is not None:
+        window = min(window, planned_examples // _MIN_WINDOWS_PER_JOB)
+    batches = max(1, window // training.batch_size)
+    return LengthGrouping(batches * training.batch_size, training.batch_size)
 
 
 class JobOrder:
-    """The job's kind of order."""
+    """Tracks how a job's workers shuffle their dataset, and whether they group its examples by length.
 
-    def __init__(self, progress: Mapping[str, Any]) -> None:
-        """`progress` is what an earlier aggregator has stored; it has no iteration in a new job."""
+    They use a shuffled list of indices ("list") or, for a very large dataset, a keyed permutation ("keyed").
+    A new job leaves the choice to the dataset's size ("by-size") until its first gradient.
+    """
+
+    def __init__(self, progress: Mapping[str, Any], grouping: LengthGrouping | None = None) -> None:
+        """Take the dataset's shuffling method from a checkpoint's `progress`; a new job has none yet.
+
+        `grouping` says how many examples are sorted by length together, and is None without `groupByLength`.
+        """
         self.kind: OrderKind = progress.get(ORDER, "list") if "iteration" in progress else "by-size"
+        self.grouping = grouping
         self.on_keyed: Callable[[], None] = lambda: None
-        """Called when the job becomes keyed, before its first gradient is used."""
+        """Called when the job's first gradient shows that its dataset is shuffled with a keyed permutation,
+        before that gradient is used."""
 
     def follow_trace(self, gradients: Iterable[Gradient]) -> None:
-        """Use the order of the run that is replayed."""
+        """For a replay, use the shuffling method that the recorded run's `gradients` were computed with."""
         self.kind = "keyed" if any(gradient.keyed for gradient in gradients) else "list"
 
     def use_list_unless_fixed(self) -> None:
@@ -36,7 +83,17 @@ class JobOrder:
             self.kind = "list"
 
     def admit(self, hello: Hello) -> None:
-        """Note that a worker joins. Raises Rejected if it is too old for the job's order."""
+        """Check that a joining worker supports the job's way of shuffling and grouping its examples.
+
+        Raises Rejected if it is too old for that. In a job that is still undecided, a worker without keyed
+        permutations makes the job use a plain list of indices.
+        """
+        if self.grouping is not None and hello.protocol < LENGTH_GROUPING:
+            detail = (
+                "spec.training.loader.groupByLength is true, but this worker runs an older version of "
+                "BackupSync that would read the examples in another order; upgrade the worker's image"
+            )
+            raise Rejected(RefusalCode.UNSUPPORTED, detail)
         if hello.protocol >= KEYED_ORDER:
             return
         if self.kind == "keyed":
@@ -67,6 +124,13 @@ class JobOrder:
         self.use_list_unless_fixed()
         return self.kind == "keyed" or not commit.keyed
 
-    def saved(self) -> dict[str, OrderKind]:
-        """Return the entry for the job's progress. A job with the list has none, as in older versions."""
-        return {} if self.kind == "list" else {ORDER: self.kind}
+    def saved(self) -> dict[str, Any]:
+        """Return the checkpoint entries that record the job's shuffling method and its grouping by length.
+
+        A job that shuffles a plain list of indices gets no entry for its method, as in the checkpoints of
+        older versions.
+        """
+        entries: dict[str, Any] = {} if self.kind == "list" else {ORDER: self.kind}
+        if self.grouping is not None:
+            entries[GROUPING] = list(self.grouping)
+        return entries

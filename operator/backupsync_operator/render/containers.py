@@ -252,8 +252,18 @@ def _manifest(context: JobContext) -> dict[str, Any]:
     for name in ("adaptiveWait", "overlapForward"):
         if not spec["aggregation"].get(name):
             spec["aggregation"].pop(name, None)
-    for name in ("volumeClaimTemplate", "from", "resumeFrom", "runDirectory", "everySeconds"):
+    if not context.job.spec.training.loader.group_by_length:
+        spec["training"].get("loader", {}).pop("groupByLength", None)
+    for name in (
+        "volumeClaimTemplate",
+        "from",
+        "resumeFrom",
+        "runDirectory",
+        "everySeconds",
+        "keepEverySeconds",
+    ):
         spec["checkpoint"].pop(name, None)
+    spec["checkpoint"].pop("resumeIteration", None)
     for name in ("rule", "replacementSeconds"):  # they may be set while a job with older images runs
         spec["stragglers"].pop(name, None)
     del spec["trace"]  # passed in the launch configuration instead

@@ -21,13 +21,14 @@ import torch
 from torch.utils.data import IterableDataset, default_collate
 
 from backupsync import reasons
-from backupsync.batch_ranges import BatchRange, ExampleRanges, OrderKind, batch_index
+from backupsync.batch_ranges import BatchRange, ExampleRanges, LengthGrouping, OrderKind, batch_index
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
 from backupsync.wire.messages import DataShard, DataShardBatch, Mobility
 from backupsync_worker.data.collate import Collate, Collated, Collator, Sizes
 from backupsync_worker.data.data_checks import DataChecks, DataSource
 from backupsync_worker.data.dataset_checks import COMPARED_EXAMPLES
+from backupsync_worker.data.length_groups import Lengths
 from backupsync_worker.data.loader_pool import LoaderDied, LoaderPool, UnpicklableResult
 from backupsync_worker.data.order import EpochOrder
 from backupsync_worker.data.readers import (
@@ -134,14 +135,19 @@ class Batches:
         legacy: bool = False,
         checks: DataChecks | None = None,
         is_other_dataset: bool = False,
+        lengths: Lengths | None = None,
     ) -> None:
-        """A ticket has `steps` mini-batches, and this process gets `micro_batches` parts of each.
+        """Set up the reading of `dataset` in mini-batches.
 
-        With `balanced`, tickets are those of a job with `minBatchSize`. `send` tells the job about a
-        stream, and with `saves_state` also sends its `state_dict`. `legacy` is for a job that began before
-        wire version 15, whose tickets must keep their examples and random numbers. With `checks`, which
-        outlive this object, `begin` must come before the first `get`. `is_other_dataset` means that a script
-        has switched to this dataset from another.
+        A ticket is the index of the data for one gradient. It covers `steps` mini-batches, one for each local
+        optimizer step, and this process gets `micro_batches` of each.
+
+        `balanced` is for a job with `minBatchSize`, whose tickets also encode an offset and a size. `send`
+        tells the job about a stream, and with `saves_state` also sends its `state_dict`. `legacy` is for a
+        job that began before version 15 of the wire protocol, whose tickets must keep their examples and
+        random numbers. `checks` look for mistakes such as repeated batches, and outlive this object; with
+        them, `begin` must come before the first `get`. `is_other_dataset` means that a script has switched to
+        this dataset from another. `lengths` are those of the examples, for `groupByLength`.
         """
         self._checks = checks
         self._balanced = balanced
@@ -198,10 +204,15 @@ class Batches:
         self._has_read = False
         self._may_need_whole = self._length is not None and not legacy and has_own_getitems(dataset)
         self._in_blocks: bool | None = None if self._may_need_whole else True
-        """Whether the dataset is read in blocks, and not in micro-batches; None until that is decided."""
+        """Whether examples are read in slices of `BLOCK` examples, each with its own random seed, rather than
+        by passing whole micro-batches to the dataset's `__getitems__`. None until a trial read has decided
+        that."""
         self._unreadable: set[int] = set()
-        """Tickets that failed since the last successful read."""
+        """The tickets (mini-batch indices) whose examples could not be read, since the last successful
+        read."""
         self._order = EpochOrder(self._length or 0, seed, shuffle=shuffle and self._length is not None)
+        self._lengths = lengths
+        self._grouping: LengthGrouping | None = None
 
     def _open_stream(
         self, link: JobLink, own: DataShard, reading: Reading, *, saves_state: bool, is_other_dataset: bool
@@ -293,15 +304,33 @@ class Batches:
             raise ProgramError(f"dataset: {problem.fact}; {problem.remedy}")
         self._warn_once(problem.reason, problem.fact, problem.remedy)
 
-    def set_order(self, kind: OrderKind) -> None:
-        """Shuffle with the job's kind of order from now on."""
+    def set_order(self, kind: OrderKind, grouping: LengthGrouping | None = None) -> None:
+        """Set how a map-style dataset is shuffled, and whether it is grouped by length.
+
+        If that changes the order, prefetched mini-batches are dropped.
+        """
         was_keyed = self.is_keyed
         self._order.kind = kind
-        if self.is_keyed != was_keyed:
-            self._drop(list(self._pending))
+        if self.is_keyed == was_keyed and grouping == self._grouping:
+            return
+        self._grouping = grouping
+        if grouping is not None:
+            assert self._lengths is not None
+            self._order.group_by(self._lengths, grouping)
+        self._drop(list(self._pending))
+
+    def greatest_length(self, ticket: int) -> float | None:
+        """Return the longest example's length in the mini-batch with index `ticket`.
+
+        Returns None without `groupByLength`.
+        """
+        return None if self._lengths is None else float(self._lengths[self.indices(ticket)].max())
 
     def set_ranges(self, ranges: Mapping[int, ExampleRanges]) -> None:
-        """Make these tickets read these examples, and all others their usual ones."""
+        """Make the tickets (mini-batch indices) in `ranges` read the given ranges of the shuffled order.
+
+        All other tickets read the examples that follow from their index.
+        """
         tickets = [key for key in self._pending if isinstance(key, int)]
         self._drop([ticket for ticket in tickets if ranges.get(ticket) != self._ranges.get(ticket)])
         self._ranges = ranges

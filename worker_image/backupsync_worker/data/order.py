@@ -13,7 +13,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from backupsync.batch_ranges import ExampleRanges, OrderKind
+from backupsync.batch_ranges import ExampleRanges, LengthGrouping, OrderKind
+from backupsync_worker.data.length_groups import GroupedOrder, Lengths
 from backupsync_worker.tensors.seeding import stream_seed
 
 MAX_LISTED_EXAMPLES: Final = 10_000_000
@@ -35,6 +36,7 @@ class EpochOrder:
         self._seed = seed
         self._shuffle = shuffle
         self.kind = kind
+        self._grouped: GroupedOrder | None = None
         # A ticket and the one that is prefetched may belong to two epochs.
         self._list = functools.lru_cache(maxsize=2)(self._build_list)
         self._permutation = functools.lru_cache(maxsize=2)(functools.partial(KeyedPermutation, length, seed))
@@ -46,8 +48,21 @@ class EpochOrder:
             return self._shuffle and self._length > MAX_LISTED_EXAMPLES
         return self._shuffle and self.kind == "keyed"
 
+    def group_by(self, lengths: Lengths, grouping: LengthGrouping) -> None:
+        """From now on, cut the shuffled order into windows, and sort each by the examples' `lengths`.
+
+        `grouping` sets the size of the windows. Call it again after a change of `self.kind`, the shuffling
+        method.
+        """
+        self._grouped = GroupedOrder(self._shuffled, lengths, grouping)
+
     def indices(self, epoch: int, start: int, stop: int) -> list[int]:
-        """Return the indices at the places from `start` to before `stop`."""
+        """Return the dataset indices at positions `start` to `stop` (exclusive) of the epoch's order."""
+        if self._grouped is not None:
+            return self._grouped.indices(epoch, start, stop)
+        return self._shuffled(epoch, start, stop)
+
+    def _shuffled(self, epoch: int, start: int, stop: int) -> list[int]:
         if not self._shuffle:
             return list(range(start, stop))
         if self.is_keyed:

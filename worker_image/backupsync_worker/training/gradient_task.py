@@ -18,6 +18,7 @@ from backupsync.inject import InjectedStep
 from backupsync.spec import JobSpec
 from backupsync.wire.messages import (
     BUFFERS_APART,
+    LENGTH_GROUPING,
     METRIC_WEIGHTS,
     OVERLAP,
     ROLES,
@@ -648,6 +649,7 @@ class GradientTask:
             skipped=computed.skipped or UNSET,
             threads=threads or UNSET,
             keyed=(self.source is not None and self.source.is_keyed) or UNSET,
+            example_size=self._example_size() or UNSET,
         )
         inbox.committed(self.assign)
         self._member.commit(commit, buffers)
@@ -655,6 +657,19 @@ class GradientTask:
         self._member.computed(timing)
         if not computed.skipped:
             self._warn_of_skipped_part()
+
+    def _example_size(self) -> float | None:
+        """Return the longest example's length with `groupByLength`, or else tensor elements per example.
+
+        The result is None or 0 if that is unknown, or if the aggregator is too old to receive it.
+        """
+        if self.source is None or not self.batches or self._member.protocol < LENGTH_GROUPING:
+            return None
+        if (length := self.source.greatest_length(self.ticket)) is not None:
+            return length
+        batches = [batch for batch in self.batches if batch.examples]
+        elements = count_elements([batch.data for batch in batches])
+        return elements / max(1, sum(batch.examples for batch in batches))
 
     def _warn_of_skipped_part(self) -> None:
         assert self._accumulation is not None

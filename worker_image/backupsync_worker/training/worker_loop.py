@@ -19,6 +19,7 @@ from backupsync.spec import JobSpec, suggestions
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import (
     DATA_LOADING,
+    EXAMPLE_LENGTHS,
     FINISHING,
     LOCAL_PARAMETERS,
     OVERLAP,
@@ -40,6 +41,7 @@ from backupsync_worker.checks.dataloader_seeding_and_checks import shared_loader
 from backupsync_worker.connection.membership import Membership, ModelInfo, RestartRequired
 from backupsync_worker.data.batches import Batches, EndOfData
 from backupsync_worker.data.data_checks import DataChecks
+from backupsync_worker.data.length_groups import Lengths, LengthsOf, digest_of, read_lengths
 from backupsync_worker.data.readers import UNREADABLE_INDEX, Reading
 from backupsync_worker.data.short_batch import UNRELATED_TO_SIZE, ShortBatch
 from backupsync_worker.data.stream_progress import StreamMessage
@@ -151,11 +153,15 @@ class WorkerLoop:
         if spec.aggregation.overlap_forward:
             self.overlap = ForwardOverlap(member, flat, spec.worker.process_count)
         self._estimate = FinishEstimate()
-        requeues = spec.aggregation.requeues(every_example=spec.training.epochs is not None)
         remedy = suggestions.instruction(suggestions.adaptive_wait_for_costly_batches(spec))
-        self._discarded_sizes = DiscardedSizes(member.notice, remedy) if remedy and not requeues else None
+        self._discarded_sizes = (
+            DiscardedSizes(member.notice, remedy) if remedy and not spec.requeues else None
+        )
         self._last_batch = (-1, 0)
-        """The ticket and the size of the mini-batch that was read last."""
+        """The index and the number of tensor elements of the mini-batch that was read last, kept for the
+        warning that large mini-batches are dropped."""
+        self.lengths_of: LengthsOf | None = None
+        """With `groupByLength`, the program's function that returns the lengths of a dataset's examples."""
         self._dataset: Any = None
         self._batches: Batches | None = None
         self._create_batches: Callable[..., Batches] | None = None
@@ -226,11 +232,29 @@ class WorkerLoop:
                 steps=self._steps,
                 balanced=training.min_batch_size is not None,
                 is_other_dataset=self._dataset is not None,
+                lengths=self._read_lengths(dataset),
             )
             self._dataset = dataset
 
+    def _read_lengths(self, dataset: Any) -> Lengths | None:
+        """Return the length of each example for `groupByLength`, or None without that setting.
+
+        For the first dataset, it also records their hash, which the aggregator compares between workers.
+        """
+        if self.lengths_of is None:
+            return None
+        with fork_rng():
+            seed_everything(self._spec.training.seed, "lengths")  # an example may be cropped at random
+            lengths = read_lengths(self.lengths_of, dataset)
+        if self._dataset is None:
+            PROGRAM_FILES.digests.append((EXAMPLE_LENGTHS, digest_of(lengths)))
+        return lengths
+
     def open(self, create: Callable[..., Batches], **settings: Any) -> None:
-        """Replace the source of the mini-batches with a new one for this process."""
+        """Close the current reader of mini-batches, and open a new one by calling `create`.
+
+        `create` gets `settings`, and this worker's seed, device, rank and callbacks.
+        """
         self.close()
         launch = self._launch
         self._create_batches = partial(create, **settings)
@@ -295,7 +319,7 @@ class WorkerLoop:
             self._note_unapplied(self._batches, task.assign.ticket)
             if self._batches.stream is not None:
                 self._batches.stream.continue_from(task.assign)
-        self._batches.set_order(task.assign.order or "list")
+        self._batches.set_order(task.assign.order or "list", task.assign.grouping or None)
         self._batches.set_ranges(task.assign.ranges or {})
         first = None if task.is_first_batch else task.assign.ticket
         with task.watch.measure("data"), shared_loader_seed():
