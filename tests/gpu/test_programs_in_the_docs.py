@@ -57,7 +57,17 @@ FOR_REGRESSION = """
     def dataset(self):
         return [(row, row.sum(0, keepdim=True)) for row in torch.randn(256, 4)]
 """
-FOR_LORA = "from peft import LoraConfig, get_peft_model\nfrom transformers import AutoModelForCausalLM\n"
+FOR_LORA = """
+from peft import LoraConfig, get_peft_model
+from transformers import AutoModelForSequenceClassification
+"""
+FOR_A_CLASSIFIER = """
+    def __init__(self, pretrained):
+        self.pretrained = pretrained
+
+    def dataset(self):
+        return [{"input_ids": label.repeat(6), "labels": label} for label in torch.randint(4, (256,))]
+"""
 FOR_TRL = """
 import datasets, tokenizers, transformers
 
@@ -98,22 +108,57 @@ def write(job, source, **program):
     )
 
 
+def save_tiny_gpt2(folder):
+    """Save a language model and its tokenizer for `from_pretrained`, and return the folder's path."""
+    import tokenizers
+    import transformers
+
+    vocabulary = {word: number for number, word in enumerate(["<unk>", "<eos>", "the", "a", "is", "of"])}
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "<unk>"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="<eos>").save_pretrained(folder)
+    transformers.set_seed(0)
+    # Adapters cannot change the frozen head, so its weights must be large enough to tell the words apart.
+    config = transformers.GPT2Config(vocab_size=6, n_embd=16, n_layer=1, n_head=1, initializer_range=0.5)
+    transformers.GPT2LMHeadModel(config).save_pretrained(folder)
+    return str(folder)
+
+
+def save_tiny_bert(folder):
+    """Save an encoder without a head for `from_pretrained`, and return the folder's path."""
+    import transformers
+
+    transformers.set_seed(0)
+    config = transformers.BertConfig(
+        vocab_size=8, hidden_size=16, intermediate_size=16, num_hidden_layers=1, num_attention_heads=1
+    )
+    transformers.BertModel(config).save_pretrained(folder)
+    return str(folder)
+
+
 @pytest.mark.parametrize("block", blocks(r"class \w+\((backupsync\.)?Program\)"))
-def test_a_program(jobs, block):
-    job = write(jobs("program"), block, entrypoint="mine:" + re.search(r"class (\w+)\(", block)[1])
+def test_a_program(jobs, block, tmp_path):
+    args = {}
+    if "LoraConfig" in block:
+        pytest.importorskip("peft")
+        args["pretrained"] = save_tiny_gpt2(tmp_path / "pretrained")
+    entrypoint = "mine:" + re.search(r"class (\w+)\(", block)[1]
+    job = write(jobs("program"), block, entrypoint=entrypoint, args=args)
     assert_learns(job)
     assert (len(job.report["final"]) > 1) == ("def evaluate" in block), job.explain()
 
 
 @pytest.mark.parametrize("block", blocks(r"\A    def "))
-def test_a_method_of_a_program(jobs, block):
+def test_a_method_of_a_program(jobs, block, tmp_path):
+    source = FOR_METHODS + block
+    args = {}
     if "LoraConfig" in block:
         pytest.importorskip("peft")
-    job = jobs("method")
-    source = (FOR_LORA if "LoraConfig" in block else "") + FOR_METHODS + block
+        source = FOR_LORA + source + FOR_A_CLASSIFIER
+        args["pretrained"] = save_tiny_bert(tmp_path / "pretrained")
     if "mse_loss" in block:
         source += FOR_REGRESSION
-    assert_learns(write(job, source, entrypoint="mine:Mine"))
+    assert_learns(write(jobs("method"), source, entrypoint="mine:Mine", args=args))
 
 
 @pytest.mark.parametrize("block", blocks(r"join\(\) as session"))

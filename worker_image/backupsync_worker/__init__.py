@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from backupsync_worker.chief import SaveAndExit, is_chief, job_uid, world_size
     from backupsync_worker.chief.distributed.collectives import broadcast
     from backupsync_worker.chief.loop.api import backward, logged_metrics, prepare
+    from backupsync_worker.model_loading import load_model
     from backupsync_worker.program import Program
     from backupsync_worker.session import Iteration, Session, current_iteration, finish, join, log
     from backupsync_worker.tensors.device_selection import device
@@ -31,6 +32,7 @@ __all__ = [
     "is_chief",
     "job_uid",
     "join",
+    "load_model",
     "log",
     "logged_metrics",
     "prepare",
@@ -39,6 +41,7 @@ __all__ = [
 
 _FOUND_IN: Final = {
     "Program": "program",
+    "load_model": "model_loading",
     "Iteration": "session",
     "Session": "session",
     "current_iteration": "session",

@@ -183,9 +183,13 @@ def run_program(launch: WorkerLaunch, spec: ProgramSpec) -> int:
 
 
 def train(session: Session, program: Program) -> None:
-    """Run the training loop for a Program, using the same calls as a script."""
+    """Run the training loop on the model, dataset and loss that the user's `program` defines.
+
+    It makes the same calls on `session`, the worker's connection to the job, as a training script would.
+    """
     with shared_loader_seed():
-        model = to_training(build_model(program, session.seed))
+        model = session.checks.random_frozen.watch(partial(build_model, program, session.seed))
+        model = to_training(model)
         dataset = build_dataset(program)
     session.custom_loop = False
     evaluate = getattr(program, "evaluate", None)

@@ -27,6 +27,7 @@ from backupsync.checkpoints.layout import (
     checkpoint_files,
     newest_checkpoint_files,
 )
+from backupsync.checkpoints.model_metadata import FROZEN_DIGEST_KEY, origin_metadata
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.state_dict_keys import current_name, source_field
 from backupsync.errors import CheckpointError
@@ -81,7 +82,11 @@ class WarmStartSource:
     foreign_optimizer: bool = False
     """Whether the file also holds the state of a torch optimizer, which is not read."""
     choice: str = ""
-    """Why this source was chosen, if the manifest did not name it directly."""
+    """Why this file was chosen for the warm start, for a warning. Empty unless the choice may surprise the
+    user, as when a newer checkpoint is damaged."""
+    frozen_digest: str | None = None
+    """If the file omits the model's frozen parameters, the digest of those that its weights were trained
+    with; otherwise None."""
 
 
 def load_warm_start(spec: JobSpec, own_location: str | None) -> WarmStartSource | None:
@@ -247,7 +252,11 @@ def _saved_below(place: Path, own: Path | None) -> Iterator[tuple[dict[Checkpoin
 def _read_model(file: Path) -> WarmStartSource:
     state_dict = read_state_dict(file)
     return WarmStartSource(
-        file, state_dict.tensors, metadata=state_dict.metadata, foreign_optimizer=state_dict.has_optimizer
+        file,
+        state_dict.tensors,
+        metadata=state_dict.metadata,
+        foreign_optimizer=state_dict.has_optimizer,
+        frozen_digest=state_dict.frozen_digest,
     )
 
 
@@ -266,7 +275,10 @@ def _read_checkpoint(folder: Path) -> WarmStartSource:
             position, _, key = rest.partition(".")
             state.setdefault(trainable[int(position)], {})[key] = tensor
     scalars = {trainable[int(position)]: values for position, values in document["optimizer_scalars"].items()}
-    return WarmStartSource(folder, tensors, document["optimizer"], state, scalars)
+    frozen_digest = origin_metadata(document.get("progress", {})).get(FROZEN_DIGEST_KEY)
+    return WarmStartSource(
+        folder, tensors, document["optimizer"], state, scalars, frozen_digest=frozen_digest
+    )
 
 
 class StartingWeights:

@@ -31,12 +31,17 @@ _OTHER_BASE_THAN_STARTING_WEIGHTS: Final = Remark(
 
 
 class ProgramVersions:
-    """Compares file digests between workers, and with those `before` from the resumed checkpoint."""
+    """Compares the digests of the program's files between workers, and with a resumed checkpoint's."""
 
-    def __init__(self, before: Mapping[str, str], resumed_at: int) -> None:
+    def __init__(
+        self, before: Mapping[str, str], resumed_at: int, starting_frozen_digest: str | None = None
+    ) -> None:
         self._before = dict(before)
+        self._starting_frozen_digest = starting_frozen_digest
+        """The digest of the frozen parameters that the job's starting weights were trained with, if known."""
         self._resumed_at = resumed_at
-        """The checkpoint's iteration. The warning names it, because it stays after later resumes."""
+        """The iteration at which the job resumed. A warning about changed code or data names it, because the
+        warning stays in the status after later resumes."""
         self._first: dict[str, tuple[str, str]] = {}
         """For each file, its digest in the first worker that reported it, and that worker's name."""
         self._warned: set[str] = set()
@@ -72,6 +77,28 @@ class ProgramVersions:
                     "make every process load the same base model, for example by pinning its revision, and "
                     "retrain; or set spec.training.frozenParameters to Synchronized",
                 )
+        if wire.LOCAL_PARAMETERS in new and self._starting_frozen_digest not in (
+            None,
+            new[wire.LOCAL_PARAMETERS],
+        ):
+            yield _OTHER_BASE_THAN_STARTING_WEIGHTS
+        if wire.EXAMPLE_LENGTHS in differing:
+            differing.remove(wire.EXAMPLE_LENGTHS)
+            yield Remark(
+                reasons.DATA_DIFFERS,
+                f"lengths(dataset) has returned other lengths in {worker} than in "
+                f"{self._first[wire.EXAMPLE_LENGTHS][1]}, so some examples are trained twice in an epoch, "
+                "and some never",
+                "give every worker the same data in the same order, and let the lengths depend only on it",
+            )
+        if wire.EXAMPLE_LENGTHS in changed:
+            changed.remove(wire.EXAMPLE_LENGTHS)
+            yield Remark(
+                reasons.DATA_CHANGED,
+                f"lengths(dataset) returns other lengths than before the job resumed at iteration "
+                f"{self._resumed_at}, so this epoch may repeat some examples and leave out others",
+                "no action is needed if the data was changed on purpose",
+            )
         if differing:
             yield Remark(
                 reasons.PROGRAM_DIFFERS,

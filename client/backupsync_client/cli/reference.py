@@ -341,6 +341,7 @@ def _program() -> Iterator[str]:
     yield "## Programs\n"
     yield _class_section(program, "Program")
     yield from method_sections(program, "Program")
+    yield function_section(_source("backupsync_worker.model_loading"), "load_model")
     yield "## Sessions\n"
     yield function_section(session, "join")
     yield _class_section(session, "Session")

@@ -11,6 +11,7 @@ from backupsync_worker.checks.dataloader_seeding_and_checks import DataLoaderChe
 from backupsync_worker.checks.ignored_training_code import IgnoredCodeCheck, install_torch_hooks
 from backupsync_worker.checks.missing_join import MISSING_JOIN_CHECK
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT, UnreadArgumentsCheck
+from backupsync_worker.checks.random_frozen_parameters import RandomFrozenParametersCheck
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.tensors.model_checks import EvalModeCheck
 from backupsync_worker.tensors.starting_weights import warn_of_compiled_keys
@@ -27,13 +28,18 @@ class ProgramChecks:
         self._notice = notice
         self.arguments = UnreadArgumentsCheck(spec, directory, notice)
         self.loaders = DataLoaderCheck(spec, notice)
+        self.random_frozen = RandomFrozenParametersCheck(spec.training, notice)
         self.has_pushed = False
         self._ignored_code: IgnoredCodeCheck | None = None
 
     def on_attach(self, model: nn.Module) -> None:
-        """End the startup checks and start watching `model`."""
+        """Begin to check the user's training code for mistakes, once it has passed its model to the session.
+
+        This also ends the checks of the program's start-up, such as whether it joins the job at all.
+        """
         spec = self._spec
         warn_of_compiled_keys(model, self._notice)
+        self.random_frozen.report(model)
         if warning := untested_torch_warning(torch.__version__):
             NOTE_SENDER.send(warning.reason, warning.fact, warning.remedy)  # `notice` logs in every process
         MISSING_JOIN_CHECK.stop()

@@ -16,8 +16,19 @@ _REMEDY: Final = (
 )
 
 
+def digest_of(checksums: Mapping[str, int]) -> bytes:
+    """Combine the checksums of the frozen parameters, by name, into one hash.
+
+    Model files store that hash, so its formula must not change.
+    """
+    return hashlib.sha256(repr(sorted(checksums.items())).encode()).digest()
+
+
 class LocalParameters:
-    """Checks that the program leaves these parameters frozen and unchanged, without copying them."""
+    """Checks that the frozen parameters that each process loads itself stay frozen and unchanged.
+
+    It keeps checksums of them, and no copies.
+    """
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
         self._tensors = dict(tensors)
@@ -26,11 +37,14 @@ class LocalParameters:
 
     @property
     def digest(self) -> bytes:
-        """A digest of their names and values, to compare between workers and with a resumed checkpoint."""
-        return hashlib.sha256(repr(sorted(self._fingerprints.items())).encode()).digest()
+        """A hash of the parameters' names and values, to compare between workers and with a checkpoint."""
+        return digest_of(self._fingerprints)
 
     def check(self, *, thorough: bool) -> None:
-        """Raise ProgramError if one was unfrozen or written. Unless `thorough`, values are only sampled."""
+        """Raise ProgramError if the program has unfrozen or written any of these frozen parameters.
+
+        Unless `thorough`, only a sample of the values is compared.
+        """
         for name, tensor in self._tensors.items():
             if tensor.requires_grad:
                 raise ProgramError(f"parameter {name!r}: was unfrozen during training, but {_REMEDY}")

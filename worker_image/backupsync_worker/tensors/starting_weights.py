@@ -27,9 +27,19 @@ _REMEDY: Final = "use weights of the same model, or load the matching tensors in
 def load_starting_weights(
     model: nn.Module, fetched: FetchedWeights, field: str, notice: Notice, *, may_lack_frozen: bool = False
 ) -> None:
-    """Load the weights that `field` of the manifest names. Raises ProgramError with torch's reason."""
+    """Load the job's initial weights into `model`, and warn if the program has already copied the model.
+
+    `field` is the manifest's field that names the weights, for messages, and `notice` reports the warning.
+    With `may_lack_frozen`, frozen parameters that the weights lack keep their values. Raises ProgramError
+    with torch's reason if the weights do not fit.
+    """
     copies = _copies_of(model)
-    _load(model, fetched, field, may_lack_frozen)
+    header = fetched.header
+    saved = {
+        entry.name: _tensor(entry, data) for entry, data in zip(header.tensors, fetched.data, strict=True)
+    }
+    source = f"{field}: {header.source}"
+    load_saved_weights(model, saved, header.metadata, source, may_lack_frozen=may_lack_frozen)
     if any(not torch.equal(own.cpu(), copy.cpu()) for own, copy in copies):
         notice(
             reasons.COPY_LACKS_STARTING_WEIGHTS,
@@ -71,25 +81,34 @@ def _is_random_matrix(weight: Tensor) -> bool:
     return weight.layout == torch.strided and weight.is_floating_point() and bool(weight.min() < weight.max())
 
 
-def _load(model: nn.Module, fetched: FetchedWeights, field: str, may_lack_frozen: bool) -> None:
-    header = fetched.header
+def load_saved_weights(
+    model: nn.Module,
+    saved: Mapping[str, Tensor],
+    module_versions: str | None,
+    source: str,
+    *,
+    may_lack_frozen: bool,
+) -> None:
+    """Load the tensors of a weights file, `saved`, into `model`.
+
+    `module_versions` is the `_metadata` of the saved `state_dict`, as JSON; None for a checkpoint. With
+    `may_lack_frozen`, frozen parameters that the file lacks keep their values. If the tensors do not fit,
+    this raises ProgramError, which names the file as `source`.
+    """
     model_state = model.state_dict(keep_vars=True)
     translator = KeyTranslator(model_state)
-    saved = {
-        entry.name: _tensor(entry, data) for entry, data in zip(header.tensors, fetched.data, strict=True)
-    }
     tensors = translator.translate(saved)
     if may_lack_frozen:
         lacking = (p for p in tensor_refs(model) if p.role == "frozen" and tensors.keys().isdisjoint(p.names))
         tensors = {**tensors, **{place.names[0]: place.first.detach() for place in lacking}}
     # A checkpoint holds the raw parameters, not the output of the model's `state_dict` hooks.
-    if header.metadata is None and _copy_by_name(model, tensors):
+    if module_versions is None and _copy_by_name(model, tensors):
         return
     state: Any = OrderedDict(with_tied(tensors, _tied_keys(model_state)))
-    if header.metadata is None:
+    if module_versions is None:
         state._metadata = getattr(model_state, "_metadata", None)
     else:
-        by_module = json.loads(header.metadata)
+        by_module = json.loads(module_versions)
         state._metadata = {translator.module(path): metadata for path, metadata in by_module.items()}
     try:
         model.load_state_dict(state)
@@ -97,9 +116,7 @@ def _load(model: nn.Module, fetched: FetchedWeights, field: str, may_lack_frozen
         raise
     except Exception as error:  # the model's load hooks may raise anything
         if not _copy_by_name(model, tensors):
-            raise ProgramError(
-                f"{field}: {header.source} does not fit the model: {_reason(error)}; {_REMEDY}"
-            ) from None
+            raise ProgramError(f"{source} does not fit the model: {_reason(error)}; {_REMEDY}") from None
 
 
 def warn_of_missing_weights(field: str, notice: Notice) -> None:
