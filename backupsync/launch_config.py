@@ -148,9 +148,16 @@ class PodGracePeriods(Struct, frozen=True, kw_only=True):
 
     aggregator: float
     shard: float | None = None
-    """None in a job without shards."""
+    """The grace period of the parameter shards' pods, in seconds; None in a job without shards."""
     shard_from_template: bool = False
-    """Whether the shards' template sets it. Otherwise it grows with `runPolicy.suspendGraceSeconds`."""
+    """Whether the shards' pod template sets their grace period. If not, it is derived from
+    `runPolicy.suspendGraceSeconds`."""
+
+
+DECLINED_ANNOTATION: Final = "backupsync.dev/declined"
+"""An annotation in the manifest passed to the aggregator, which lists as JSON the fields of `aggregation`
+that the user has explicitly turned off. The aggregator does not recommend those. Older images would reject
+the fields themselves, but ignore an annotation."""
 
 
 class AggregatorLaunch(_Launch, frozen=True, kw_only=True):

@@ -85,5 +85,5 @@ spec:
     mode: Enforce  # replaces a slow worker once that pays; Observe only reports it
   checkpoint:
     path: out/gpt2
-    everySeconds: 600  # training waits for each checkpoint, and a crash loses at most this much
+    everySeconds: 300  # a crash loses about this much training
     storage: 10Gi  # on a cluster, a volume that keeps the checkpoints and the model

@@ -7,7 +7,7 @@ import msgspec
 
 from backupsync.control_api import Desired
 from backupsync.errors import BackupSyncError
-from backupsync.launch_config import AggregatorLaunch, pod_storage
+from backupsync.launch_config import DECLINED_ANNOTATION, AggregatorLaunch, pod_storage
 from backupsync.metrics.window_builder import WindowBuilder
 from backupsync.runtime.library_versions import versions
 from backupsync.spec import JobSpec, Mode
@@ -23,7 +23,7 @@ def header_of(launch: AggregatorLaunch, started: float) -> Header:
     return Header(
         job=launch.job,
         uid=launch.uid,
-        manifest=_with_limit(launch),
+        manifest=effective_manifest(launch),
         started=started,
         initial_digest="",
         versions=versions(),
@@ -41,10 +41,17 @@ def trace_of(launch: AggregatorLaunch) -> TraceFile | None:
     return TraceFile(Path(launch.trace_file), launch.trace_limit, pod_storage())
 
 
-def _with_limit(launch: AggregatorLaunch) -> dict[str, Any]:
-    """Return the effective manifest: the operator omits `trace`, which older aggregators would reject."""
+def effective_manifest(launch: AggregatorLaunch) -> dict[str, Any]:
+    """Return the job's manifest, adding the fields that the operator omits as older aggregators reject them.
+
+    These are `trace`, and the fields of `aggregation` that the user has turned off explicitly.
+    """
     limit = {"limitMebibytes": launch.trace_limit >> 20}
-    return {**launch.manifest, "spec": {"trace": limit, **launch.manifest["spec"]}}
+    spec = {"trace": limit, **launch.manifest["spec"]}
+    annotations = launch.manifest.get("metadata", {}).get("annotations", {})
+    if declined := annotations.get(DECLINED_ANNOTATION):
+        spec["aggregation"] = msgspec.json.decode(declined) | spec["aggregation"]
+    return {**launch.manifest, "spec": spec}
 
 
 def windows_of(spec: JobSpec) -> WindowBuilder:

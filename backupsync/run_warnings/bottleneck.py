@@ -8,6 +8,7 @@ from msgspec import Struct
 from backupsync import reasons
 from backupsync.reasons import Remark
 from backupsync.shard_advisor import ExchangeModel
+from backupsync.spec import features, suggestions
 from backupsync.trace import Gradient, Iteration, Traffic
 
 _KEPT_ITERATIONS: Final = 100
@@ -126,9 +127,13 @@ def overlap_gain(working: float, transfer: float, other: float = 0.0) -> float:
     return overlapped / (working + transfer + other)
 
 
-def recent_overlap_gain(recent: RecentIterations) -> float:
-    """Return the `overlap_gain` of the usual recent iteration; 0 if the job needs shards first."""
-    if len(recent.times) < _MIN_ITERATIONS or find_bottleneck(recent, pauses_often=True):
+def recent_overlap_gain(recent: RecentIterations, *, allows_shards: bool = True) -> float:
+    """Return the median fraction of a recent iteration that `overlapForward` is predicted to save.
+
+    That setting starts the forward pass while parameters still arrive. The result is 0 if too few iterations
+    were timed, or if the job can use shards (`allows_shards`) and should get more of them first.
+    """
+    if len(recent.times) < _MIN_ITERATIONS or (allows_shards and find_bottleneck(recent, pauses_often=True)):
         return 0.0
     return median(
         overlap_gain(times.working, times.transfer, times.update + times.other) for times in recent.times
@@ -143,11 +148,14 @@ def _usual_times(times: list[IterationTimes]) -> IterationTimes:
     return latest if longer > _CHANGED_PACE * shorter else overall
 
 
-def find_bottleneck(recent: RecentIterations, *, pauses_often: bool) -> Remark | None:
-    """Return a warning if the workers wait for longer than they compute, and shards would help.
+def find_bottleneck(
+    recent: RecentIterations, *, pauses_often: bool, needs_mirrors: bool = True
+) -> Remark | None:
+    """Return a warning if more shards would make the job much faster, and else None.
 
     Medians ignore occasional pauses for a checkpoint, an evaluation or a missing worker. If the job
-    `pauses_often`, only the transfers and the update count as waiting.
+    `pauses_often`, only the transfers and the update count as waiting. With `needs_mirrors`, the warning also
+    advises mirrors, which are standby copies of the shards.
     """
     traffic = recent.traffic
     if traffic is None or len(recent.times) < _MIN_ITERATIONS or recent.machines < 2:
@@ -155,16 +163,17 @@ def find_bottleneck(recent: RecentIterations, *, pauses_often: bool) -> Remark |
     usual = _usual_times(recent.times)
     cpu = usual.update + (0.0 if pauses_often else usual.other)
     exchange = usual.transfer + cpu
-    if exchange < max(usual.working, _MIN_EXCHANGE_SECONDS):
+    if exchange < _MIN_EXCHANGE_SECONDS:
         return None
     model = ExchangeModel.of_measurement(traffic, recent.machines, exchange, cpu)
     advice = model.advise(usual.working + median(recent.chief or [0.0]))
     if advice.speed < _MIN_SPEEDUP:
         return None
     times = f"workers compute for {usual.working:.2g} s and wait for {exchange:.2g} s in each iteration"
-    remedy = (
-        f"set aggregation.shards: {advice.recommended.shards} to train about {advice.speed:.1f} times as fast"
-    )
+    changes = {features.SHARDS.path: advice.recommended.shards}
+    if needs_mirrors:  # also if the job has them through Auto, which the number replaces
+        changes[features.MIRRORS.path] = True
+    remedy = f"{suggestions.instruction(changes)} to train about {advice.speed:.1f} times as fast"
     if traffic.shards > 1:
         fact = f"{traffic.shards} shards are too few for {recent.machines} workers: {times}"
     elif cpu > usual.transfer:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, Self
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from backupsync import reasons
 from backupsync.formatting import format_count, was_or_were
@@ -15,37 +15,57 @@ from backupsync.spec import suggestions
 from backupsync.spec.aggregation import AggregationSpec, DroppedBatches, Mode
 
 SUMMED_UP: Final = reasons.TRACE_SUMMED_UP
-"""The only reason that is informational: every long run gets it."""
+"""The reason of the notice that the trace has reached its size limit, and its older part was summarized.
+Unlike a run's other warnings, it is merely informational: every long run gets it."""
 _MIN_GRADIENTS: Final = 50
-"""Gradients needed to warn about a pattern (all clipped, never accepted) after the run."""
+"""The gradients needed to warn after a run that nearly all were clipped, or that none of a worker's was
+accepted. A warning that dropping biases training also needs this many dropped ones."""
 _MIN_GRADIENTS_RUNNING: Final = 1000
-"""The same during the run. It is higher because the first gradients are often atypical."""
+"""The gradients needed to warn during a run that nearly all are clipped, or that a worker's are never
+accepted. It is higher than after the run, because the first gradients are often atypical."""
 _MIN_DDP_ITERATIONS: Final = 20
-"""Iterations needed to warn about skipped backward passes after the run."""
+"""The iterations that a DDP worker must have run before the final report warns that it skipped most backward
+passes."""
 _MIN_DDP_ITERATIONS_RUNNING: Final = 100
-"""The same during the run."""
+"""The iterations that a DDP worker must have run before a running job warns that it skips most backward
+passes."""
 _MIN_NOT_FINITE_OF_ONE_WORKER: Final = 10
-"""With fewer gradients that are not finite, it may be chance that one worker computed all of them."""
+"""If all gradients with NaN or infinity came from one worker, the warning blames that worker once there are
+this many. With fewer, it may be chance that it computed all of them."""
 _MOSTLY_SKIPPED_RATIO: Final = 0.5
-"""A worker that skips more than this fraction of its passes leaves most of its data untrained."""
+"""The fraction of its backward passes that a DDP worker must have skipped for a warning that most of its data
+is not trained on."""
 _NEARLY_ALL_CLIPPED_RATIO: Final = 0.95
-"""From this fraction on, clipping no longer limits outliers, but scales down the whole training."""
+"""The fraction of gradients or updates that must be clipped for a warning. Clipping then no longer limits
+outliers, but scales down the whole training."""
 _COMPLETE_EPOCH: Final = 0.99
-"""Fraction of its mini-batches at which an epoch counts as complete."""
+"""A job with `epochs` gets no warning about incomplete epochs if at least this fraction of its mini-batches
+was trained on."""
 _MIN_UNSEEN: Final = 0.05
-"""Fraction of unseen data that deserves a warning, if the job does not count epochs."""
+"""In a job without `epochs`, the estimated fraction of the dataset that must never have been trained on,
+because of dropped mini-batches, for a warning."""
 _MIN_STANDARD_ERRORS: Final = 5.0
-"""Standard errors at which a loss difference is significant."""
+"""One condition for a warning about biased training: the loss of dropped mini-batches must differ from that
+of accepted ones by more than this many standard errors."""
 _MIN_LOSS_FRACTION: Final = 0.05
-"""Fraction of the loss at which that difference deserves a warning."""
+"""One condition for a warning about biased training: the loss of dropped mini-batches must differ from that
+of accepted ones by more than this fraction of the training loss."""
 _MIN_AVOIDABLE_SHARE: Final = 0.1
-"""The share of the time that a field must save before the summary recommends it."""
+"""The fraction of the training time that `adaptiveWait` or `overlapForward` must be predicted to save before
+a warning recommends it."""
 _MIN_LATE_SAMPLES: Final = 4
-"""Late gradients that must have been computed to the end, to estimate the gain of waiting for them."""
+"""How many late gradients must have been computed to the end before the final report estimates what
+`adaptiveWait` would gain by waiting for them."""
+_MIN_LATE_SAMPLES_RUNNING: Final = 12
+"""How many late gradients must have been computed to the end before a running job is advised to set
+`adaptiveWait`. That takes up to about 100 late gradients. It is high because the first steps are often
+atypical, and the warning's event cannot be taken back."""
 _MIN_STEP_SECONDS: Final = 0.02
-"""In shorter steps, the differences between workers are scheduling noise."""
+"""The shortest step time for which `adaptiveWait` or `overlapForward` is recommended. In shorter steps, the
+differences between workers are scheduling noise."""
 _FREQUENT_PAUSE_ITERATIONS: Final = 4
-"""Checkpoints and evaluations at most this many iterations apart can change the median iteration time."""
+"""If checkpoints or evaluations come at least once in this many iterations, their pauses can shift the median
+iteration time. The search for a bottleneck then counts only transfers and the update as waiting."""
 
 
 class RunContext(Struct, frozen=True, kw_only=True):
@@ -80,10 +100,17 @@ class RunContext(Struct, frozen=True, kw_only=True):
     chief: bool = False
     adaptive_wait: bool = False
     could_set: tuple[str, ...] = ()
-    """Those of `adaptiveWait` and `overlapForward` that the job allows and has left unset."""
+    """The fields among `adaptiveWait` and `overlapForward` that the job allows and has left unset."""
     allows_shards: bool = True
+    needs_mirrors: bool = True
+    """Whether advice to add parameter server shards must also recommend `mirrorShards`, which keeps a second
+    copy of each shard's state."""
+    speedups_besides_shards: str = ""
+    """Advice such as "set aggregation.adaptiveWait: true", for those of `adaptiveWait` and `overlapForward`
+    that the job could use and has left unset; empty if there are none."""
     full_updates_remedy: str = "set aggregation.belowQuorum.policy: Wait"
-    """How the job could keep N mini-batches in every update while workers are missing."""
+    """The advice text that says which `belowQuorum.policy` would keep the configured number of mini-batches
+    in every update while workers are missing."""
 
     @classmethod
     def of(cls, manifest: Mapping[str, Any], **progress: Any) -> Self:
@@ -97,12 +124,16 @@ class RunContext(Struct, frozen=True, kw_only=True):
         )
         chief = bool(spec.get("program", {}).get("chief"))
         adaptive_wait = bool(aggregation.get("adaptiveWait"))
-        every_example = training.get("epochs") is not None or chief or adaptive_wait
+        is_grouped = bool(training.get("loader", {}).get("groupByLength"))
+        every_example = training.get("epochs") is not None or chief or adaptive_wait or is_grouped
         speedups = suggestions.adaptive_wait(spec) | suggestions.overlap_forward(spec)
+        besides_shards = {path: on for path, on in suggestions.speedups(spec).items() if path in speedups}
         return cls(
             adaptive_wait=adaptive_wait,
             could_set=tuple(path.removeprefix("aggregation.") for path in speedups),
             allows_shards=suggestions.allows_shards(spec),
+            needs_mirrors=suggestions.needs_mirrors(spec),
+            speedups_besides_shards=suggestions.instruction(besides_shards),
             full_updates_remedy=suggestions.instruction(suggestions.full_updates(spec)),
             chief=chief,
             workers=aggregation.get("workers", 1),
@@ -368,35 +399,39 @@ def exchange_bottleneck(counters: RunCounters, context: RunContext) -> Iterator[
         pauses_often |= context.saves_every_seconds <= _FREQUENT_PAUSE_ITERATIONS * shortest_seconds
     if not (context.synchronous and context.allows_shards):
         return
-    if warning := find_bottleneck(counters.timing, pauses_often=pauses_often):
-        yield warning
+    warning = find_bottleneck(counters.timing, pauses_often=pauses_often, needs_mirrors=context.needs_mirrors)
+    if warning is None:
+        return
+    also = f"; also {context.speedups_besides_shards}" if context.speedups_besides_shards else ""
+    yield structs.replace(warning, remedy=warning.remedy + also)
 
 
 def avoidable_time(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
-    """Name the field that would have saved over a tenth of the time, unless the job has turned it off."""
-    if not context.over or min(counters.busy.values(), default=0.0) < _MIN_STEP_SECONDS:
+    """Recommend `adaptiveWait` and `overlapForward`, each if it would save over a tenth of the time.
+
+    A setting that the job has explicitly turned off is not recommended.
+    """
+    if min(counters.busy.values(), default=0.0) < _MIN_STEP_SECONDS:
         return
+    min_samples = _MIN_LATE_SAMPLES if context.over else _MIN_LATE_SAMPLES_RUNNING
+    would_save = "would have saved" if context.over else "would save"
     dropped = sum(outcomes.dropped for outcomes in counters.ranks.values())
     gains = counters.wait_gains
     gain = gains.mean * dropped / (counters.accepted + dropped)
-    if (
-        "adaptiveWait" in context.could_set
-        and gains.count >= _MIN_LATE_SAMPLES
-        and gain > _MIN_AVOIDABLE_SHARE
-    ):
+    if "adaptiveWait" in context.could_set and gains.count >= min_samples and gain > _MIN_AVOIDABLE_SHARE:
         yield Remark(
             reasons.BACKUPS_WASTED,
-            f"waiting for the gradients that were only just late would have saved about {gain:.0%} of the "
+            f"waiting for the gradients that were only just late {would_save} about {gain:.0%} of the "
             "time per trained example",
             "set aggregation.adaptiveWait: true",
         )
     if "overlapForward" not in context.could_set:
         return
-    gain = recent_overlap_gain(counters.timing)
+    gain = recent_overlap_gain(counters.timing, allows_shards=context.allows_shards)
     if gain > _MIN_AVOIDABLE_SHARE:
         yield Remark(
             reasons.WAITING_FOR_PARAMETERS,
-            f"starting the forward pass while the parameters arrive would have saved about {gain:.0%} of the "
+            f"starting the forward pass while the parameters arrive {would_save} about {gain:.0%} of the "
             "time",
             "set aggregation.overlapForward: true",
         )

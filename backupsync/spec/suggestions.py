@@ -12,8 +12,32 @@ from backupsync.spec.aggregation import BelowQuorum, Mode
 from backupsync.spec.features import Changes, Spec, is_on, value_of
 from backupsync.spec.pods import resolve_process_count
 
+MORE_SHARDS: Final = "raise spec.aggregation.shards (a number needs mirrorShards: true for mirrors)"
+"""The advice for an aggregator or shards that lack memory. It mentions `mirrorShards`, because replacing
+`shards: Auto` by a number would turn mirrors off."""
 _ADAPTIVE_WAIT: Final = {features.ADAPTIVE_WAIT.path: True}
 _REDISTRIBUTE: Final = {features.REDISTRIBUTE.path: features.REDISTRIBUTE.operand}
+_WITHOUT_ADVICE: Final = {
+    features.SHARDS.path: 1,
+    features.ADAPTIVE_WAIT.path: False,
+    features.OVERLAP_FORWARD.path: False,
+}
+"""For each speed setting that is recommended to new jobs, the value that keeps it off and silences the
+recommendation."""
+_EFFECTS: Final = {
+    features.SHARDS.path: "On a cluster, shards spread the aggregator's traffic, which can otherwise make a "
+    "job several times slower; they double the number of pods, and a tiny model needs none.",
+    features.ADAPTIVE_WAIT.path: "adaptiveWait also uses the gradients that are only just late; an update "
+    "then averages up to N + b of them, not exactly N.",
+    features.OVERLAP_FORWARD.path: "overlapForward starts the forward pass while parameters arrive; a "
+    "program that reads them in another thread or outside torch's operations may find NaN.",
+}
+"""For each speed setting that is recommended to new jobs, a sentence on what it gains and what its caveat
+is."""
+_DISCARD_BIAS: Final = (
+    "Without it, late mini-batches are discarded (unless the data is a stream), which biases training "
+    "against the examples that take longest."
+)
 
 
 def if_accepted(spec: Spec, changes: Changes) -> dict[str, Any]:
@@ -26,6 +50,8 @@ def instruction(changes: Changes) -> str:
     settings = [f"{path}: {as_yaml(value)}" for path, value in changes.items() if value is not None]
     removals = [path for path, value in changes.items() if value is None]
     clauses = []
+    if len(settings) > 2:
+        settings = [", ".join(settings[:-1]), settings[-1]]
     if settings:
         clauses.append(f"set {' and '.join(settings)}")
     if removals:
@@ -40,8 +66,69 @@ def as_yaml(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
+def speedups(spec: Spec) -> dict[str, Any]:
+    """Return the manifest changes that set `shards: Auto`, `adaptiveWait` and `overlapForward`.
+
+    Only those are included that apply to the job and that it has left unset.
+    """
+    has_backups = bool(value_of(spec, features.BACKUP_WORKERS.path))
+    return auto_shards(spec) | (adaptive_wait(spec) if has_backups else {}) | overlap_forward(spec)
+
+
+def speed_note(spec: Spec) -> list[str]:
+    """Return the lines of a note that recommends speed settings to a new job; empty if none applies.
+
+    The first line has all changes, the next ones their effects and caveats, and the last how to decline them.
+    """
+    changes = speedups(spec)
+    if not changes:
+        return []
+    declining = {path: value for path, value in _WITHOUT_ADVICE.items() if path in changes}
+    lines = [f"to train faster, {instruction(changes)}."]
+    for path in declining:
+        has_bias = path == features.ADAPTIVE_WAIT.path and _discards_by_default(spec)
+        lines.append(f"{_EFFECTS[path]} {_DISCARD_BIAS}" if has_bias else _EFFECTS[path])
+    values = ", ".join(f"{path.rpartition('.')[2]}: {as_yaml(value)}" for path, value in declining.items())
+    return [*lines, f"To keep a default without this note, write it out ({values})."]
+
+
+def _discards_by_default(spec: Spec) -> bool:
+    """Return whether a job without `adaptiveWait` discards late mini-batches without having asked for it."""
+    requeues = value_of(spec, "training.epochs") is not None or is_on(spec, features.GROUP_BY_LENGTH)
+    return value_of(spec, "aggregation.droppedBatches") is None and not requeues
+
+
+def auto_shards(spec: Spec) -> dict[str, Any]:
+    """Return the manifest changes that recommend `shards: Auto` to a job with several workers.
+
+    They are empty if the job cannot use shards or has set the field; it declines them with `shards: 1`.
+    """
+    workers = value_of(spec, "aggregation.workers") or 1
+    backups = value_of(spec, features.BACKUP_WORKERS.path) or 0
+    if value_of(spec, features.SHARDS.path) is not None or workers + backups == 1 or not allows_shards(spec):
+        return {}
+    changes: dict[str, Any] = {features.SHARDS.path: features.AUTO_SHARDS.operand}
+    if needs_mirrors(spec) and value_of(spec, features.MIRRORS.path) is False:
+        changes[features.MIRRORS.path] = None
+    return if_accepted(spec, changes)
+
+
+def needs_mirrors(spec: Spec) -> bool:
+    """Return whether advice to add shards must also recommend `mirrorShards`, a second copy of each.
+
+    Without mirrors, a lost node costs iterations. It is False for a job with a chief, which holds the whole
+    model for the script's optimizer and so restores a lost shard itself. It is also False for a job that
+    already has shards and has turned its mirrors off.
+    """
+    has_declined = is_on(spec, features.SHARDS_OR_AUTO) and value_of(spec, features.MIRRORS.path) is False
+    return not has_declined and not is_on(spec, features.CHIEF)
+
+
 def adaptive_wait(spec: Spec) -> dict[str, Any]:
-    """Recommend `adaptiveWait` as a speedup. A job declines this advice by setting the field to false."""
+    """Return the manifest change that turns on `adaptiveWait` as a speedup.
+
+    It is empty if the job cannot use it or has set the field; it declines the advice by setting it to false.
+    """
     if value_of(spec, features.ADAPTIVE_WAIT.path) is not None:
         return {}
     return if_accepted(spec, _ADAPTIVE_WAIT)
@@ -94,6 +181,18 @@ def balancing(spec: Spec, min_batch_size: int, backups: int) -> dict[str, Any]:
         return {}
     changes = {features.MIN_BATCH_SIZE.path: min_batch_size} | adaptive_wait_for_balancing(spec, backups)
     return if_accepted(spec, changes)
+
+
+def grouping_by_length(spec: Spec) -> dict[str, Any]:
+    """Return the manifest changes that turn on `groupByLength`, for a job whose batches are uneven.
+
+    They also remove `droppedBatches: Discard`, which it excludes. The result is empty if the job already
+    groups by length, or cannot.
+    """
+    if is_on(spec, features.GROUP_BY_LENGTH):
+        return {}
+    requeuing = {features.DISCARD.path: None} if is_on(spec, features.DISCARD) else {}
+    return if_accepted(spec, {features.GROUP_BY_LENGTH.path: True} | requeuing)
 
 
 def micro_batches(spec: Spec) -> int:
@@ -164,8 +263,9 @@ def backup_worker(spec: Spec) -> dict[str, Any]:
 
 
 def allows_shards(spec: Spec) -> bool:
-    """Return whether a number of shards may be recommended."""
-    return bool(if_accepted(spec, {features.SHARDS.path: 2}))
+    """Return whether shards may be recommended: the job would be valid with two, and has not set one."""
+    has_declined = value_of(spec, features.SHARDS.path) == 1
+    return not has_declined and bool(if_accepted(spec, {features.SHARDS.path: 2}))
 
 
 def allows_local_steps(spec: Spec) -> bool:

@@ -22,21 +22,27 @@ CAUSE_OF_PART: Final = {
     "checkpoints": "checkpoints",
     "missing_workers": "missing",
 }
-"""For the parts in `time_shares.PARTS` that all workers have, the cause of the finding about them."""
-BEFORE_RESUME: Final = "mostly before the job was last resumed"
+"""Maps each category of a job's time that affects all workers alike (a key of `time_shares.PARTS`) to the
+`cause` of the finding that reports it."""
+BEFORE_RESUME: Final = "mostly before the job was last resumed or edited"
 _MIN_SECONDS: Final = 2.0
-"""A part with less time in all is not worth a change, however large its share of a very short run is."""
+"""The least total time that an overhead such as checkpoints must take to get advice, however large its
+fraction of a very short run is."""
 _MIN_LOADING_SECONDS: Final = 0.005
-"""Per iteration. A faster batch takes about as long to arrive from a loader process as to load."""
+"""The least data loading time per iteration for which the report suggests a fix. A faster batch takes about
+as long to arrive from a loader process as to load."""
 _MIN_COMMUNICATION_SECONDS: Final = 0.05
-"""Per iteration. A shorter exchange may be latency or a busy node, which sending less does not lower."""
+"""The least communication time per iteration for which the report suggests a fix. A shorter exchange may be
+latency or a busy node, which sending less does not lower."""
 _MIN_EXCHANGED_BYTES: Final = 62_500
-"""Per iteration, of all workers together. Even a link of 10 Mbit/s carries less within
-`_MIN_COMMUNICATION_SECONDS`, so a longer exchange is not caused by its size."""
+"""The fewest bytes that all workers together must exchange per iteration for the report to suggest a fix for
+slow communication. Even a link of 10 Mbit/s carries less within `_MIN_COMMUNICATION_SECONDS`, so a longer
+exchange is not caused by its size."""
 _TARGET_SHARE: Final = 0.05
-"""The recommended interval between pauses brings them down to about this share."""
+"""When a longer interval between evaluations or checkpoints is recommended, it is chosen so that their pauses
+take about this fraction of the time."""
 _MAX_LOADER_WORKERS: Final = 16
-"""More processes than this rarely have a CPU each."""
+"""The most loader processes that are recommended. More processes than this rarely have a CPU each."""
 _OWN_LOADER: Final = "raise num_workers of the script's DataLoader"
 
 
@@ -57,12 +63,14 @@ class JobFacts(NamedTuple):
 
 
 def with_common_delays(breakdown: TimeBreakdown, job: JobFacts, recent: TimeBreakdown) -> TimeBreakdown:
-    """Add a finding for each large part of the time that a setting can lower.
+    """Return the `breakdown` of a job's time, adding a diagnosis of each large overhead of all workers.
 
-    The remedies follow from `recent`, the time since the job was last resumed, as the user may have followed
-    one of them then.
+    Examples are data loading, communication and checkpoints. The suggested fixes follow from `recent`, the
+    breakdown since the job was last resumed or its checkpoint intervals were edited, as the user may have
+    applied one of them then. The fixes of the existing diagnoses are adapted to the job's settings.
     """
     findings = [_with_backup_advice(finding, job) for finding in breakdown.findings]
+    findings = [_with_grouping_advice(finding, job) for finding in findings]
     remedies = {finding.cause: finding.remedy for finding in _large_delays(recent, job)}
     for finding in _large_delays(breakdown, job):
         remedy = remedies.get(finding.cause, "")
@@ -139,10 +147,8 @@ def _network_remedy(spec: Spec | None) -> str:
             "accumulate gradients over several batches under no_sync(), compress them with a DDP "
             "communication hook, or use a faster network"
         )
-    shards = (
-        {} if is_on(spec, features.SHARDS) else suggestions.if_accepted(spec, {features.SHARDS.path: "Auto"})
-    )
-    changes = shards or suggestions.overlap_forward(spec) or suggestions.int8_compression(spec)
+    lacks_network_setting = suggestions.auto_shards(spec) or suggestions.overlap_forward(spec)
+    changes = suggestions.speedups(spec) if lacks_network_setting else suggestions.int8_compression(spec)
     if not changes and suggestions.allows_local_steps(spec) and not is_on(spec, features.LOCAL_STEPS):
         return "exchange less often with aggregation.localSteps, or use a faster network"
     return (
@@ -199,3 +205,26 @@ def _with_backup_advice(finding: Finding, job: JobFacts) -> Finding:
         return finding
     advice = f"To stop waiting for it, add a backup worker: {suggestions.instruction(changes)}"
     return structs.replace(finding, remedy=f"{finding.remedy}. {advice}")
+
+
+def _with_grouping_advice(finding: Finding, job: JobFacts) -> Finding:
+    """Return a diagnosis that some batches take longer than others, with a fix for a parameter server job.
+
+    The default advice needs a sampler of one's own, which only a DDP job has. Diagnoses of other causes, and
+    those of a DDP job, are returned unchanged.
+    """
+    if finding.cause != "batches" or job.spec is None:
+        return finding
+    changes = suggestions.grouping_by_length(job.spec) if job.has_length else {}
+    if is_on(job.spec, features.GROUP_BY_LENGTH):
+        remedy = "the examples are already grouped by length, so shorten or split the longest ones"
+    elif changes:
+        is_script = not value_of(job.spec, "program.entrypoint")
+        addition = "pass attach() a function" if is_script else "give the Program a method"
+        remedy = (
+            f"in a new job, {suggestions.instruction(changes)}, and {addition} lengths(dataset), as "
+            "docs/advanced/samplers.md shows"
+        )
+    else:
+        remedy = "pack the examples into rows of equal length"
+    return structs.replace(finding, remedy=remedy)

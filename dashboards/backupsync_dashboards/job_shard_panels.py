@@ -19,7 +19,7 @@ SHARDS: Final = PanelRow(
         _per_shard(
             "Bytes received, by shard",
             "Gradients from the workers. If the lines stay near the network card's limit, raise "
-            "aggregation.shards or set wire.compression.",
+            "aggregation.shards (with mirrorShards: true) or set wire.compression.",
             "Bps",
             rate("backupsync_shard_received_bytes_total", by="shard"),
         ),

@@ -169,7 +169,7 @@ MEMBERS: Final = PanelRow(
         Panel(
             title="Aggregator network traffic",
             description="The aggregator receives gradients and sends parameters. A flat line at the "
-            "network card's limit means that the network is the bottleneck: set aggregation.shards. "
+            "network card's limit means that the network is the bottleneck: set aggregation.shards: Auto. "
             "With shards, this is only the workers' control messages and buffers: see the row Shards. "
             "A DDP job sends no tensors to the aggregator.",
             unit="Bps",

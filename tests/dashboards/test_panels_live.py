@@ -17,7 +17,9 @@ from backupsync_dashboards.picture import draw_dashboard
 from backupsync_dashboards.prometheus_api import Prometheus, PrometheusError
 from backupsync_dashboards.registry import DASHBOARDS
 
-real_prometheus = pytest.importorskip("real_prometheus", reason="the operator's extra is not installed")
+real_prometheus = pytest.importorskip(
+    "monitoring.real_prometheus", reason="the operator's extra is not installed"
+)
 
 SCRAPE_SECONDS = 0.25
 CHOSEN = {"namespace": "local", "job_name": "live"} | runner.intervals(SCRAPE_SECONDS * 4)

@@ -270,8 +270,8 @@ def _judge_move(draft: PlanBuilder, replica: Replica, move: AggregatorMove, timi
             f"take {duration(timing.iteration_seconds)}, and took {duration(before.iteration_seconds)}; it "
             "stays there; raise resources.requests.cpu in spec.aggregator.template"
         )
-        if not draft.status.shards and suggestions.allows_shards(draft.spec):
-            message += ", or set spec.aggregation.shards to Auto"
+        if not draft.status.shards and (changes := suggestions.auto_shards(draft.spec)):
+            message += f", or {suggestions.instruction(changes)}"
         _update(draft, useless_moves=draft.status.slow_aggregator.useless_moves + 1)
         draft.update(
             stragglers=with_suspicion(draft.status.stragglers, move.node, draft.now, -_SUSPICION_WEIGHT)

@@ -10,11 +10,8 @@ from backupsync.lifecycle.types.replica_messages import Fact
 from backupsync.memory_needs import MemoryNeeds
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import ExitKind
+from backupsync.spec.suggestions import MORE_SHARDS
 
-_MEMORY_PRESSURE: Final = "low on resource: memory"
-"""Part of the kubelet's message when it evicts a pod to free memory."""
-_ABOVE_REQUEST: Final = "Container {} was using"
-"""The kubelet adds this to that message for each container that has used more than its request."""
 _POD_NAMES: Final = {"aggregator": "the aggregator", "shard": "a shard"}
 
 
@@ -58,7 +55,7 @@ def describe_server_exit(draft: PlanBuilder, replica: Replica) -> str:
         fact += "; it used more than it requested"
     return (
         f"{fact}, although by the job's estimate {needs.describe()}; give it more memory in "
-        f"spec.{replica.id.role}.template, or raise spec.aggregation.shards"
+        f"spec.{replica.id.role}.template, or {MORE_SHARDS}"
     )
 
 

@@ -11,19 +11,23 @@ from backupsync.runtime.crash_output import HANG_PREFIXES
 from backupsync.runtime.exit_codes import ExitKind, killed_by
 from backupsync.runtime.termination_message import PROGRAM_EXITED, out_of_memory_line
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec
+from backupsync.spec.suggestions import MORE_SHARDS
 
 MESSAGE_LIMIT = 2000
-"""Number of characters kept from the end of a termination message."""
+"""The number of characters from the end of a replica's termination message that an event or a failure message
+quotes."""
 _CAUSE_LENGTH: Final = 300
-"""Enough for a failure with its remedy, such as the memory limit to raise."""
+"""The most characters of a failure's cause that the job's status keeps. That is enough for a failure with its
+remedy, such as the memory limit to raise."""
 SMALLER_BATCH: Final = "lower spec.training.batchSize, raise spec.training.accumulate"
 SMALLER_SCRIPT_BATCH: Final = "lower the script's batch size"
 _MEMORY_ADVICE: Final = {
     "aggregator": "",
     "chief": SMALLER_SCRIPT_BATCH,
-    "shard": "raise spec.aggregation.shards",
+    "shard": MORE_SHARDS,
 }
-"""What lowers the memory use of each role but workers. The batch size does not affect the aggregator."""
+"""Advice on how to lower the memory use of each role other than the workers, for out-of-memory messages. The
+aggregator has none, as the batch size does not affect it."""
 SAVE_AND_EXIT: Final = "write a checkpoint and tell the workers to exit"
 
 

@@ -12,8 +12,7 @@ from msgspec import structs
 from backupsync.errors import BackupSyncError
 from backupsync.kube.template_validation import template_problems
 from backupsync.runtime.import_path import program_directory_of
-from backupsync.spec import JobSpec
-from backupsync.spec.aggregation import MAX_SHARDS
+from backupsync.spec import JobSpec, suggestions
 from backupsync.spec.manifest import parse_manifest_file
 from backupsync.spec.overrides import Override, Overrides
 from backupsync_client.cli.job_source import JobSource
@@ -310,22 +309,24 @@ def submission_of(
         text,
         project=project,
     )
-    notes = (*dict.fromkeys(pip.notes), *(project.notes if project else ()), *_shard_notes(job.spec))
+    speed_notes = _speed_notes(job.spec, is_script=source.is_script)
+    notes = (*dict.fromkeys(pip.notes), *(project.notes if project else ()), *speed_notes)
     return structs.replace(submission, remarks=notes)
 
 
-def _shard_notes(spec: JobSpec) -> list[str]:
-    """Say what a job with a chief loses without shards, unless the user has chosen their number."""
-    workers = spec.aggregation.workers + spec.aggregation.backup_workers
-    if not spec.has_chief or workers == 1 or spec.aggregation.shards is not None:
+def _speed_notes(spec: JobSpec, *, is_script: bool) -> list[str]:
+    """Return a list with a note on unset manifest fields that would speed up the job, or [].
+
+    A script has no manifest to edit, so its note also gives the `--set` options.
+    """
+    lines = suggestions.speed_note(spec)
+    if not lines:
         return []
-    note = (
-        f"without shards, the aggregator's network link carries {workers} gradients and {workers} copies of "
-        "the parameters in every step, which between machines can make training several times slower than "
-        f"DDP; pass --shards {min(workers, MAX_SHARDS)} to spread that traffic, or --shards 1 for a small "
-        "model or a single node"
-    )
-    return [note]
+    if is_script:
+        changes = suggestions.speedups(spec)
+        options = " ".join(f"--set {path}={suggestions.as_yaml(value)}" for path, value in changes.items())
+        lines.insert(1, f"For a script, pass {options} before its name.")
+    return ["\n  ".join(lines)]
 
 
 def _with_options(

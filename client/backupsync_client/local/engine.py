@@ -32,8 +32,13 @@ from backupsync.lifecycle.types import (
 )
 from backupsync.runtime.exit_codes import Exit, killed_by
 from backupsync.runtime.signals import Waker
-from backupsync.runtime.termination_message import LOST_PEER, out_of_memory_line, parse_rank_failure
-from backupsync.spec import BackupSyncJob
+from backupsync.runtime.termination_message import (
+    LOST_PEER,
+    decode_final_status,
+    out_of_memory_line,
+    parse_rank_failure,
+)
+from backupsync.spec import BackupSyncJob, suggestions
 from backupsync.stragglers import WorkerHealth
 from backupsync_client.local.aggregator_client import SampleReader, StatusPoller
 from backupsync_client.local.chief_output import ChiefOutput
@@ -138,6 +143,7 @@ class Engine:
             self._worker_config = stack.enter_context(kind_of(self._job.spec).worker_launcher(self._launches))
             self._processes = ProcessTable(self._prepare, self._chief_output)
             try:
+                self._advise_new_job()
                 self._loop()
             except SecondInterrupt:
                 self._emit(
@@ -150,6 +156,11 @@ class Engine:
                 self._signals.disarm()
                 self._shut_down()
         return self._status
+
+    def _advise_new_job(self) -> None:
+        """Emit an event that names unset manifest fields that would speed up the job, on its first start."""
+        if self._status.start_time is None and (note := suggestions.speed_note(self._job.spec)):
+            self._emit(event("Normal", reasons.SPEED_SETTINGS_UNSET, " ".join(note)))
 
     def _loop(self) -> None:
         while True:
@@ -184,7 +195,7 @@ class Engine:
             self._emit(_exit_event(replica, self._status, is_ddp=self._job.spec.is_ddp))
         unanswered_seconds = self._poller.unanswered_seconds if self._poller is not None else 0.0
         observed = Observed(
-            replicas=self._processes.replicas(),
+            replicas=tuple(map(self._with_final_status, self._processes.replicas())),
             removed=tuple(self._processes.removed),
             aggregator=self._aggregator_status(),
             aggregator_overdue=unanswered_seconds >= overdue_seconds(self._job.spec.aggregation.wire),
@@ -199,8 +210,31 @@ class Engine:
         self._switch_logs()
         return result
 
+    def _with_final_status(self, replica: Replica) -> Replica:
+        """Return `replica`, with its final status if it is an aggregator that has stopped on request.
+
+        It may exit before a poll sees it as suspended, so that status is read from its termination message.
+        """
+        progress = self._status.progress
+        is_awaited = self._status.halting_since is not None and replica.id.role == "aggregator"
+        if not is_awaited or replica.phase != "Exited" or progress is None or progress.phase == "Suspended":
+            return replica
+        try:
+            message = self._launches.aggregator_message(replica.id.attempt).read_text(errors="replace")
+        except OSError:
+            return replica
+        final = decode_final_status(message)
+        if final is None or final.phase != "Suspended":
+            return replica
+        # The message has no room for the workers and the shards' parts.
+        final = structs.replace(final, members=progress.members, parts=progress.parts)
+        return structs.replace(replica, final=final)
+
     def _switch_logs(self) -> None:
-        """Give each attempt its own log, also if its ranks start in a worker that has run earlier ones."""
+        """Direct each DDP worker's output to the log file for the latest start of its ranks.
+
+        The ranks can restart inside a running worker process, and each start gets its own log.
+        """
         if self._status.group.started_at is None:
             return
         for member in self._status.members:

@@ -15,6 +15,7 @@ from backupsync.kube import names
 from backupsync.kube.security_context import container_security
 from backupsync.kube.template_validation import pod_spec_of
 from backupsync.launch_config import (
+    DECLINED_ANNOTATION,
     HASH_SEED,
     HASH_SEED_VARIABLE,
     NODE_VARIABLE,
@@ -184,6 +185,12 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
         manifest["spec"]["checkpoint"]["resumeFrom"] = context.run_uid
     if every_seconds := context.job.spec.checkpoint.every_seconds:  # the workers' image need not know it
         manifest["spec"]["checkpoint"]["everySeconds"] = every_seconds
+    if keep_every_seconds := context.job.spec.checkpoint.keep_every_seconds:
+        manifest["spec"]["checkpoint"]["keepEverySeconds"] = keep_every_seconds
+    if (resume_iteration := context.job.spec.checkpoint.resume_iteration) is not None:
+        manifest["spec"]["checkpoint"]["resumeIteration"] = resume_iteration
+    if declined := _declined_settings(context):
+        manifest["metadata"]["annotations"][DECLINED_ANNOTATION] = json.dumps(declined)
     return AggregatorLaunch(
         **_common(context) | {"manifest": manifest},
         endpoint=f"tcp://*:{wire_port(context)}",
@@ -205,8 +212,26 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
     )
 
 
+def _declined_settings(context: JobContext) -> dict[str, Any]:
+    """Return the settings of `spec.aggregation` that the user has explicitly set to false, and `shards` if 1.
+
+    The manifest that pods receive omits them, so the aggregator could not tell them from unset ones.
+    """
+    aggregation = context.job.spec.aggregation
+    switches = {
+        "mirrorShards": aggregation.mirror_shards,
+        "adaptiveWait": aggregation.adaptive_wait,
+        "overlapForward": aggregation.overlap_forward,
+    }
+    declined = {name: value for name, value in switches.items() if value is False}
+    return declined | {"shards": 1} if aggregation.shards == 1 else declined
+
+
 def _storage_field(context: JobContext) -> str | UnsetType:
-    """Return the field that the aggregator names if its volume is too small."""
+    """Return the setting that the aggregator tells the user to raise if its volume is too small.
+
+    Returns UNSET if the operator does not provide the volume.
+    """
     kind = context.aggregator_place.kind
     if kind == "Claim" and not context.sets_storage:
         claim = names.claim_name(context.name)  # the template of an existing job cannot be edited

@@ -71,7 +71,7 @@ def test_too_few_shards_are_named():
     [
         pytest.param({"one_host": True}, id="one host"),
         pytest.param({"iterations": 19}, id="too few iterations"),
-        pytest.param({"compute": 1.5}, id="workers mostly compute"),
+        pytest.param({"compute": 6.0}, id="workers mostly compute"),
         pytest.param({"compute": 0.001, "transfer": 0.04}, id="latency"),
         pytest.param({"gradient_bytes": 40_000}, id="a small model"),
         pytest.param({"workers": 1}, id="one worker"),
@@ -80,6 +80,36 @@ def test_too_few_shards_are_named():
 )
 def test_there_is_no_warning_where_shards_would_not_help(conditions):
     assert warning(run(**{"transfer": 1.28} | conditions)) == ""
+
+
+def test_shards_are_recommended_even_if_the_workers_compute_for_longer_than_they_wait():
+    assert mentions(warning(run(compute=2.06, transfer=1.9)), "aggregation.shards: 8", "1.7 times")
+
+
+def test_the_remedy_has_all_settings_for_one_suspension():
+    message = warning(run(transfer=1.28), aggregation={"workers": 7, "backupWorkers": 1})
+    assert mentions(message, "shards: 8", "mirrorShards: true", "adaptiveWait: true", "overlapForward: true")
+
+
+@pytest.mark.parametrize(
+    ("spec", "has_mirrors"),
+    [
+        pytest.param({"aggregation": {"shards": 2}}, True, id="no mirrors yet"),
+        pytest.param({"aggregation": {"shards": 2, "mirrorShards": True}}, True, id="Auto on a cluster"),
+        pytest.param({"aggregation": {"shards": 2, "mirrorShards": False}}, False, id="declined"),
+        pytest.param({"aggregation": {"shards": 2}, "program": {"chief": True}}, False, id="a chief"),
+    ],
+)
+def test_more_shards_are_recommended_with_mirrors(spec, has_mirrors):
+    message = warning(run(transfer=0.56, shards=2), **spec)
+    assert "aggregation.shards: 8" in message
+    assert ("aggregation.mirrorShards: true" in message) == has_mirrors
+
+
+def test_a_job_that_has_declined_shards_is_only_told_of_the_overlap():
+    message = warning(run(compute=1.0, transfer=1.28), aggregation={"shards": 1})
+    assert "overlapForward: true" in message
+    assert "shards" not in message
 
 
 def test_there_is_no_warning_in_a_mode_that_refuses_shards():
@@ -144,17 +174,18 @@ def test_the_overlap_saves_the_shorter_of_the_forward_pass_and_the_parameters_tr
 @pytest.mark.parametrize(("shards", "warns"), [(3, False), (2, True)])
 def test_more_shards_are_recommended_only_for_a_speedup_of_three_tenths(shards, warns):
     """With 4 shards, the job would be 1.18 times as fast as with 3, and 1.43 times as fast as with 2."""
-    assert bool(warning(run(workers=4, transfer=0.3, shards=shards))) == warns
+    assert ("aggregation.shards" in warning(run(workers=4, transfer=0.3, shards=shards))) == warns
 
 
 def at_the_end(counters, **spec):
     return [each.message for each in warnings_for(counters, RunContext.of({"spec": spec}, over=True))]
 
 
-def test_the_summary_names_overlap_forward_if_it_would_save_a_tenth():
+def test_overlap_forward_is_named_during_and_after_the_run_if_it_would_save_a_tenth():
     idle = run(compute=1.0, transfer=0.4, shards=8)
     (message,) = at_the_end(idle)
     assert mentions(message, "14%", "aggregation.overlapForward: true")
+    assert mentions(warning(idle), "would save", "14%", "aggregation.overlapForward: true")
     assert not at_the_end(run(compute=1.0, transfer=0.2, shards=8))
     assert not at_the_end(idle, program={"chief": True})
     for fields in ({"overlapForward": True}, {"overlapForward": False}, {"localSteps": 4}):

@@ -97,15 +97,24 @@ def test_skipping_is_reported_if_it_affects_most_passes_of_enough_iterations(
 
 
 @pytest.mark.parametrize(
-    ("samples", "step_seconds", "warns"), [(4, 0.02, True), (3, 0.02, False), (4, 0.019, False)]
+    ("samples", "step_seconds", "over", "warns"),
+    [
+        (4, 0.02, True, True),
+        (3, 0.02, True, False),
+        (4, 0.019, True, False),
+        (12, 0.02, False, True),
+        (11, 0.02, False, False),
+    ],
 )
-def test_adaptive_wait_is_recommended_only_from_enough_samples_of_long_steps(samples, step_seconds, warns):
+def test_adaptive_wait_is_recommended_only_from_enough_samples_of_long_steps(
+    samples, step_seconds, over, warns
+):
     counters = RunCounters(
         ranks={0: RankOutcomes(accepted=80, dropped=20)},
         wait_gains=RunningStats(count=samples, mean=1.0),
         busy={0: step_seconds},
     )
-    assert bool(warnings_for(counters, RunContext(over=True, could_set=("adaptiveWait",)))) == warns
+    assert bool(warnings_for(counters, RunContext(over=over, could_set=("adaptiveWait",)))) == warns
 
 
 @pytest.mark.parametrize(

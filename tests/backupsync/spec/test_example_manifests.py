@@ -76,7 +76,7 @@ def test_the_template_has_the_measured_settings(tmp_path):
     assert spec.aggregation.redistributes
     assert spec.stragglers.mode == "Enforce"
     assert spec.checkpoint.storage
-    assert (spec.checkpoint.every_seconds, spec.checkpoint.every_iterations) == (600, None)
+    assert (spec.checkpoint.every_seconds, spec.checkpoint.every_iterations) == (300, None)
 
 
 def test_the_workers_of_the_slow_pod_job_request_as_much_cpu_as_its_shards():

@@ -11,6 +11,7 @@ from hypothesis_examples import examples
 from backupsync.run_warnings import RankOutcomes, RunContext, warnings_for
 from backupsync.run_warnings.counters import RunningStats
 from backupsync.spec import BackupSyncJob, suggestions
+from backupsync.spec.short_forms import auto_shard_count, with_shards
 from backupsync.waiting.balancing_advice import server_option
 from tests.backupsync.run_warnings.test_bottleneck import run
 
@@ -19,6 +20,7 @@ EVERY_FIELD = {
     "aggregation.adaptiveWait",
     "aggregation.belowQuorum.policy",
     "aggregation.droppedBatches",
+    "aggregation.mirrorShards",
     "aggregation.overlapForward",
     "aggregation.shards",
     "training.minBatchSize",
@@ -65,6 +67,7 @@ def test_a_job_accepts_all_that_is_recommended_to_it(document):
         suggestions.adaptive_wait_for_balancing(spec, backups=1),
         suggestions.adaptive_wait_for_costly_batches(spec),
         suggestions.overlap_forward(spec),
+        suggestions.speedups(spec),
         suggestions.int8_compression(spec),
         suggestions.redistribution(spec),
         suggestions.process_per_gpu(spec),
@@ -115,3 +118,55 @@ def test_an_instruction_names_the_fields_to_remove():
     assert suggestions.instruction(changes) == (
         "set aggregation.adaptiveWait: true and remove aggregation.droppedBatches"
     )
+
+
+@pytest.mark.parametrize(
+    ("settings", "names"),
+    [
+        ({}, "shards adaptiveWait overlapForward"),
+        ({"aggregation.backupWorkers": 0}, "shards overlapForward"),
+        ({"aggregation.workers": 1, "aggregation.backupWorkers": 0}, "overlapForward"),
+        ({"aggregation.shards": 1}, "adaptiveWait overlapForward"),
+        ({"aggregation.shards": 2}, "adaptiveWait overlapForward"),
+        ({"aggregation.adaptiveWait": False}, "shards overlapForward"),
+        ({"aggregation.overlapForward": False}, "shards adaptiveWait"),
+        ({"worker.processes": 2}, "shards adaptiveWait"),
+        ({"aggregation.localSteps": 4}, "shards"),
+        ({"program.chief": True}, "shards"),
+        ({"program.ddp": True}, ""),
+        ({"aggregation.mode": "Async", "aggregation.backupWorkers": 0}, ""),
+    ],
+)
+def test_the_note_names_the_speed_settings_that_apply_and_are_unset(settings, names):
+    document = document_with({"aggregation.backupWorkers": 1} | settings)
+    job = BackupSyncJob.model_validate(document)
+    for spec in (document["spec"], job.spec, job.model_dump(mode="json", by_alias=True)["spec"]):
+        note = " ".join(suggestions.speed_note(spec))
+        assert [
+            name for name in ("shards", "adaptiveWait", "overlapForward") if name in note
+        ] == names.split()
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_mentioned"),
+    [
+        ({}, True),
+        ({"training.iterations": None, "training.epochs": 1}, False),
+        ({"aggregation.droppedBatches": "Requeue"}, False),
+    ],
+)
+def test_the_note_mentions_the_bias_only_if_late_batches_are_discarded_by_default(settings, is_mentioned):
+    spec = document_with({"aggregation.backupWorkers": 1} | settings)["spec"]
+    assert ("biases" in " ".join(suggestions.speed_note(spec))) == is_mentioned
+
+
+@pytest.mark.parametrize("mirrors", [None, False])
+def test_no_advice_gives_a_job_shards_without_mirrors(mirrors):
+    document = document_with({"aggregation.mirrorShards": mirrors})
+    measured = [changes for changes in recommended_changes(document) if "aggregation.shards" in changes]
+    assert measured
+    for changes in (suggestions.speedups(document["spec"]), *measured):
+        job = BackupSyncJob.model_validate(changed(document, changes))
+        if job.has_auto_shards:
+            job = with_shards(job, auto_shard_count(job.spec))
+        assert job.spec.has_mirrors, changes

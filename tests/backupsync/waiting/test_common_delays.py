@@ -140,3 +140,31 @@ def test_after_a_resume_the_remedy_follows_only_from_the_time_since(loading_afte
     (finding,) = counters.breakdown(manifest, 100, is_first_manifest=is_first_manifest).findings
     assert finding.remedy.partition(",")[0] == remedy
     assert ("before the job was last resumed" in finding.message) == (not remedy)
+
+
+def test_the_advice_for_the_network_has_all_speed_settings_that_are_unset():
+    (remedy,) = remedies(spec_with(aggregation={"backupWorkers": 1}), communication_ratio=0.5)
+    assert mentions(remedy, "shards: Auto", "adaptiveWait: true", "overlapForward: true")
+    (remedy,) = remedies(spec_with(aggregation={"shards": 1}), communication_ratio=0.5)
+    assert "shards" not in remedy
+
+
+UNEVEN = (Finding(cause="batches", ratio=0.3, remedy="a sampler"),)
+
+
+@pytest.mark.parametrize(
+    ("spec", "has_length", "facts"),
+    [
+        (PROGRAM, True, ("training.loader.groupByLength: true", "the Program a method lengths(dataset)")),
+        (spec_with(program={"entrypoint": None, "script": "train.py"}), True, ("pass attach() a function",)),
+        (spec_with(aggregation={"droppedBatches": "Discard"}), True, ("remove aggregation.droppedBatches",)),
+        (spec_with(training={"loader": {"groupByLength": True}}), True, ("already grouped",)),
+        (PROGRAM, False, ("pack the examples",)),
+        (spec_with(program={"chief": True}), True, ("pack the examples",)),
+        (None, True, ("a sampler",)),
+    ],
+    ids=["program", "script", "Discard", "grouped", "stream", "chief", "DDP"],
+)
+def test_uneven_batches_get_a_remedy_that_the_job_can_follow(spec, has_length, facts):
+    (remedy,) = remedies(spec, facts={"has_length": has_length}, findings=UNEVEN)
+    assert mentions(remedy, *facts)

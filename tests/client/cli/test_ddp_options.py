@@ -80,6 +80,10 @@ def test_a_module_is_uploaded_with_its_package_and_what_that_imports():
     assert set(program["data"]) == {"pkg_fit.py", "pkg_config.json", "helper.py"}
 
 
+def test_a_suggested_option_goes_before_a_module_without_options():
+    assert with_option("-m pkg.fit", "--state-dir d") == "--state-dir d -m pkg.fit"
+
+
 def test_a_suggested_option_goes_before_the_module():
     source = JobOptions(Path("pkg.fit"), ["a b"], ddp=True, module=True).source()
     program = job_of(with_option(source.command_line, "--script-resumes")).spec.program

@@ -152,8 +152,7 @@ def test_a_local_script_gets_its_variables():
 @pytest.mark.parametrize(
     ("arguments", "shards"),
     [
-        ("--workers 6 --backup-workers 2 train.py", ["8"]),
-        ("--workers 200 train.py", ["128"]),
+        ("--workers 6 --backup-workers 2 train.py", ["Auto"]),
         ("--workers 6 --shards 1 train.py", []),
         ("--workers 6 --ddp train.py", []),
         ("train.py", []),
@@ -162,4 +161,4 @@ def test_a_local_script_gets_its_variables():
 def test_a_chief_with_several_workers_is_told_to_use_shards(arguments, shards):
     result = call(f"submit --dry-run {arguments}")
     assert result.exit_code == 0
-    assert re.findall(r"pass\s+--shards\s+(\d+)", result.stderr) == shards
+    assert re.findall(r"--set aggregation.shards=(\w+)", result.stderr) == shards

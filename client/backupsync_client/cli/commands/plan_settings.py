@@ -79,7 +79,7 @@ def _shard_fields(shards: int, spec: JobSpec) -> dict[str, object]:
         fields["aggregation.shards"] = shards
     if shards == 1 and spec.aggregation.mirror_shards:
         fields["aggregation.mirrorShards"] = None
-    if shards > 1 and spec.aggregation.mirror_shards is None and not spec.has_chief:
+    if shards > 1 and not spec.aggregation.mirror_shards and suggestions.needs_mirrors(spec):
         fields["aggregation.mirrorShards"] = True
     return fields
 

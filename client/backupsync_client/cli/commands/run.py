@@ -251,6 +251,8 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
     typer.echo(f"{manifest}: valid: {', '.join(facts)}")
     for remark in (*warnings, *manifest_warnings(manifest), *torch_warnings(job)):
         print_message(f"{manifest}: {remark}")
+    if note := suggestions.speed_note(job.spec):
+        print_message(f"{manifest}: note: " + "\n  ".join(note))
 
 
 def _read(source: JobSource, dry_run: bool, standalone: bool) -> BackupSyncJob:

@@ -1,9 +1,9 @@
 """When `backupsync plan` recommends shards, mirrors and compression."""
 
 import pytest
-from sample_runs.long_trace import long_trace
 from message_facts import mentions
 from msgspec import structs
+from sample_runs.long_trace import long_trace
 
 from backupsync.spec.job import AUTO_SHARDS_LABEL
 from backupsync.trace import Gradient, TraceWriter
@@ -26,9 +26,16 @@ def test_shards_are_recommended_before_local_steps(trace, tmp_path):
 
 @pytest.mark.parametrize(
     ("job", "mirrors"),
-    [({}, True), ({"aggregation": {"mirrorShards": False}}, False), ({"chief": True}, None)],
+    [
+        ({}, True),
+        ({"aggregation": {"mirrorShards": False}}, True),
+        ({"aggregation": {"shards": 2, "mirrorShards": False}}, False),
+        ({"chief": True}, None),
+    ],
 )
-def test_shards_get_mirrors_unless_the_job_declines_them_or_has_a_chief(trace, tmp_path, job, mirrors):
+def test_shards_get_mirrors_unless_the_job_runs_shards_without_them_or_has_a_chief(
+    trace, tmp_path, job, mirrors
+):
     run = trace(exchanges_of(0.001), traffic=traffic_of(25, one_host=True), **job)
     result = call("--trace", run, "--link", 10, "--machines", 8)
     assert pasted(result, tmp_path / "job.yaml").spec.aggregation.mirror_shards is mirrors
