@@ -1,12 +1,12 @@
 """Compares runs by their results and by the manifest fields in which they differ."""
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final, Self
 
 from msgspec import UNSET, Struct, UnsetType
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from backupsync.best_and_mean_metrics import Best
 from backupsync.report.model import Report, lower_is_better
@@ -30,11 +30,35 @@ def disambiguate(evaluation: Mapping[str, float], logged: Mapping[str, float]) -
     }
 
 
+def _label(name: str, names: Collection[str]) -> str:
+    """Return the display label of the metric `name`, given the `names` of all of a run's metrics.
+
+    If `accuracy` is both logged in training and evaluated, the labels are `train accuracy` and `accuracy`.
+    The exception is `loss`, which is always the training loss.
+    """
+    bare_name = name.removeprefix("evaluation/")
+    if bare_name == "loss" or bare_name not in names or f"evaluation/{bare_name}" not in names:
+        return name
+    return f"train {name}" if name == bare_name else bare_name
+
+
+def label_metrics(
+    logged: Mapping[str, float], evaluation: Mapping[str, float]
+) -> tuple[dict[str, float], dict[str, float]]:
+    """Return the logged and the evaluation metrics by label, such as `train accuracy` and `accuracy`."""
+    evaluated = disambiguate(evaluation, logged)
+    names = {*logged, *evaluated}
+    return (
+        {_label(name, names): value for name, value in logged.items()},
+        {_label(name, names): value for name, value in evaluated.items()},
+    )
+
+
 class Result(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The result of one run."""
+    """The outcome, duration and latest metrics of one training run, for comparing it with others."""
 
     outcome: str | None
-    """Succeeded, Failed or Suspended; None while it is running."""
+    """Succeeded, Failed or Suspended; None while the job is running."""
     iterations: int
     wall_seconds: float
     metrics: dict[str, float]
@@ -52,11 +76,23 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
     skipped_ratio: float | UnsetType = UNSET
     """The fraction of the backward passes that a DDP job skipped; omitted for other jobs."""
     examples: int | UnsetType = UNSET
-    """The number of examples that it has trained on; omitted if that is unknown."""
+    """The number of examples that the run has trained on; omitted if that is unknown."""
 
     def labelled(self) -> dict[str, str]:
-        """Map display labels to the names in `metrics`."""
-        return {RECENT_LOSS if name == "loss" else name: name for name in self.metrics}
+        """Map each metric's display label, such as `train accuracy`, to its name in `metrics`."""
+        return {self._label(name): name for name in self.metrics}
+
+    def with_labels(self) -> Self:
+        """Return this run's result with display labels, such as `train accuracy`, as its metrics' names."""
+        return replace(
+            self,
+            metrics={label: self.metrics[name] for label, name in self.labelled().items()},
+            measured_at={self._label(name): at for name, at in self.measured_at.items()},
+            missing=tuple(map(self._label, self.missing)),
+        )
+
+    def _label(self, name: str) -> str:
+        return RECENT_LOSS if name == "loss" else _label(name, {*self.metrics, *self.missing})
 
     @classmethod
     def of_report(cls, report: Report) -> Self:

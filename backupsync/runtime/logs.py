@@ -4,18 +4,31 @@ import json
 import logging
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
 LogFormat = Literal["text", "json"]
 
 _CUT_RECORD: Final = re.compile(r'(?:"(?:role|job|rank|attempt|epoch|process)": .*|\\n.*"|^[\w": ]*)\}$')
-"""The end of one of our JSON lines."""
+"""Matches the end of one of BackupSync's JSON log lines, to recognize a line whose beginning the kubelet has
+cut off."""
 _CUT_FIELD: Final = re.compile(r'(?:.*"(?:message|traceback)": ")?((?:[^"\\]|\\.)*)"(?:, "role": .*)?\}')
-"""The same, if it still contains part of the message or the traceback."""
+"""Matches a JSON log line whose beginning was cut off, and captures what is left of its message or
+traceback."""
 _ROUTINE_LINE: Final = re.compile(r"\d\d:\d\d:\d\d\.\d{3} INFO ")
 """Begins a line of our text log that has the level INFO."""
+_INSTALLED_PACKAGE: Final = re.compile(r".*/(?:site|dist)-packages/(\w+)")
+"""Finds the top-level package or module in the path of an installed file."""
+_program_packages: Final[set[str]] = set()
+"""The installed packages that hold the user's own code."""
+
+
+class _DefaultLevel(int):
+    """The type of BackupSync's default log level, which tells it from the same level set by the user."""
+
+
+_DEFAULT_LEVEL: Final = _DefaultLevel(logging.INFO)
 
 
 def printable(text: str) -> str:
@@ -138,9 +151,38 @@ def formatter(log_format: str, role: str, fields: Mapping[str, Any]) -> logging.
     return _TextFormatter(f"{who} of {fields['job']}" if "job" in fields else who)
 
 
-def configure(log_format: str, role: str, *, level: int = logging.INFO, **fields: Any) -> None:
-    """Send this process's logs to stderr in `log_format`, "text" or "json". Replaces earlier handlers."""
+def add_program_packages(names: Iterable[str]) -> None:
+    """Treat these installed packages as the user's own code, so that their INFO log lines are shown."""
+    _program_packages.update(names)
+
+
+def _is_wanted(record: logging.LogRecord) -> bool:
+    """Whether to show a log record. A library's records below WARNING need an explicitly set log level."""
+    if record.levelno >= logging.WARNING or not _is_from_library(record):
+        return True
+    return logging.getLogger(record.name).getEffectiveLevel() is not _DEFAULT_LEVEL
+
+
+def _is_from_library(record: logging.LogRecord) -> bool:
+    """Whether a log record comes from an installed library that logs under its own or the root logger.
+
+    A library that writes to any other logger is taken to pass on a message of the user's program.
+    """
+    installed = _INSTALLED_PACKAGE.match(record.pathname)
+    if installed is None or installed[1] in _program_packages or installed[1].startswith("backupsync"):
+        return False
+    return record.name.partition(".")[0] in (installed[1], "root")
+
+
+def configure(log_format: str, role: str, *, level: int = _DEFAULT_LEVEL, **fields: Any) -> None:
+    """Send this process's logs to stderr in `log_format`, "text" or "json". Replaces earlier handlers.
+
+    Each line is labeled with the process's `role`, such as "worker", and with `fields` such as job and rank.
+    Without a `level`, BackupSync's lines and the program's are shown from INFO on, and those of libraries
+    from WARNING on.
+    """
     handler = _StderrHandler()
+    handler.addFilter(_is_wanted)
     handler.setFormatter(formatter(log_format, role, fields))
     root = logging.getLogger()
     for old in list(root.handlers):

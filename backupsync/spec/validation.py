@@ -346,6 +346,9 @@ def _character_hint(given: object) -> str:
 def _unknown_field(name: str, owner: type[BaseModel], root: type[BaseModel]) -> str:
     if issubclass(owner, SpecModel) and name in owner.unit_hints:
         return f"is not a field; {owner.unit_hints[name]}"
+    section, is_path, rest = name.partition(".")
+    if is_path and section in _names(owner):
+        return f"is not a field; a manifest nests its keys, so write {rest} under {section}"
     elsewhere = " or ".join(map(_path, _paths_of(name, root)))
     return f"is not a field; {_hint(name, list(_names(owner)), elsewhere)}"
 

@@ -81,14 +81,25 @@ def _lines_beyond(answer: Answer, details: JobDetails) -> list[str]:
         slow = (w for w in job.ranks if w.verdict in SLOW_VERDICTS and not answer.is_repeated_by(w))
         lines += _health_lines(worker for worker in slow if job.ddp or worker.rank not in named)
     lines += details.notes
-    said = [answer.why, *lines]
+    said = [answer.shown_why, *lines]
     events = [event for event in _current_events(details) if not _is_duplicate(event, said)]
-    last_whole_line = answer.why
-    for line in explain_events(events):
-        lines.append(without_repeated_ending(line, last_whole_line))
-        if lines[-1] == line:
+    return [*lines, *_without_repeated_endings(explain_events(events), answer.shown_why)]
+
+
+def _without_repeated_endings(event_lines: Iterable[str], why: str) -> Iterator[str]:
+    """Yield `event_lines`, with a long repeated ending replaced by a reference such as "as above".
+
+    An ending is repeated if `why`, the overview's explanation, or the last unshortened event ends the same
+    way.
+    """
+    last_whole_line = ""
+    for line in event_lines:
+        shortened = without_repeated_ending(line, why, 'the rest is as in the line "why"')
+        if shortened == line:
+            shortened = without_repeated_ending(line, last_whole_line)
+        if shortened == line:
             last_whole_line = line
-    return lines
+        yield shortened
 
 
 def explain_status(details: JobDetails) -> Iterator[str]:

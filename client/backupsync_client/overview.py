@@ -11,7 +11,7 @@ from backupsync.lifecycle.state.descriptions import duration, on_node, truncate_
 from backupsync.reasons import groups
 from backupsync.runtime.logs import printable
 from backupsync.spec import StragglerMode, suggestions
-from backupsync.status_fields import Member
+from backupsync.status_fields import GAP_NOT_CLOSING, Member
 from backupsync.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.waiting.causes import CAUSES, CURABLE
 from backupsync.waiting.common_delays import BEFORE_RESUME, CAUSE_OF_PART
@@ -75,11 +75,20 @@ class Answer(NamedTuple):
     why: str
     next_step: str
     covers: tuple[Condition | Finding | Member | Remark, ...] = ()
-    """What these lines say in full, so that the details below them need not repeat it."""
+    """The conditions, findings, workers and warnings that the opening lines of `explain` fully describe, so
+    that the details below need not repeat them."""
     longest_why: int = _LONGEST_CAUSE
 
+    @property
+    def shown_why(self) -> str:
+        """The "why" text as `explain` prints it: one line of at most `longest_why` characters."""
+        return _shorten_cause(self.why, self.longest_why)
+
     def is_repeated_by(self, fact: Condition | Finding | Member | Remark) -> bool:
-        """Whether a line about `fact` would add nothing. A message that had to be cut is shown again."""
+        """Whether the opening lines of `explain` fully cover `fact`, so that the details can omit it.
+
+        This is false if the "why" line had to be shortened.
+        """
         is_whole = len(self.why) <= self.longest_why and "\n" not in self.why.strip()
         return is_whole and fact in self.covers
 
@@ -109,10 +118,26 @@ def overview(details: JobDetails) -> list[str]:
     )
     lines = (
         f"{job.name} {answer.how}{_position(job)}",
-        f"why:  {truncate_middle(first_and_last_line(answer.why), answer.longest_why)}",
+        f"why:  {answer.shown_why}",
         f"next: {first_and_last_line(next_step)}",
     )
     return [printable(line) for line in lines]
+
+
+def _shorten_cause(message: str, longest: int) -> str:
+    """Fit a message into one line of at most `longest` characters.
+
+    Whole clauses after the first are left out if that is enough. Otherwise the middle of the line is cut.
+    """
+    line = first_and_last_line(message)
+    if len(line) <= longest:
+        return line
+    first, *rest = line.split("; ")
+    for omitted in range(1, len(rest)):
+        shortened = "; ".join([first, "…", *rest[omitted:]])
+        if len(shortened) <= longest:
+            return shortened
+    return truncate_middle(line, longest)
 
 
 def _condition(job: Job, kind: str, status: str) -> Condition | None:
@@ -185,11 +210,27 @@ def _with_quorum_advice(answer: Answer, job: Job, condition: Condition) -> Answe
     return answer._replace(next_step=f"{answer.next_step}; {advice}")
 
 
+def _how_to_get_results(job: Job, succeeded: Condition) -> str:
+    """Say how to fetch the results of a job that has succeeded, naming its best model first if it has one."""
+    if _script_saves(job):
+        return "the results are the files that its script has saved"
+    if job.progress is not None and (best := job.progress.best):
+        return (
+            f"fetch the best model ({best}) with `backupsync get-model NAME --best`, or the last one without "
+            "--best"
+        )
+    has_tried_to_keep_best = any(remark.reason == reasons.NO_BEST_MODEL for remark in job.remarks)
+    if succeeded.reason == reasons.STOPPED_EARLY and not has_tried_to_keep_best:
+        return (
+            "fetch the last model with `backupsync get-model NAME`; to keep the best one too, set "
+            "checkpoint.best in the next run"
+        )
+    return "fetch the model with `backupsync get-model NAME`"
+
+
 def _succeeded(details: JobDetails, succeeded: Condition) -> Answer:
     job = details.job
-    results = "fetch the model with `backupsync get-model NAME`"
-    if _script_saves(job):
-        results = "the results are the files that its script has saved"
+    results = _how_to_get_results(job, succeeded)
     if job.remarks:
         next_step = f"{results}; check whether a warning affects the model"
         if [remark.reason for remark in job.remarks] == [reasons.BACKUPS_WASTED]:
@@ -331,13 +372,20 @@ def _at_risk(details: JobDetails) -> Answer | None:
     crashing = _crashing(details)
     redistributing = _redistributing(details)
     if crashing and redistributing:
-        return crashing._replace(why=f"{redistributing.why}; {crashing.why}")
+        why = f"{redistributing.shown_why}; {crashing.shown_why}"
+        return crashing._replace(why=why, longest_why=_LONGEST_WHY)
     return crashing or _catching_up(job) or redistributing
 
 
 def _catching_up(job: Job) -> Answer | None:
     if job.progress is None or not job.progress.catching_up:
         return None
+    if GAP_NOT_CLOSING in job.progress.catching_up:
+        next_step = (
+            "waiting will not help; give the stream state_dict and load_state_dict, as "
+            "docs/advanced/streams.md shows, or make it faster to read, and then stop and resume the job"
+        )
+        return Answer("has workers that do not catch up", job.progress.catching_up, next_step)
     next_step = (
         "wait; until then, the job trains only if it has enough other workers. To avoid this next time, give "
         "the stream state_dict and load_state_dict, as docs/advanced/streams.md shows"

@@ -15,7 +15,7 @@ from rich.text import Text
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, ChiefStatus, MemberStatus
 from backupsync.formatting import format_ranks, percent, shorten
-from backupsync.report.comparison import disambiguate
+from backupsync.report.comparison import label_metrics
 from backupsync.runtime.logs import printable
 from backupsync.status_fields import AppliedRule, JobTime, Member
 from backupsync.waiting.time_shares import describe_shares
@@ -421,10 +421,11 @@ def metrics_line(status: AggregatorStatus) -> RenderableType:
         pairs["virtual time"] = clock(status.virtual.seconds)
     if status.noise_scale is not None:
         pairs["noise scale"] = str(status.noise_scale)
-    pairs |= {key: number(figure) for key, figure in sorted(status.metrics.items())}
+    logged, evaluated = label_metrics(status.metrics, status.evaluation)
+    pairs |= {key: number(figure) for key, figure in sorted(logged.items())}
     for name, text in pairs.items():
         flow.add(name, text)
-    for name, value in sorted(disambiguate(status.evaluation, status.metrics).items()):
+    for name, value in sorted(evaluated.items()):
         flow.add(name, number(value), "bold green")
     if status.evaluation and status.older_evaluation is not None:
         flow.add("evaluated at iteration", count(status.older_evaluation))

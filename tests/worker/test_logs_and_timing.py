@@ -64,6 +64,58 @@ def test_logs_go_to_the_current_stderr(root_logger, capsys):
     assert capsys.readouterr().err.endswith("INFO worker 0 of d: seen\n")
 
 
+INSTALLED = "/env/lib/python3.12/site-packages"
+
+
+def log_from(file, name, level="info"):
+    code = f"import logging; logging.getLogger({name!r}).{level}('the line')"
+    exec(compile(code, file, "exec"))
+
+
+@pytest.mark.parametrize(
+    ("file", "name", "level", "is_shown"),
+    [
+        (f"{INSTALLED}/httpx/_client.py", "httpx", "info", False),
+        ("/usr/lib/python3/dist-packages/botocore/credentials.py", "botocore.credentials", "info", False),
+        (f"{INSTALLED}/open_clip/factory.py", "", "info", False),
+        (f"{INSTALLED}/httpx/_client.py", "httpx", "warning", True),
+        ("/code/train.py", "train", "info", True),
+        ("/code/train.py", "", "info", True),
+        (f"{INSTALLED}/accelerate/logging.py", "train", "info", True),
+        (f"{INSTALLED}/backupsync_worker/session.py", "backupsync_worker.session", "info", True),
+        (f"{INSTALLED}/my_project/data.py", "my_project.data", "info", True),
+    ],
+)
+def test_only_the_info_lines_of_libraries_are_hidden(
+    root_logger, capsys, monkeypatch, file, name, level, is_shown
+):
+    monkeypatch.setattr(logs, "_program_packages", set())
+    root_logger.handlers.clear()
+    logs.configure("text", "worker")
+    logs.add_program_packages(["my_project"])
+    log_from(file, name, level)
+    assert ("the line" in capsys.readouterr().err) == is_shown
+
+
+@pytest.mark.parametrize("configured", ["", "library"])
+def test_a_level_that_the_program_sets_shows_a_librarys_lines(root_logger, capsys, configured):
+    root_logger.handlers.clear()
+    logs.configure("text", "worker")
+    logging.getLogger(configured).setLevel(logging.INFO)
+    log_from(f"{INSTALLED}/library/client.py", "library.client")
+    logging.getLogger(configured).setLevel(logging.NOTSET)
+    assert "the line" in capsys.readouterr().err
+
+
+def test_a_handler_of_the_program_gets_a_librarys_lines(root_logger, tmp_path):
+    root_logger.handlers.clear()
+    logs.configure("text", "worker")
+    with (tmp_path / "log").open("w") as file:
+        root_logger.addHandler(logging.StreamHandler(file))
+        log_from(f"{INSTALLED}/httpx/_client.py", "httpx")
+    assert (tmp_path / "log").read_text() == "the line\n"
+
+
 def test_time_outside_data_and_push_counts_as_compute(monkeypatch):
     now = [100.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])

@@ -18,6 +18,7 @@ from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.main import run_with_manifest_optimizer
 from backupsync_worker.runtime.debugging import DEBUGGING
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS
+from backupsync_worker.runtime.program_digests import user_packages
 from backupsync_worker.runtime.program_errors import trim_traceback
 from backupsync_worker.runtime.signals_and_restart import STOP
 from backupsync_worker.tensors.device_selection import set_up_device
@@ -40,6 +41,7 @@ def train(launch: WorkerLaunch, between_steps: Callable[[], None]) -> int | Exce
     os.environ.update(to_environment(launch))
     torch.set_num_threads(launch.threads)
     spec = BackupSyncJob.model_validate(launch.manifest).spec
+    logs.add_program_packages(user_packages(spec.program.entrypoint))
     command_line = sys.argv
     try:
         set_up_device(launch, spec, SINGLE_PROCESS)

@@ -37,7 +37,7 @@ from backupsync_worker.program import Program, build_dataset, build_model, examp
 from backupsync_worker.runtime.debugging import DEBUGGING
 from backupsync_worker.runtime.gil_watchdog import WATCHDOG
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
-from backupsync_worker.runtime.program_digests import PROGRAM_FILES
+from backupsync_worker.runtime.program_digests import PROGRAM_FILES, user_packages
 from backupsync_worker.runtime.program_errors import may_recur, trim_traceback
 from backupsync_worker.runtime.script_launch import advising_module, prepare_script, run_as_main
 from backupsync_worker.runtime.shown_output import SHOWN_OUTPUT
@@ -86,6 +86,7 @@ def _run_worker(launch: WorkerLaunch) -> int:
     try:
         spec = BackupSyncJob.model_validate(launch.manifest).spec
         program = spec.program
+        logs.add_program_packages(user_packages(program.entrypoint or program.module))
         local_rank = SINGLE_PROCESS
         if spec.worker.process_count > 1 and not launch.chief:
             launch, local_rank = _fork(launch, spec)

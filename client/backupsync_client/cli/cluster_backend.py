@@ -28,8 +28,9 @@ from backupsync_client.cli.backend import (
 )
 from backupsync_client.cli.cluster_status import ENDED, event_line, follow_job, render_job, render_jobs
 from backupsync_client.cli.options import Output
-from backupsync_client.cli.output import print_json_line, print_message
+from backupsync_client.cli.output import print_json_line, print_message, print_warning
 from backupsync_client.cluster import ClusterError, Job, LogLine
+from backupsync_client.cluster.outdated_model import better_model_note
 
 if TYPE_CHECKING:
     from backupsync_client.cluster import Client
@@ -147,12 +148,22 @@ class ClusterBackend(Struct, frozen=True):
     def get_model(
         self, job: str, out: Path, *, averaged: bool, best: bool, image: str | None
     ) -> Sequence[Path]:
-        """Download the model."""
+        """Download a job's model to the directory `out`, and return the files.
+
+        `averaged` adds the moving average of the weights, and `best` selects the model with the best
+        evaluation. `image` is for the temporary pod that reads the checkpoint volume if the aggregator is not
+        running, and defaults to the aggregator's.
+        """
         with self.client() as client:
-            return client.get_model(job, out, averaged=averaged, best=best, image=image)
+            files = client.get_model(job, out, averaged=averaged, best=best, image=image, warn=print_warning)
+            with suppress(ClusterError):  # only its volume may remain
+                progress = client.get(job).progress
+                if note := better_model_note(files[0], progress.best if progress else None):
+                    print_message(note)
+            return files
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
-        """Patch `spec.aggregation`."""
+        """Change a job's number of workers or backup workers, by patching `spec.aggregation`."""
         with self.client(announce=True) as client:
             changed = client.scale(job, workers=workers, backup_workers=backup_workers)
         size = changed.aggregation

@@ -30,8 +30,9 @@ from backupsync_client.cli.backend import (
     metrics_result,
 )
 from backupsync_client.cli.options import Output
-from backupsync_client.cli.output import event_to_json
+from backupsync_client.cli.output import event_to_json, print_message, print_warning
 from backupsync_client.cluster.download import fetch_stored
+from backupsync_client.cluster.outdated_model import better_model_note, outdated_model_warning
 from backupsync_client.explain import detail_lines, explain
 from backupsync_client.job_details import JobDetails
 from backupsync_client.local import checkpoint_ownership
@@ -302,10 +303,17 @@ class LocalBackend(Struct, frozen=True):
             kind = "finished"
         else:
             kind = "newest"
-        return fetch_stored(directory.read_settings().checkpoint_directory, out, kind, averaged)
+        files = fetch_stored(directory.read_settings().checkpoint_directory, out, kind, averaged)
+        iteration = status.progress.iteration if status.progress else 0
+        is_running = status.active and directory.lock.holder() is not None
+        if warning := outdated_model_warning(files[0], iteration, is_running=is_running):
+            print_warning(f"job {job}: {warning}")
+        if note := better_model_note(files[0], status.progress.best if status.progress else None):
+            print_message(note)
+        return files
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
-        """Edit `spec.aggregation` of the running job."""
+        """Change a running job's number of workers or backup workers, by editing its stored manifest."""
         if self.job(job).read_settings().virtual_processes:
             raise BackupSyncError(
                 f"job {job}: cannot be scaled while it runs in virtual time (--virtual); stop it, then "

@@ -1,9 +1,12 @@
 """Every validation rule of the manifest, and its message."""
 
+import json
+
 import pytest
+from documents import job_document
 from message_facts import mentions
 
-from backupsync.spec import parse_manifest
+from backupsync.spec import ManifestError, parse_manifest
 
 A, T, P, S = "spec.aggregation", "spec.training", "spec.program", "spec.stragglers"
 INVALID_VALUES = [
@@ -33,6 +36,7 @@ INVALID_VALUES = [
     (f"{T}.device", "gpu", "auto, cpu, cuda or cuda:INDEX"),
     (f"{T}.autocast", "fp16", "'None', 'bfloat16' or 'float16'"),
     ("spec.checkpoint.keep", 0, "equal to 1"),
+    ("spec.checkpoint.keepEverySeconds", 0, "greater than 0"),
     ("spec.checkpoint.path", "", "1 character"),
     (f"{S}.mode", "Auto", "'Observe', 'DryRun' or 'Enforce'"),
     (f"{S}.minimumPeers", 1, "equal to 2"),
@@ -126,6 +130,12 @@ def test_the_base_manifest_is_valid(valid):
 def test_a_missing_field_is_named_with_its_description(path, problems, absent):
     (found,) = problems({path: absent})
     assert found.startswith(f"{path}: is required: ")
+
+
+def test_a_path_from_a_message_that_is_pasted_as_a_key_gets_told_to_nest():
+    document = job_document({}, {"aggregation.shards": "Auto"})
+    with pytest.raises(ManifestError, match="write shards under aggregation"):
+        parse_manifest(json.dumps(document))
 
 
 def test_a_run_without_an_end_is_refused(problems, absent):

@@ -8,7 +8,7 @@ from message_facts import mentions
 from msgspec import structs
 from rich.console import Console
 
-from backupsync.status_fields import JobTime
+from backupsync.status_fields import GAP_NOT_CLOSING, JobTime
 from backupsync_client.cli.cluster_status import render_job
 from backupsync_client.explain import explain
 from backupsync_client.job_types import Event, Remark
@@ -276,3 +276,57 @@ def test_a_failure_has_one_traceback_and_a_cause_without_repetition():
     assert why == f"why:  {cause}"
     assert mentions(next_step, "--resume", "--replace")
     assert "\n".join(rest).count(cause) == 1
+
+
+STOPPED_EARLY = ("Succeeded", "True", "StoppedEarly", "5 evaluations in a row gave no improvement")
+BEST = {"metric": "test_loss", "direction": "Minimize", "value": 1.0, "iteration": 20}
+
+
+@pytest.mark.parametrize("ending", [STOPPED_EARLY, SUCCEEDED])
+@pytest.mark.parametrize(
+    "extra",
+    [{}, {"remarks": [{"reason": "MiniBatchesLeftOut", "message": LEFT_OUT}]}, {"timeBreakdown": SLOW}],
+    ids=["healthy", "with a warning", "slow"],
+)
+def test_a_job_that_has_kept_its_best_model_leads_to_it(ending, extra):
+    _, _, next_step, *_ = explained(job(ending, state="Succeeded", best=BEST, **extra))
+    assert "(test_loss 1 at iteration 20) with `backupsync get-model first-job --local --best`" in next_step
+
+
+def test_early_stopping_without_a_best_model_says_how_to_keep_one():
+    _, _, next_step, *_ = explained(job(STOPPED_EARLY, state="Succeeded"))
+    assert mentions(next_step, "last model", "`backupsync get-model first-job --local`", "checkpoint.best")
+    assert "best" not in explained(job(SUCCEEDED, state="Succeeded"))[2]
+
+
+def test_a_logged_metric_that_is_also_evaluated_is_called_train():
+    text = " ".join(status_text(metrics={"accuracy": 1.0, "tokens": 7.0}).split())
+    assert "tokens 7 train accuracy 1 accuracy 0.987" in text
+
+
+def test_missing_workers_and_a_long_crash_are_stated_in_whole_clauses():
+    missing = (
+        "2 of 3 workers are missing, so the 3 mini-batches of each update are computed by 1 worker, which "
+        "takes about 3 times as long"
+    )
+    remedy = "lower spec.training.batchSize, raise spec.training.accumulate, or give it more memory"
+    crash = f"worker 1 (attempt 2) crashed with exit code 137; {'a long cause, ' * 12}and its end; {remedy}"
+    shown = job(
+        ("Ready", "True", "Redistributed", missing),
+        ("CrashLooping", "True", "WorkersCrash", "worker 1 crashed 2 times"),
+    )
+    events = [event(1, "WorkerReplaced", f"worker 0 crashed; {remedy}"), event(0, "WorkerReplaced", crash)]
+    _, why, _, *rest = explained(shown, events)
+    assert why == f"why:  {missing}; worker 1 (attempt 2) crashed with exit code 137; …; {remedy}"
+    first_event = next(line for line in rest if " event: " in line)
+    assert first_event.endswith('worker 0 crashed; the rest is as in the line "why"')
+    assert "a long cause" in rest[-1]
+
+
+@pytest.mark.parametrize(("ending", "should_wait"), [("", True), (f"; {GAP_NOT_CLOSING}", False)])
+def test_waiting_is_advised_only_while_a_worker_can_catch_up(ending, should_wait):
+    note = f"worker 1 is catching up with the stream: at mini-batch 149 of 184{ending}"
+    _, why, next_step, *_ = explained(job(catchingUp=note))
+    assert why == f"why:  {note}"
+    assert next_step.startswith("next: wait;") == should_wait
+    assert "state_dict" in next_step

@@ -44,6 +44,7 @@ def test_a_sweep_is_compared(tmp_path, monkeypatch):
     assert "earlier" not in call("get-model", "slow", "--local")
     assert "replaced an existing file" in call("get-model", "fast", "--local")
     assert f"(iteration {fast['iterations']}, " in call("get-model", "fast", "--local")
+    assert CliRunner().invoke(app, ["get-model", "fast", "--local"]).stderr == "", "it is the final model"
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "none"))
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     assert "; pass --local" in CliRunner().invoke(app, ["get-model", "fast"]).stderr
@@ -91,3 +92,66 @@ class Overflowing(Tiny):
     assert row.endswith("no result")
     assert f"recent loss {row.split()[-3]}   error no result" in summary
     assert "0.125" not in CliRunner().invoke(app, ["status", "tiny", "--local"]).stdout
+
+
+GETS_WORSE = """
+import logging
+import backupsync
+import sys
+
+sys.path.append(f"{__file__.rpartition('/')[0]}/site-packages")
+import chatty_library
+
+class GetsWorse(Tiny):
+    errors = [1.0, 5.0, 68.0]
+    def model(self):
+        chatty_library.download()
+        logging.getLogger(__name__).info("my own line")
+        return super().model()
+    def loss(self, model, batch):
+        backupsync.log(accuracy=1.0)
+        return super().loss(model, batch)
+    def evaluate(self, model):
+        return {"error": self.errors.pop(0), "accuracy": 0.5}
+"""
+CHATTY_LIBRARY = """
+import logging
+
+def download():
+    logging.getLogger(__name__).info("HTTP Request")
+"""
+
+
+def test_the_outputs_of_a_job_that_stops_early(tmp_path, monkeypatch):
+    monkeypatch.setenv("BACKUPSYNC_HOME", str(tmp_path / "state"))
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages" / "chatty_library.py").write_text(CHATTY_LIBRARY)
+    (tmp_path / "tiny.py").write_text(TINY + GETS_WORSE)
+    (tmp_path / "tiny.yaml").write_text(MANIFEST.replace("tiny:Tiny", "tiny:GetsWorse"))
+    settings = (
+        "training.iterations=100",
+        "training.evaluation.everyIterations=2",
+        "training.stopWhen={metric: error, direction: Minimize, noBetterFor: 2}",
+        "checkpoint.best={metric: error, direction: Minimize}",
+    )
+
+    def call(*arguments):
+        answer = CliRunner().invoke(app, list(arguments))
+        assert answer.exit_code == 0, answer.output
+        return " ".join(answer.output.split())
+
+    output = call("run", "tiny.yaml", *(f"--set={setting}" for setting in settings))
+    assert "my own line" in output
+    assert "HTTP Request" not in output
+    assert "accuracy 0.5 error 68 train accuracy 1" in output.rpartition("recent loss")[2]
+    assert output.index("(error 1 at iteration 2) model") < output.index("(the last model, not the best)")
+    assert "train accuracy 1 accuracy 0.5" in call("status", "tiny", "--local")
+
+    assert "train accuracy recent loss" in call("compare", "tiny")
+    (run,) = json.loads(call("compare", "tiny", "-o", "json"))
+    assert (run["metrics"]["accuracy"], run["metrics"]["evaluation/accuracy"]) == (1, 0.5)
+
+    command = call("explain", "tiny", "--local").split("`")[1]
+    assert "model-best.safetensors (iteration 2," in call(*command.split()[1:])
+    assert "add --best" in call("get-model", "tiny", "--local")

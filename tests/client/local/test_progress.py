@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 import yaml
 from documents import manifest_text
-from sample_runs.explanations import local_lines
 from message_facts import mentions
 from msgspec import structs
 from rich.console import Console, Group
+from sample_runs.explanations import local_lines
 from simulations.simulated_chief import ChiefWorld
 
 from backupsync.control_api import AggregatorStatus, MemberStatus, ShardStatus
@@ -549,3 +549,16 @@ def test_the_summary_counts_the_aggregators_crashes():
     console = Console(file=io.StringIO(), width=120, record=True)
     console.print(render_summary(ending))
     assert "1 crash of the aggregator" in console.export_text()
+
+
+def test_the_summary_counts_the_crashes_of_removed_workers():
+    job = snapshot().job
+    removed = job.spec.aggregation.total
+    ranks = (RankHistory(rank=0, crashes_total=4), RankHistory(rank=removed, crashes_total=2))
+    ending = RunSummary(
+        job=job, status=JobStatus(phase="Succeeded", ranks=ranks), report=None, checkpoints="out", trace="t",
+        report_path=Path("r"), logs="l", go_on="",
+    )  # fmt: skip
+    console = Console(file=io.StringIO(), width=120, record=True)
+    console.print(render_summary(ending))
+    assert f"6 crashes of workers 0, {removed}" in console.export_text()

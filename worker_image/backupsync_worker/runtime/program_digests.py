@@ -40,6 +40,16 @@ def is_user_file(path: Path) -> bool:
     )
 
 
+def user_packages(entrypoint: str | None) -> set[str]:
+    """Return the names of the top-level packages that count as the user's code even in site-packages.
+
+    They are the package of `entrypoint` (`module` or `module:name`), and those that pip installed from a
+    directory or from version control.
+    """
+    module = (entrypoint or "").partition(":")[0]
+    return {module.partition(".")[0], *_installed_from_source()}
+
+
 def imported_user_files(folder: Path) -> Iterator[Path]:
     """Yield the user's modules under `folder` that this process has imported."""
     for name, module in list(sys.modules.items()):
@@ -69,10 +79,13 @@ class ProgramFiles:
         self._packages: set[str] = set()
 
     def watch(self, directory: str, entrypoint: str | None) -> None:
-        """Record from now on, for the life of the process."""
+        """Install an audit hook that hashes the user's source and configuration files as they are used.
+
+        Configuration files count only under the program's `directory`. The package of `entrypoint` (`module`
+        or `module:name`) counts even if it is installed. The hook stays for the life of the process.
+        """
         self._directory = Path(directory).resolve()
-        module = (entrypoint or "").partition(":")[0]
-        self._packages = {module.partition(".")[0], *_installed_from_source()}
+        self._packages = user_packages(entrypoint)
         on_exec = self._on_exec
         on_open = self._on_open
 

@@ -56,7 +56,7 @@ def compare_jobs(
     runs = compare(results)
     # With minBatchSize, the same number of iterations can mean very different amounts of training.
     balanced = any(manifest["spec"].get("training", {}).get("minBatchSize") for manifest, _ in results)
-    table = _table(runs, examples=balanced)
+    table = _table([run.with_labels() for run in runs], examples=balanced)
     print_result(
         CommandResult(text=table if sys.stdout.isatty() else _unwrapped_lines(table), data=runs), output
     )
@@ -124,17 +124,20 @@ def _result_from_status(status: JobStatus) -> Result:
 
 
 def _table(runs: list[ComparedRun], *, examples: bool = False) -> Table:
-    """Build a table with one row per run, or one column per run if many fields differ."""
+    """Build the table of `backupsync compare`: a row per run, or a column if many settings differ.
+
+    `examples` adds the number of examples that each run has trained on.
+    """
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
-    metrics = {label: name for run in runs for label, name in run.labelled().items()}
-    metrics |= {name: name for run in runs for name in run.missing}
+    metrics = dict.fromkeys(name for run in runs for name in run.metrics)
+    metrics |= dict.fromkeys(name for run in runs for name in run.missing)
     bests = [run.best for run in runs if run.best]
     settings = list(runs[0].settings)
     skips = any(run.skipped_ratio is not UNSET for run in runs)
     counts = ["ITERATIONS", "EXAMPLES"] if examples else ["ITERATIONS"]
     numbers = (*counts, "WALL", *(["SKIPPED"] if skips else []), *metrics)
     headings = ("JOB", *settings, "STATE", *numbers, *(["BEST"] if bests else []))
-    highest = {name: best(runs, name) for name in metrics.values()}
+    highest = {name: best(runs, name) for name in metrics}
     rows = []
     for run in runs:
         state = f"Failed: {run.reason}" if run.outcome == "Failed" else run.outcome
@@ -145,7 +148,7 @@ def _table(runs: list[ComparedRun], *, examples: bool = False) -> Table:
         row.append(Text(clock(run.wall_seconds)))
         if skips:
             row.append(Text("–" if run.skipped_ratio is UNSET else percent(run.skipped_ratio)))
-        row += [_metric(run, name, highest[name]) for name in metrics.values()]
+        row += [_metric(run, name, highest[name]) for name in metrics]
         if bests:
             row.append(_best(run.best, bests))
         rows.append(row)

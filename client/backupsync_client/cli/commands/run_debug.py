@@ -9,7 +9,7 @@ from backupsync import reasons
 from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
 from backupsync.formatting import format_count
-from backupsync.report.comparison import disambiguate
+from backupsync.report.comparison import label_metrics
 from backupsync.runtime.import_path import require_utf8_paths
 from backupsync.spec import BackupSyncJob
 from backupsync_client.cli.output import INTERRUPTED, print_message
@@ -108,11 +108,10 @@ def _print_result(status: AggregatorStatus) -> None:
 
 
 def _metrics(status: AggregatorStatus) -> str:
+    logged, evaluated = label_metrics(status.metrics, status.evaluation)
     parts = [
         f"loss {number(status.loss)}" if status.loss is not None else "",
-        metrics_text(status.metrics),
-        evaluation_text(
-            disambiguate(status.evaluation, status.metrics), status.evaluation_iteration, status.iteration
-        ),
+        metrics_text(logged),
+        evaluation_text(evaluated, status.evaluation_iteration, status.iteration),
     ]
     return "  ".join(filter(None, parts))

@@ -12,7 +12,7 @@ import msgspec
 from backupsync import reasons
 from backupsync.formatting import format_count
 from backupsync.kube.job_status import is_aggregator_silent
-from backupsync.report.comparison import disambiguate
+from backupsync.report.comparison import label_metrics
 from backupsync_client.display import EVERY_SECONDS, Display, LiveDisplay, PlainDisplay
 from backupsync_client.formatting import (
     AGGREGATOR_SILENT_TEXT,
@@ -34,15 +34,19 @@ from backupsync_client.local.progress.output_printer import QUIET_SECONDS, Outpu
 from backupsync_client.local.progress.status import render_live
 from backupsync_client.local.state_directory import JobDirectory
 
-_ANNOUNCED = frozenset({"Stopping", "Suspended"})
+_ANNOUNCED_PHASES = frozenset({"Stopping", "Suspended"})
 _ROUTINE = frozenset({"Started", "Exited", reasons.COMPLETED})
-"""The summary says what Completed says."""
+"""The reasons of Normal events that the progress display omits, and only `backupsync events` lists. Completed
+is among them because the final summary says the same."""
 _STARTING_SECONDS = 15.0
-"""The pause between two lines about a start, which takes about this long on a laptop."""
+"""The time between two plain progress lines while a job is starting. A start takes about this long on a
+laptop."""
 _REPEAT_SECONDS = 60.0
-"""After this time, a warning may have scrolled out of view, so the next one is printed in full."""
+"""If a warning ends with the same text as one that was printed within this many seconds, the progress display
+writes "as above" for that text. An older one may have scrolled out of view, so the new one is then printed in
+full."""
 _OTHER_LINES = 12
-"""Lines of the view other than worker rows."""
+"""Terminal lines that the live progress view reserves for everything but its table of workers."""
 
 
 class TracebackDeduplicator:
@@ -181,9 +185,11 @@ class ChiefProgress(PlainProgress):
         self._ended_at: tuple[Path, int] | None = None
 
     def show(self, snapshot: Snapshot) -> None:
-        """Print progress only while the script prints nothing, and when the job is stopped or suspended."""
+        """Print progress if the script has been quiet, or if the job is newly stopping or suspended."""
         self._log = kind_of(snapshot.job.spec).script_log(self._directory, snapshot.status) or self._log
-        if self._is_quiet() or (phase_of(snapshot) != self._phase and phase_of(snapshot) in _ANNOUNCED):
+        if self._is_quiet() or (
+            phase_of(snapshot) != self._phase and phase_of(snapshot) in _ANNOUNCED_PHASES
+        ):
             super().show(snapshot)
 
     def show_event(self, event: Event) -> None:
@@ -245,6 +251,7 @@ def progress_line(snapshot: Snapshot) -> str:
     aggregation = snapshot.job.spec.aggregation
     total_workers = sum(aggregation.in_force(status.required, status.backups))
     is_redistributing = status.phase == "Training" and 0 < status.fewest_workers <= live
+    logged, evaluated = label_metrics(status.metrics, status.evaluation)
     parts = [
         f"iteration {count(status.iteration)}{total}",
         f"epoch {status.data_epochs:,.2f}" if status.data_epochs is not None else "",
@@ -252,10 +259,8 @@ def progress_line(snapshot: Snapshot) -> str:
         f"virtual time {clock(status.virtual.seconds)}" if status.virtual is not None else "",
         f"loss {number(status.loss)}" if status.loss is not None else "",
         f"lr {number(status.learning_rate)}" if status.learning_rate is not None else "",
-        metrics_text(status.metrics),
-        evaluation_text(
-            disambiguate(status.evaluation, status.metrics), status.evaluation_iteration, status.iteration
-        ),
+        metrics_text(logged),
+        evaluation_text(evaluated, status.evaluation_iteration, status.iteration),
         f"N={status.required} b={status.backups}" if aggregation.chooses else "",
         live_workers_text(live, total_workers, status.required if is_redistributing else 0),
         skipping_text(status, status.backups),

@@ -17,11 +17,10 @@ from backupsync.lifecycle.types import JobStatus
 from backupsync.memory_needs import ContainerMemory
 from backupsync.reasons import Remark
 from backupsync.report import Report, WorkerReport
-from backupsync.report.comparison import Result
+from backupsync.report.comparison import RECENT_LOSS, Result
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.formatting import clock, count, format_metric, seconds
-from backupsync_client.job_types import Job
 from backupsync_client.largest_loss import recovery_remedy
 from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.details import stored_details
@@ -77,7 +76,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
     else:
         measured = summary.status.progress.time_breakdown if summary.status.progress else None
         parts += render_job_time(time, current_breakdown(measured, job.ranks, time), rule, remedy)
-    parts += _crashes(job, has_remedy=bool(remedy))
+    parts += _crashes(summary.status, has_remedy=bool(remedy))
     parts += device_line(summary.status.progress.members if summary.status.progress else ())
     parts += [_labelled("note", remark.message, "yellow") for remark in _remarks(summary)]
     spec = summary.job.spec
@@ -155,9 +154,9 @@ def _remarks(summary: RunSummary) -> Sequence[Remark]:
 def _metrics(report: Report) -> RenderableType:
     final = WrappedFields()
     text = Text()
-    result = Result.of_report(report)
-    for label, name in sorted(result.labelled().items(), key=lambda item: (item[1] != "loss", item)):
-        final.add(label, format_metric(result.metrics[name], result.measured_at.get(name)), "bold")
+    result = Result.of_report(report).with_labels()
+    for name in sorted(result.metrics, key=lambda name: (name != RECENT_LOSS, name)):
+        final.add(name, format_metric(result.metrics[name], result.measured_at.get(name)), "bold")
     for name in result.missing:
         final.add(name, "no result", "yellow")
     if (times := report.iteration_seconds) is not None:
@@ -251,16 +250,20 @@ def _data_shards(report: Report) -> Iterator[Text]:
     )
 
 
-def _crashes(job: Job, *, has_remedy: bool) -> Iterator[Text]:
-    """Count the crashes. Those before the first update are in no part of the job's time."""
+def _crashes(status: JobStatus, *, has_remedy: bool) -> Iterator[Text]:
+    """Yield a line that counts the crashes of all of the job's processes, if there were any.
+
+    It includes crashes before the first update, and those of workers that were removed since. It points to
+    `backupsync events`, unless `has_remedy` says that the summary's suggested fix already does.
+    """
     counts = []
-    if crashes := {worker.rank: worker.crashes_total for worker in job.ranks if worker.crashes_total}:
+    if crashes := {worker.rank: worker.crashes_total for worker in status.ranks if worker.crashes_total}:
         counts.append(f"{format_count(sum(crashes.values()), 'crash')} of {name_workers(crashes)}")
-    if job.aggregator is not None and job.aggregator.crashes:
-        counts.append(f"{format_count(job.aggregator.crashes, 'crash')} of the aggregator")
-    if job.chief is not None and job.chief.crashes_total:
-        counts.append(f"{format_count(job.chief.crashes_total, 'crash')} of the chief")
-    if shard_crashes := sum(shard.crashes_total for shard in job.shards):
+    if aggregator_crashes := status.aggregator.history.crashes_total:
+        counts.append(f"{format_count(aggregator_crashes, 'crash')} of the aggregator")
+    if status.chief is not None and status.chief.history.crashes_total:
+        counts.append(f"{format_count(status.chief.history.crashes_total, 'crash')} of the chief")
+    if shard_crashes := sum(shard.crashes_total for shard in status.shard_histories):
         counts.append(f"{format_count(shard_crashes, 'crash')} of shards")
     if counts:
         hint = "" if has_remedy else "; `backupsync events` has the causes"  # the remedy says so too
@@ -303,15 +306,18 @@ def _output_paths(summary: RunSummary) -> Iterator[tuple[str, str]]:
 def _model_paths(summary: RunSummary) -> Iterator[tuple[str, str]]:
     checkpoints = Path(summary.checkpoints)
     is_trained = summary.status.trained  # otherwise, the model files are those of an earlier run
+    note = ""
+    if (progress := summary.status.progress) and progress.best:
+        yield "best", f"{summary.checkpoints}/{BEST}  ({progress.best})"
+        if progress.best.iteration < progress.iteration:
+            note = "  (the last model, not the best)"
     if is_trained and (checkpoints / MODEL).exists():
-        yield "model", str(checkpoints / MODEL)
+        yield "model", f"{checkpoints / MODEL}{note}"
     if is_trained and (checkpoints / AVERAGED).exists():
         evaluated = summary.report is not None and summary.report.evaluations
         yield "average", f"{checkpoints / AVERAGED}{'  (used for evaluation)' if evaluated else ''}"
     if is_store_url(summary.checkpoints) and is_trained:
-        yield "model", f"{summary.checkpoints}/{MODEL}"
-    if (progress := summary.status.progress) and progress.best:
-        yield "best", f"{summary.checkpoints}/{BEST}  ({progress.best})"
+        yield "model", f"{summary.checkpoints}/{MODEL}{note}"
     if is_store_url(summary.checkpoints):
         if summary.status.begun:
             yield "checkpoints", summary.checkpoints
