@@ -100,7 +100,7 @@ def _simulated_job() -> Callable[..., Any]:
     support = str(BENCH.parent / "tests" / "support")
     if support not in sys.path:
         sys.path.append(support)
-    job: Callable[..., Any] = importlib.import_module("simulated_sharded_job").ShardedJob
+    job: Callable[..., Any] = importlib.import_module("simulations.simulated_sharded_job").ShardedJob
     return job
 
 

@@ -5,8 +5,8 @@ Pausing a job would distort the step times from which it decides, so each side h
 
 import json
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -16,9 +16,10 @@ import yaml
 from programs import pattern_script
 from programs.pattern_script import BATCH, MIN_BATCH, START, Batch, Workload, log_file, read_batches
 
-from backupsync.spec import BackupSyncJob
+from backupsync.spec import BackupSyncJob, suggestions
 from backupsync.spec.short_forms import auto_shard_count, with_shards
 from backupsync.trace import Gradient, Iteration, Line, read_trace
+from harness import local_runs
 from harness import network_namespaces as network
 from harness.interleaving import Side, Start, endless
 from harness.local_runs import BENCH
@@ -37,6 +38,8 @@ class Variant(NamedTuple):
     """Its fields of `spec.aggregation` besides N and b; None for plain DDP."""
     balances: str = ""
     """If it balances its batches, the side that does the same without that."""
+    grouped: bool = False
+    """Whether it groups the examples by length."""
 
 
 BASELINE: Final = "plain DDP"
@@ -63,14 +66,28 @@ def template_side(file: Path, machines: int = 8) -> Variant:
     document = yaml.safe_load(file.read_text(encoding="utf-8"))
     document["metadata"]["name"] = "template"
     document["spec"]["aggregation"] |= {"workers": machines - 1, "backupWorkers": 1}
-    job = BackupSyncJob.model_validate(document)
+    return _cluster_side(BackupSyncJob.model_validate(document))
+
+
+def advised_side(machines: int = 8) -> Variant:
+    """Return the side whose manifest had only N and b, and has followed the advice of `validate` once."""
+    sizes = {"mode": "BackupSync", "workers": machines - 1, "backupWorkers": 1}
+    document = local_runs.manifest("advised", {"entrypoint": "train:Program"}, sizes, iterations=1)
+    for path, value in suggestions.speedups(BackupSyncJob.model_validate(document).spec).items():
+        section, field = path.split(".")
+        document["spec"][section][field] = value
+    return _cluster_side(BackupSyncJob.model_validate(document))
+
+
+def _cluster_side(job: BackupSyncJob) -> Variant:
     if job.has_auto_shards:
         job = with_shards(job, auto_shard_count(job.spec))
     fields = job.spec.aggregation.model_dump(mode="json", by_alias=True, exclude_defaults=True)
     return Variant(ddp=False, aggregation=fields)
 
 
-ALL_SIDES: Final = SIDES | {TEMPLATE: template_side(TEMPLATE_FILE)}
+ADVISED: Final = "a short manifest after the first advice"
+ALL_SIDES: Final = SIDES | {TEMPLATE: template_side(TEMPLATE_FILE), ADVISED: advised_side()}
 
 
 class History(NamedTuple):
@@ -100,7 +117,7 @@ class History(NamedTuple):
 
 def workload(variant: Variant, work: Workload) -> Workload:
     """Return a side's own workload. One that balances stays longer in each pattern, but is also faster."""
-    return work._replace(balanced=bool(variant.balances))
+    return work._replace(balanced=bool(variant.balances), grouped=variant.grouped)
 
 
 def manifest(variant: Variant, work: Workload, directory: Path) -> dict[str, Any]:
@@ -118,7 +135,10 @@ def manifest(variant: Variant, work: Workload, directory: Path) -> dict[str, Any
         return endless(program | {"ddp": True}, aggregation)
     wire = {"transport": "Tcp", "chunkBytes": work.bucket_bytes, **aggregation.get("wire", {})}
     smallest = MIN_BATCH if variant.balances else None
-    return endless(program, aggregation | {"wire": wire}, batchSize=BATCH, minBatchSize=smallest)
+    training: dict[str, Any] = {"batchSize": BATCH, "minBatchSize": smallest}
+    if variant.grouped:
+        training["loader"] = {"groupByLength": True}
+    return endless(program, aggregation | {"wire": wire}, **training)
 
 
 def ddp_calls(train: Callable[..., None], arguments: tuple[Any, ...], ranks: int, first: int) -> list[Call]:
@@ -143,7 +163,8 @@ def job_calls(job: dict[str, Any], first: int) -> list[Call]:
 
 def _start(variant: Variant, work: Workload, directory: Path, first: int) -> Start:
     if variant.aggregation is None:
-        calls = ddp_calls(pattern_script.train_ddp, (directory, work), work.schedule.setup.machines, first)
+        arguments = (directory, workload(variant, work))
+        calls = ddp_calls(pattern_script.train_ddp, arguments, work.schedule.setup.machines, first)
     else:
         calls = job_calls(manifest(variant, work, directory), first)
     return network.machine_group(calls, lambda _: [])
@@ -185,34 +206,53 @@ def begin_training(side: Side, variant: Variant, directory: Path, machines: int)
     return partial(_history, variant, directory, machines)
 
 
+class Training(NamedTuple):
+    """A side that is training."""
+
+    side: Side
+    history: Callable[[], History]
+    """Reads what it has done so far."""
+    trace: Path
+    """Exists only if the side is a job."""
+
+    def wait(self, iterations: int) -> None:
+        """Wait until it has made so many iterations. Raises RuntimeError if it does not train."""
+        self.side.wait(iterations, lambda: self.history().ends, POLL_SECONDS)
+
+
+@contextmanager
+def train_together(sides: Mapping[str, Variant], work: Workload) -> Iterator[dict[str, Training]]:
+    """Start the sides on existing machines, and let them train once all are ready."""
+    machines = work.schedule.setup.machines
+    with tempfile.TemporaryDirectory(prefix="backupsync-bench-") as parent, ExitStack() as stack:
+        directories = {name: Path(parent, str(number)) for number, name in enumerate(sides)}
+        running = dict[str, Training]()
+        for number, (name, directory) in enumerate(directories.items()):
+            directory.mkdir()
+            start = _start(sides[name], work, directory, number * machines)
+            side = stack.enter_context(start(directory))
+            side.wait(machines, partial(_ready, directory, machines))
+            history = partial(_history, sides[name], directory, machines)
+            running[name] = Training(side, history, directory / network.TRACE)
+        for directory in directories.values():
+            (directory / START).touch()
+        yield running
+
+
 def run(sides: Mapping[str, Variant], work: Workload) -> tuple[dict[str, History], list[float]]:
     """Run the schedule on existing machines. Raises RuntimeError if a side does not train.
 
     Returns each side's history, and the load of the host's CPUs in percent during each iteration.
     """
-    machines = work.schedule.setup.machines
-    with tempfile.TemporaryDirectory(prefix="backupsync-bench-") as parent, ExitStack() as stack:
-        directories = {name: Path(parent, str(number)) for number, name in enumerate(sides)}
-        running = dict[str, Side]()
-        for number, (name, directory) in enumerate(directories.items()):
-            directory.mkdir()
-            start = _start(sides[name], work, directory, number * machines)
-            running[name] = stack.enter_context(start(directory))
-            running[name].wait(machines, partial(_ready, directory, machines))
-        for directory in directories.values():
-            (directory / START).touch()
-
-        def ends(name: str) -> list[float]:
-            return _history(sides[name], directories[name], machines).ends
-
+    with train_together(sides, work) as running:
         psutil.cpu_percent()
         load = []
         for count in range(1, work.schedule.iterations + 1):
-            for name, side in running.items():
+            for name, training in running.items():
                 own = workload(sides[name], work).schedule.iterations
-                side.wait(count * own // work.schedule.iterations, partial(ends, name), POLL_SECONDS)
+                training.wait(count * own // work.schedule.iterations)
             load.append(psutil.cpu_percent())
-        return {name: _history(sides[name], directories[name], machines) for name in sides}, load
+        return {name: training.history() for name, training in running.items()}, load
 
 
 def _ready(directory: Path, machines: int) -> list[int]:

@@ -25,6 +25,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset
 import backupsync
 import backupsync.ddp
 from backupsync_worker.data.batches import Batches
+from programs.chat_lengths import PADDED_TOKENS, chat_tokens, similar_length_sampler
 from programs.paced_model import Paced, backward_passes, set_step_seconds
 from programs.slowness_patterns import Schedule
 
@@ -35,6 +36,8 @@ MAX_BATCH: Final = 48
 LENGTH: Final = 128
 """A mini-batch of `BATCH` sequences of this length takes one step."""
 EXAMPLES: Final = 65_536
+CHAT_EXAMPLES: Final = 100 * 8 * BATCH
+"""100 steps on eight machines: one pool of the manual's sampler, and two full windows of `groupByLength`."""
 LOG_LENGTH: Final = (-1.05, 0.51)
 """Mean and deviation of log(length / LENGTH). The longest of a mini-batch then has about 0 and 0.25."""
 START: Final = "start"
@@ -50,6 +53,8 @@ class Workload(NamedTuple):
     names: list[str]
     trials: int
     balanced: bool = False
+    grouped: bool = False
+    """Whether the examples are grouped by length: by the manual's sampler in DDP, and else by the job."""
 
     @property
     def schedule(self) -> Schedule:
@@ -72,9 +77,12 @@ class Batch(NamedTuple):
 class Sequences(Dataset[Tensor]):
     """Sequences of fixed lengths, each of which takes `seconds` to load."""
 
-    def __init__(self, *, uneven: bool) -> None:
-        draw = random.Random(0).lognormvariate
-        self.lengths = [round(LENGTH * draw(*LOG_LENGTH)) if uneven else LENGTH for _ in range(EXAMPLES)]
+    def __init__(self, *, uneven: bool, chats: bool = False) -> None:
+        if chats:  # scaled so that a shuffled mini-batch takes one step on average
+            self.lengths = [round(LENGTH * tokens / PADDED_TOKENS) for tokens in chat_tokens(CHAT_EXAMPLES)]
+        else:
+            draw = random.Random(0).lognormvariate
+            self.lengths = [round(LENGTH * draw(*LOG_LENGTH)) if uneven else LENGTH for _ in range(EXAMPLES)]
         self.seconds = 0.0
 
     def __len__(self) -> int:
@@ -82,7 +90,8 @@ class Sequences(Dataset[Tensor]):
 
     def __getitem__(self, index: int) -> Tensor:
         time.sleep(self.seconds)
-        return torch.ones(self.lengths[index])
+        # With equal values, a job would warn that mini-batches of one length are identical.
+        return torch.full((self.lengths[index],), 1 + index / len(self))
 
 
 def pad(sequences: list[Tensor]) -> Tensor:
@@ -96,11 +105,15 @@ def cost(inputs: Tensor) -> float:
 
 
 def rank_batches(
-    dataset: Sequences, rank: int, ranks: int, *, balanced: bool = False
+    dataset: Sequences, rank: int, ranks: int, *, balanced: bool = False, grouped: bool = False
 ) -> Iterator[tuple[Tensor, float]]:
     """Yield the mini-batches of a DDP rank, each with the weight of its loss."""
-    sampler = DistributedSampler[Tensor](dataset, ranks, rank)
-    loader: Any = DataLoader(dataset, BATCH, sampler=sampler, collate_fn=pad, drop_last=True)
+    if grouped:
+        sampler = similar_length_sampler(dataset.lengths, BATCH, rank, ranks)
+        loader: Any = DataLoader(dataset, batch_sampler=sampler, collate_fn=pad)
+    else:
+        sampler = DistributedSampler[Tensor](dataset, ranks, rank)
+        loader = DataLoader(dataset, BATCH, sampler=sampler, collate_fn=pad, drop_last=True)
     if balanced:
         loader = backupsync.ddp.balance(loader, max_batch_size=MAX_BATCH)
     for epoch in itertools.count():
@@ -125,7 +138,7 @@ class Machine:
 
     def __init__(self, work: Workload, number: int) -> None:
         self.model = Paced(work.parameters, work.step_seconds).model()
-        self.dataset = Sequences(uneven=work.schedule.setup.uneven)
+        self.dataset = Sequences(uneven=work.schedule.setup.uneven, chats=work.schedule.setup.chats)
         self._work, self._number = work, number
 
     def pace_loading(self, iteration: int) -> None:
@@ -165,7 +178,8 @@ def train_ddp(directory: Path, work: Workload) -> None:
     machine = Machine(work, rank := dist.get_rank())
     model = DistributedDataParallel(machine.model, bucket_cap_mb=work.bucket_bytes / 2**20)
     optimizer = torch.optim.SGD(model.parameters(), lr=LEARNING_RATE, momentum=MOMENTUM)
-    loader = rank_batches(machine.dataset, rank, dist.get_world_size(), balanced=work.balanced)
+    ranks = dist.get_world_size()
+    loader = rank_batches(machine.dataset, rank, ranks, balanced=work.balanced, grouped=work.grouped)
     with _started(directory, rank) as log:
         for iteration in itertools.count():
             machine.pace_loading(iteration)
@@ -185,13 +199,19 @@ def _ddp_pass(machine: Machine, model: nn.Module, iteration: int, inputs: Tensor
     return Batch(iteration, cost(inputs), trained=backward_passes(machine.model) > before)
 
 
+def _lengths(dataset: Dataset[Tensor]) -> list[int]:
+    assert isinstance(dataset, Subset)
+    assert isinstance(dataset.dataset, Sequences)
+    return [dataset.dataset.lengths[index] for index in dataset.indices]
+
+
 def train_session(directory: Path, work: Workload) -> None:
     """Run one worker of a parameter server."""
     with backupsync.join() as session:
         machine = Machine(work, session.rank)
         dataset = in_ddp_order(machine.dataset, work.schedule.setup.machines, session.seed)
         with _started(directory, session.rank) as log:
-            model = session.attach(machine.model, dataset, collate=pad)
+            model = session.attach(machine.model, dataset, collate=pad, lengths=_lengths)
             for step in session:
                 inputs = session.batch()
                 print(json.dumps(Batch(step.iteration, cost(inputs))), file=log)

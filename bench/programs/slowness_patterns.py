@@ -19,6 +19,8 @@ class Setup(NamedTuple):
     micro_batches: int = 1
     ddp_only: bool = False
     """Whether to leave out the sides that have a parameter server or balance their batches."""
+    chats: bool = False
+    """Whether the sequences have the lengths of real chats."""
 
 
 class Slowness(NamedTuple):
@@ -108,7 +110,9 @@ DDP_PATTERNS: Final = {
     ),
 }
 """Each is a benchmark of its own."""
-ALL_PATTERNS: Final = PATTERNS | DDP_PATTERNS
+CHATS: Final = "chats"
+"""The pattern of the benchmark `lengths`, whose trials are epochs."""
+ALL_PATTERNS: Final = PATTERNS | DDP_PATTERNS | {CHATS: Pattern("lengths of chats", setup=Setup(chats=True))}
 
 
 class Schedule(NamedTuple):

@@ -60,9 +60,13 @@ def test_a_thread_gets_its_share_of_a_core_until_the_block_ends(bench):
         assert not group.parent.exists()
 
 
-def test_only_the_iterations_after_a_checkpoint_count_against_the_templates_interval(bench):
-    share, wait = bench("figures.checkpoint_time").checkpoint_rows([9, 1, 1, 1, 25.5, 1, 1, 1, 25.5])
-    assert (wait.low, wait.high, share.median) == (25, 25, 4)
+def test_a_checkpoint_costs_what_the_iterations_during_its_write_take_longer(bench):
+    figure = bench("figures.checkpoint_time")
+    seconds = [9, 1, 1, 1, 1, 1, 3, 1.5, 1.25, 1, 1, 1]
+    timings = [figure.Timing("", sum(seconds[: at + 1]), one) for at, one in enumerate(seconds)]
+    assert figure.checkpoint_costs(timings, written_at=[18.0], every=6) == [(2.75, 4.0)]
+    with pytest.raises(RuntimeError, match="more than 6 iterations"):
+        figure.checkpoint_costs(timings, written_at=[22.0], every=6)
 
 
 def test_a_dropped_mini_batch_raises_the_time_per_example(bench):

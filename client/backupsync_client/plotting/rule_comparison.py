@@ -40,22 +40,37 @@ def draw(result: "Comparison") -> Figure:
     colours = {line.rule: COLOURS[index % len(COLOURS)] for index, line in enumerate(rules)}
     for panel in axes:
         apply_style(panel)
-    _plot_tradeoff(axes[0], rules, colours)
+    _plot_tradeoff(axes[0], result, rules, colours)
     _plot_false_positives(axes[1], result, colours)
     _plot_time_saved(axes[2], result, colours)
     return figure
 
 
-def _plot_tradeoff(axes: Axes, rules: Sequence["RuleResult"], colours: dict[str, str]) -> None:
-    """Plot false positives against detection delay; lower left is better."""
+def rule_label(result: "Comparison", rule: str) -> str:
+    """Return the label of a simulated straggler rule in the plot, which is usually the rule's name.
+
+    The name "ours" stands for the simulated BackupSync rule. Its label is whichever of "break-even" and
+    "threshold" is not among the other rules, or "BackupSync" if neither is among them.
+    """
+    if rule != "ours":
+        return rule
+    if "threshold" in result.rules:
+        return "break-even"
+    return "threshold" if "break-even" in result.rules else "BackupSync"
+
+
+def _plot_tradeoff(
+    axes: Axes, result: "Comparison", rules: Sequence["RuleResult"], colours: dict[str, str]
+) -> None:
+    """Plot each straggler rule's false positives against its detection delay; lower left is better."""
     for line in rules:
         if line.delay_windows_median is None:
             continue
         x = line.delay_windows_median
         y = line.false_per_10000
         axes.plot(x, y, "o", color=colours[line.rule], markersize=10)
-        share = f"{line.found}/{line.stragglers}"
-        axes.annotate(f"{line.rule} ({share})", (x, y), xytext=(8, 5), textcoords="offset points", fontsize=9)
+        label = f"{rule_label(result, line.rule)} ({line.found}/{line.stragglers})"
+        axes.annotate(label, (x, y), xytext=(8, 5), textcoords="offset points", fontsize=9)
     axes.set_yscale("symlog", linthresh=_LINEAR_UP_TO, linscale=0.5)
     axes.set_ylim(-0.03, 2 * max(_LINEAR_UP_TO, *(line.false_per_10000 for line in rules)))
     delays = [line.delay_windows_median for line in rules if line.delay_windows_median is not None]
@@ -77,7 +92,13 @@ def _plot_false_positives(axes: Axes, result: "Comparison", colours: dict[str, s
     height = 0.8 / len(colours)
     for position, (rule, colour) in enumerate(colours.items()):
         offsets = [index + (position - (len(colours) - 1) / 2) * height for index in range(len(names))]
-        axes.barh(offsets, [cells[name, rule] for name in names], height, color=colour, label=rule)
+        axes.barh(
+            offsets,
+            [cells[name, rule] for name in names],
+            height,
+            color=colour,
+            label=rule_label(result, rule),
+        )
     axes.set_yticks(range(len(names)), [_label(result, name) for name in names], fontsize=8)
     axes.invert_yaxis()
     axes.set(title="False positives by scenario", xlabel="false positives per 10,000 worker-iterations")
