@@ -38,6 +38,7 @@ nav:
           - advanced/chief-on-a-cluster.md
       - Jobs:
           - advanced/start-and-resume.md
+          - advanced/loss-spikes.md
           - advanced/track-experiments.md
           - repository/examples/from-a-run-to-a-result.md
           - advanced/spot-machines.md

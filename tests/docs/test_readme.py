@@ -37,9 +37,11 @@ def test_the_makefile_has_the_targets_that_are_named():
     assert set() < set(re.findall(r"(?:\$ |`)make ([\w-]+)", README)) <= set(targets)
 
 
-def test_the_measured_sentence_has_the_figures_of_the_performance_page():
-    page = (ROOT / "docs/guide/performance.md").read_text(encoding="utf-8")
-    introduction = README.partition("```")[0]
+def test_the_introduction_has_the_figures_of_the_benchmark():
+    results = (ROOT / "bench/results.md").read_text(encoding="utf-8")
+    _, _, after_heading = results.partition("| Time per trained example, relative to plain DDP")
+    table, _, _ = after_heading.partition("\n\n")
+    introduction, _, _ = README.partition("## See a slow pod replaced")
     for pattern in ("one machine 2.36 times slower", "no slow machine"):
-        (figure,) = re.findall(rf"(?m)^\| {pattern} \| (\S+)", page)
+        (figure,) = re.findall(rf"(?m)^\| {pattern} \| (\S+)", table)
         assert figure in introduction
