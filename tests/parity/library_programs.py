@@ -1,6 +1,7 @@
 """Streams of real data libraries, written as docs/advanced/streams.md says."""
 
 import json
+import multiprocessing
 import os
 import sys
 import time
@@ -91,9 +92,9 @@ def open_stream(library: str, folder: Path):
 
             return MosaicStream(**mosaic_options)
         case "bare mosaic":
-            from streaming import StreamingDataset
+            from recipes import open_mosaic
 
-            return StreamingDataset(**mosaic_options)
+            return open_mosaic(**mosaic_options)
     from recipes import NodeStream
 
     return NodeStream([{"number": number} for number in range(LENGTH)])
@@ -129,6 +130,34 @@ def plain_epochs(library: str, folder: Path) -> list[list[int]]:
         loader = torch.utils.data.DataLoader(stream, BATCH)
         epochs.append([number for batch in loader for number in batch["number"].tolist()])
     return epochs
+
+
+def read_mosaic_in_two_processes() -> None:
+    """Print how many examples each of two processes reads, if both begin their pass at the same time."""
+    from streaming.base.shared import prefix
+
+    context = multiprocessing.get_context("fork")
+    start = context.Barrier(2)
+    pack_locals = prefix._pack_locals
+
+    def pack_locals_slowly(*arguments):
+        time.sleep(0.5)
+        return pack_locals(*arguments)
+
+    # The library calls this after it has found a free name for its shared memory, and before it takes it.
+    prefix._pack_locals = pack_locals_slowly
+
+    def read():
+        stream = open_stream("mosaic", Path("data").absolute())
+        start.wait()
+        os.write(1, f"{sum(1 for _ in stream)}\n".encode())
+
+    processes = [context.Process(target=read) for _ in range(2)]
+    for process in processes:
+        process.start()
+    for process in processes:
+        process.join()
+    assert [process.exitcode for process in processes] == [0, 0]
 
 
 if __name__ == "__main__":

@@ -54,9 +54,10 @@ def trained_in_order(job) -> list[int]:
     return [number for one in applied for number in computed[one.iteration, one.ticket]]
 
 
-def warnings(job) -> set[str]:
+def warnings(job) -> dict[str, str]:
+    """The message of each warning about the data, by its reason."""
     of_data = {"DataDiffers", "SameMiniBatches", "SameAugmentation", "DataSetUnseen", "StreamReadAgain"}
-    return {line.reason for line in job.lines(Noticed)} & of_data
+    return {line.reason: line.fact for line in job.lines(Noticed) if line.reason in of_data}
 
 
 def has_stored_state(job) -> bool:
@@ -85,11 +86,24 @@ def test_two_epochs_with_a_resume_are_those_of_a_dataloader(job, library, loader
     assert sorted(first) == sorted(second) == list(range(LENGTH))
     assert first != second
     assert trained_in_order(job) == first + second
-    assert warnings(job) == ({"StreamReadAgain"} if library in ("datasets", "bare mosaic") else set())
+    expected = {"StreamReadAgain"} if library in ("datasets", "bare mosaic") else set()
+    assert set(warnings(job)) == expected, warnings(job)
+
+
+def test_two_workers_on_one_machine_can_begin_a_mosaic_stream_at_the_same_time(job):
+    write(job, "mosaic", 0)
+    command = [
+        sys.executable,
+        "-c",
+        "import library_programs; library_programs.read_mosaic_in_two_processes()",
+    ]
+    result = forked_python.run(command, cwd=job.directory, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.split() == [str(LENGTH)] * 2
 
 
 def test_webdataset_without_seeds_gets_a_warning_and_no_coverage(job):
     write(job, "unseeded webdataset", 0)
     assert job.run() == 0, job.explain()
-    assert warnings(job) == {"DataDiffers"}
+    assert set(warnings(job)) == {"DataDiffers"}, warnings(job)
     assert job.report["coverage"] is None
