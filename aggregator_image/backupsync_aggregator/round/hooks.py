@@ -34,12 +34,14 @@ def on_commit(
 ) -> None:
     """Tell the optional features that a worker's gradient has arrived, whether or not it is accepted.
 
-    They record the worker's step time, and which data shards of a stream it has open. `commit` is the message
-    that completes the gradient, and `late` says that the gradient is too old for the current update.
+    They record the worker's step time, how far it has read a stream, and which data shards it has open.
+    `commit` is the message that completes the gradient, and `late` says that the gradient is too old for the
+    current update.
     """
     adaptive_wait.note_answer(state, worker, assignment)
     batch_sizes.measure(state, worker, assignment, commit, late=late)
     shard_reports.on_commit(state, worker, assignment, commit)
+    streams.on_commit(state, worker, assignment)
 
 
 def on_accept(state: State, worker: WorkerState, assignment: Assignment) -> None:

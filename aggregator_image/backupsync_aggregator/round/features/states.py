@@ -5,7 +5,7 @@ Evaluation has its state in its own folder. Balancing keeps its state in `SizedT
 """
 
 import math
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from backupsync.wire.messages import DataShard, Mobility
 from backupsync_aggregator.round.events import MemberId
@@ -120,6 +120,13 @@ class DataShardsState:
         left; None if it does not wait."""
 
 
+class StreamPosition(NamedTuple):
+    """A mini-batch of a stream, by its index, and the rank of the worker that has reached it."""
+
+    ticket: int
+    rank: int
+
+
 class StreamsState:
     """What the aggregator knows about the workers' progress through a streamed (iterable) dataset.
 
@@ -138,3 +145,9 @@ class StreamsState:
         self.catching_up: dict[MemberId, tuple[int, int]] = {}
         """The workers that are skipping far ahead in a streamed dataset to reach their mini-batch. Each has
         the number of the mini-batch that it has reached, and of the one that it needs."""
+        self.furthest_read: StreamPosition | None = None
+        """The highest mini-batch of a shared stream for which a worker has sent a gradient; None before the
+        first gradient."""
+        self.earliest_end: StreamPosition | None = None
+        """The lowest mini-batch that a worker has found missing, because a shared stream had ended before it;
+        None if no worker has reached the end."""

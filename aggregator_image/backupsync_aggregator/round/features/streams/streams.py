@@ -1,12 +1,15 @@
-"""Handles what workers report about a stream: its states, and that they are catching up with it."""
+"""Handles what workers report about a stream: its states, its end, and that they are catching up with it."""
 
 from itertools import chain
 
+from backupsync import reasons
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.data.tickets import GivenUp
+from backupsync_aggregator.round.features.states import StreamPosition
 from backupsync_aggregator.round.features.streams import shard_reports, shard_tickets
 from backupsync_aggregator.round.features.streams.stream_states import SavedState, SavedStream, StreamStart
 from backupsync_aggregator.round.state import State
+from backupsync_aggregator.round.trace_lines import warn_once
 from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
 
 
@@ -49,6 +52,48 @@ def start_for(state: State, worker: WorkerState, assignment: Assignment) -> Stre
         return shard_tickets.start_for_older_worker(state, assignment)
     shared = state.streams.shared.before(_first_unfinished(state))
     return None if shared is None else StreamStart(shared.data)
+
+
+def on_commit(state: State, worker: WorkerState, assignment: Assignment) -> None:
+    """Note that a worker could read its mini-batch of a shared stream, and warn if another could not."""
+    if not _is_shared(state) or assignment.unusual_share is not None:
+        return
+    furthest = state.streams.furthest_read
+    if furthest is None or assignment.ticket > furthest.ticket:
+        state.streams.furthest_read = StreamPosition(assignment.ticket, worker.member.rank)
+        _warn_if_lengths_differ(state)
+
+
+def on_exhausted(state: State, worker: WorkerState, assignment: Assignment) -> None:
+    """Note that a shared stream has ended before a worker's mini-batch, and warn if another read further."""
+    if not _is_shared(state):
+        return
+    earliest = state.streams.earliest_end
+    if earliest is None or assignment.ticket < earliest.ticket:
+        state.streams.earliest_end = StreamPosition(assignment.ticket, worker.member.rank)
+        _warn_if_lengths_differ(state)
+
+
+def _is_shared(state: State) -> bool:
+    """Whether all workers read the same stream, so that a mini-batch exists for all of them or for none."""
+    streams = state.streams
+    return state.batching.streamed and streams.shards is None and not streams.has_reported_shard
+
+
+def _warn_if_lengths_differ(state: State) -> None:
+    read = state.streams.furthest_read
+    end = state.streams.earliest_end
+    if read is None or end is None or read.ticket < end.ticket:
+        return
+    fact = (
+        f"the stream has ended before mini-batch {end.ticket} in worker {end.rank}, but worker {read.rank} "
+        f"has read mini-batch {read.ticket}, so updates may have fewer gradients, and examples may be missed"
+    )
+    remedy = (
+        "give every worker the same files, and let a failed read raise an error instead of ending the "
+        "stream; no action is needed if the stream's length is random on purpose"
+    )
+    warn_once(state, reasons.DATA_DIFFERS, fact, remedy)
 
 
 def on_catching_up(state: State, event: events.CatchingUp) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.trace import Membership
+from backupsync.trace import Membership, Noticed
 from backupsync.wire.messages import SKIPPED_BATCH
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.effects import AssignTicket
@@ -143,3 +143,35 @@ def test_workers_that_all_catch_up_keep_their_mini_batches():
     job.commit(0)
     job.commit(1)
     assert [sorted(update.tickets) for update in job.emitted.updates] == [[0, 1]]
+
+
+def warnings_of(job):
+    return [(line.reason, line.fact.split(", so")[0]) for line in job.emitted.lines(Noticed)]
+
+
+def test_a_stream_that_ends_in_only_one_worker_is_reported_once():
+    job = stream_job()
+    job.push(0, 1)
+    job.exhaust(0)
+    assert warnings_of(job) == []
+    for _ in range(3):
+        job.push(1)
+    fact = "the stream has ended before mini-batch 2 in worker 0, but worker 1 has read mini-batch 3"
+    assert warnings_of(job) == [("DataDiffers", fact)]
+
+
+def test_a_stream_that_ends_before_what_another_worker_has_read_is_reported_at_once():
+    job = stream_job()
+    job.push(1)
+    job.exhaust(0)
+    fact = "the stream has ended before mini-batch 0 in worker 0, but worker 1 has read mini-batch 1"
+    assert warnings_of(job) == [("DataDiffers", fact)]
+
+
+def test_a_stream_that_ends_at_the_same_mini_batch_in_all_workers_gets_no_warning():
+    job = stream_job(training={"iterations": 2})
+    job.push(0, 1)
+    job.exhaust(1)
+    job.push(0)
+    assert job.round.iteration == 2
+    assert warnings_of(job) == []
