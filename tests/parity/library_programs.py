@@ -23,6 +23,7 @@ MODULES = {
     "litdata": "litdata",
     "mosaic": "streaming",
     "bare mosaic": "streaming",
+    "remote mosaic": "streaming",
     "torchdata": "torchdata",
 }
 
@@ -53,7 +54,9 @@ def write_files(library: str, folder: Path) -> None:
     elif "mosaic" in library:
         from streaming import MDSWriter
 
-        with MDSWriter(out=str(folder), columns={"number": "int"}, size_limit=4096) as writer:
+        compression = "zstd" if library == "remote mosaic" else None
+        columns = {"number": "int"}
+        with MDSWriter(out=str(folder), columns=columns, size_limit=4096, compression=compression) as writer:
             for number in range(LENGTH):
                 writer.write({"number": number})
 
@@ -91,6 +94,10 @@ def open_stream(library: str, folder: Path):
             from recipes import MosaicStream
 
             return MosaicStream(**mosaic_options)
+        case "remote mosaic":
+            from recipes import MosaicStream
+
+            return MosaicStream(remote=str(folder), shuffle=True, batch_size=BATCH)
         case "bare mosaic":
             from recipes import open_mosaic
 

@@ -12,6 +12,7 @@ import forked_python
 import library_programs
 import pytest
 from library_programs import BATCH, LENGTH, MODULES
+from real_jobs.threaded_job import failed_with
 
 from backupsync.checkpoints.layout import DOCUMENT
 from backupsync.report.trace_history import History
@@ -71,6 +72,7 @@ def has_stored_state(job) -> bool:
         *product(["datasets", "webdataset", "litdata", "mosaic", "torchdata"], [0, 1]),
         ("webdataset with shuffle", 0),
         ("bare mosaic", 0),
+        ("remote mosaic", 0),
     ],
 )
 def test_two_epochs_with_a_resume_are_those_of_a_dataloader(job, library, loaders):
@@ -78,7 +80,7 @@ def test_two_epochs_with_a_resume_are_those_of_a_dataloader(job, library, loader
     (job.directory / "slow").touch()
     job.start().wait_for_iteration(65)
     job.stop()
-    assert has_stored_state(job) is (library in ("datasets", "litdata", "mosaic"))
+    assert has_stored_state(job) is (library in ("datasets", "litdata", "mosaic", "remote mosaic"))
     (job.directory / "slow").unlink()
     assert job.run(resume=True) == 0, job.explain()
     assert job.lines(Resumed)
@@ -100,6 +102,13 @@ def test_two_workers_on_one_machine_can_begin_a_mosaic_stream_at_the_same_time(j
     result = forked_python.run(command, cwd=job.directory, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     assert result.stdout.split() == [str(LENGTH)] * 2
+
+
+def test_a_mosaic_file_that_cannot_be_downloaded_fails_the_job(job):
+    write(job, "remote mosaic", 0)
+    (job.directory / "data" / "shard.00002.mds.zstd").unlink()
+    assert job.run() == 1, job.explain()
+    assert f"of {LENGTH} examples" in failed_with(job)[1]
 
 
 def test_webdataset_without_seeds_gets_a_warning_and_no_coverage(job):
