@@ -1,4 +1,4 @@
-"""HTTP client of the aggregator. It polls status and metrics in threads, so the engine never blocks."""
+"""HTTP client of the aggregator. It polls status and metrics in threads, so the engine need not wait."""
 
 import http.client
 import json
@@ -141,6 +141,17 @@ class StatusPoller:
         if desired != self._desired:
             self._desired = desired
             self._wake.set()
+
+    def fetch_status(self) -> AggregatorStatus | None:
+        """Ask for the status now, in the caller's thread. Return None if the aggregator does not answer."""
+        client = self._connect()
+        if client is None:
+            return None
+        try:
+            status = client.status()
+        except UnreachableError:
+            return None
+        return status if status.epoch == self.epoch else None
 
     def close(self) -> None:
         """Stop polling without waiting for a pending response."""

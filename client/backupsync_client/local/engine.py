@@ -194,12 +194,14 @@ class Engine:
             self._error_output.add(replica)
             self._emit(_exit_event(replica, self._status, is_ddp=self._job.spec.is_ddp))
         unanswered_seconds = self._poller.unanswered_seconds if self._poller is not None else 0.0
+        stop_requested = self._signals.requested
+        must_stop = stop_requested or self._job.spec.run_policy.suspend
         observed = Observed(
             replicas=tuple(map(self._with_final_status, self._processes.replicas())),
             removed=tuple(self._processes.removed),
-            aggregator=self._aggregator_status(),
+            aggregator=self._status_before_stop() if must_stop else self._aggregator_status(),
             aggregator_overdue=unanswered_seconds >= overdue_seconds(self._job.spec.aggregation.wire),
-            stop_requested=self._signals.requested,
+            stop_requested=stop_requested,
             samples=self._samples.latest if self._samples is not None else None,
         )
         result = plan(self._planned_job, observed, self._status, time.time())
@@ -254,6 +256,18 @@ class Engine:
             return None
         replica = ReplicaId("aggregator", 0, self._poller.epoch)
         return self._poller.latest if self._processes.pid(replica) is not None else None
+
+    def _status_before_stop(self) -> AggregatorStatus | None:
+        """Return the aggregator's status for a job that must stop, or None if it does not answer.
+
+        A stop does not wait for an aggregator that has never answered. If no poll has reached it, it is
+        therefore asked once more, because it may have begun to train since the last one.
+        """
+        poller = self._poller
+        if poller is None or poller.latest is not None or self._status.phase == "Suspended":
+            return self._aggregator_status()
+        is_running = self._processes.pid(ReplicaId("aggregator", 0, poller.epoch)) is not None
+        return poller.fetch_status() if is_running else None
 
     def _reload(self) -> None:
         signature = self._directory.job_signature()

@@ -3,15 +3,18 @@
 import os
 import shutil
 import signal
+import threading
 
 import forked_python
 import psutil
 import pytest
 from message_facts import mentions
 
+from backupsync.lifecycle.types import EmitEvent
 from backupsync.trace import Ended, Iteration, Resized, Resumed
 from backupsync_client.cli.local_backend import edit_spec
-from backupsync_client.local.aggregator_client import AggregatorClient, UnreachableError
+from backupsync_client.local.aggregator_client import AggregatorClient, StatusPoller, UnreachableError
+from backupsync_client.local.engine import Engine
 
 pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
 
@@ -186,3 +189,27 @@ def test_a_stop_names_its_checkpoint_even_if_no_poll_has_seen_the_end(threaded_j
     assert job.stop() == 130, job.explain()
     assert f"it has a checkpoint at iteration {job.traced_iterations()}" in job.explain()
     assert job.status.progress.members
+
+
+def test_a_stop_names_its_checkpoint_even_if_no_poll_has_seen_the_start(threaded_job, monkeypatch):
+    job = threaded_job
+    is_suspending = threading.Event()
+    poll = StatusPoller._run
+    execute = Engine._execute
+
+    def poll_only_after_the_stop(poller):
+        is_suspending.wait()
+        poll(poller)
+
+    def report_the_stop(engine, action):
+        execute(engine, action)
+        if isinstance(action, EmitEvent) and action.reason == "Suspending":
+            is_suspending.set()
+
+    monkeypatch.setattr(StatusPoller, "_run", poll_only_after_the_stop)
+    monkeypatch.setattr(Engine, "_execute", report_the_stop)
+    job.write(training=LONG, program=SLOW).start().wait_for_iteration(3)
+    assert job.stop() == 130, job.explain()
+    (ended,) = job.lines(Ended)
+    assert f"it has a checkpoint at iteration {ended.iteration}" in job.explain()
+    assert job.status.progress.iteration == ended.iteration
