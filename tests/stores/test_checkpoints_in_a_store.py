@@ -262,7 +262,7 @@ def test_a_job_survives_its_aggregator_and_another_starts_from_its_best_model(
     request.addfinalizer(job.clean)
     training = {"iterations": 10**6, "evaluation": {"everyIterations": 20}}
     job.write(checkpoint={"path": address, "best": best, "everyIterations": 50}, training=training).start()
-    job.wait_for_iteration(101)
+    job.wait(lambda: job.iteration > 100)
     job.kill(job.aggregator_pid())
     job.wait(lambda: job.status.progress.epoch == 2 and job.status.progress.phase == "Training")
     job.interrupt()

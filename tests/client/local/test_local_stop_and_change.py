@@ -49,8 +49,8 @@ def test_an_interrupted_job_resumes_to_an_identical_result(jobs):
 
 
 def test_get_model_warns_until_the_job_has_saved_a_trained_model(job):
-    job.write(training=LONG, program=SLOW, checkpoint={"everySeconds": 3600}).start()
-    job.wait_for_iteration(3)
+    job.write(training=LONG, program=SLOW, checkpoint={"everyIterations": None, "everySeconds": 3600}).start()
+    job.wait(lambda: job.iteration > 0)  # in the status, which get-model reads
     early = job.call("get-model", job.name, "--local")
     assert early.returncode == 0
     assert mentions(early.stderr, "warning", "untrained", "behind the running job", "checkpoint.everySeconds")
@@ -117,7 +117,7 @@ def test_scaling_restarts_no_other_worker(threaded_job):
 def test_an_edited_checkpoint_interval_restarts_no_process(threaded_job):
     job = threaded_job
     job.write(training=LONG, program=SLOW, checkpoint={"everyIterations": 50_000}).start()
-    job.wait_for_iteration(3)
+    job.wait(lambda: job.iteration >= 3)
     before = (job.aggregator_pid(), job.worker_pid(0))
     edit_spec(job.home, "checkpoint", {"everyIterations": None, "everySeconds": 0.1})
     job.wait(lambda: bool(job.status.progress.checkpoint_iteration))
