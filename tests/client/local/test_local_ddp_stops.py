@@ -149,6 +149,7 @@ def train_more(job, count):
     target = len(steps(job)) + count
     job.wait(lambda: len(steps(job)) >= target)
     job.wait_for_iteration(job.traced_iterations() + 1)
+    job.wait(lambda: job.iteration > job.status.group.iteration)  # the engine decides by the status
 
 
 def end_training(job):

@@ -45,7 +45,7 @@ def test_a_program_that_crashes_after_each_gradient_fails_the_job_too(job):
     assert failed.reason == "BackoffLimitExceeded"
     assert failed.message.endswith("ValueError: shard 17 is truncated")
     assert job.status.ranks[0].attempts == 3
-    assert job.status.progress.iteration == 3
+    assert job.traced_iterations() == 3
 
 
 def test_a_signal_is_reported_with_its_name_and_stack(job):

@@ -185,7 +185,8 @@ def test_a_stop_names_its_checkpoint_even_if_no_poll_has_seen_the_end(threaded_j
 
     monkeypatch.setattr(AggregatorClient, "status", miss_the_end)
     job = threaded_job
-    job.write(training=LONG, program=SLOW, aggregation={"workers": 1}).start().wait_for_iteration(3)
+    job.write(training=LONG, program=SLOW, aggregation={"workers": 1}).start()
+    job.wait(lambda: job.iteration >= 3)  # in the status, so that a poll has seen the worker
     assert job.stop() == 130, job.explain()
     assert f"it has a checkpoint at iteration {job.traced_iterations()}" in job.explain()
     assert job.status.progress.members
