@@ -20,13 +20,15 @@ from backupsync.checkpoints.layout import ABANDONED, CLAIMS, EVALUATING, INITIAL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.resume_iteration import RECORD_PATTERN
 from backupsync.errors import BackupSyncError
-from backupsync_client.local.files import write_atomically
+from backupsync_client.local.files import temporary_prefix, write_atomically
 
 with suppress(ImportError):  # the command line also imports this module on Windows
     import fcntl
 
 MARKER: Final = ".backupsync-job.json"
 LOCK: Final = ".backupsync-lock"
+_PARTIAL_MARKER: Final = temporary_prefix(MARKER) + "*"
+"""Matches a marker file that another run is still writing, or was writing when it was killed."""
 _FILES: Final = (*MODELS, *(ABANDONED + name for name in MODELS), EVALUATING, INITIAL, PROGRESS)
 _PATTERNS: Final = (f"({ABANDONED})?{PATTERN}", r"\.writing-(\d{8,}|removed)-[0-9a-f]{32}", RECORD_PATTERN)
 WRITTEN_NAMES: Final = re.compile("|".join([*_PATTERNS, *map(re.escape, _FILES)]))
@@ -68,7 +70,7 @@ def check(path: Path, job: str, *, replace: bool) -> None:
         path.lstat()
         if not path.is_dir():
             raise _path_error(path, "is not a directory")
-        if all(entry.name == LOCK for entry in path.iterdir()):
+        if all(entry.name == LOCK or entry.match(_PARTIAL_MARKER) for entry in path.iterdir()):
             return
     except (FileNotFoundError, NotADirectoryError):
         return
@@ -126,7 +128,7 @@ def clear(path: Path) -> None:
                 shutil.rmtree(entry)
             else:
                 entry.unlink()
-        for file in list(path.glob("claims/epoch-*.json")):
+        for file in [*path.glob("claims/epoch-*.json"), *path.glob(_PARTIAL_MARKER)]:
             file.unlink()
     except OSError as error:
         raise _path_error(path, f"cannot be emptied: {error}") from error

@@ -20,7 +20,7 @@ def write_atomically(path: Path, data: bytes, *, durable: bool = True, mode: int
 
     The file gets the permissions `mode`, even if it had others before.
     """
-    handle, name = tempfile.mkstemp(prefix=f".{path.name}-", dir=path.parent)
+    handle, name = tempfile.mkstemp(prefix=temporary_prefix(path.name), dir=path.parent)
     try:
         with os.fdopen(handle, "wb") as file:
             file.write(data)
@@ -34,6 +34,11 @@ def write_atomically(path: Path, data: bytes, *, durable: bool = True, mode: int
         raise
     if durable:
         _sync_directory(path.parent)
+
+
+def temporary_prefix(name: str) -> str:
+    """Return the prefix of the temporary file that `write_atomically` writes and then renames to `name`."""
+    return f".{name}-"
 
 
 def state_directory_error(path: Path, why: str) -> BackupSyncError:

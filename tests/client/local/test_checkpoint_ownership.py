@@ -53,8 +53,10 @@ def test_of_two_jobs_started_together_in_one_directory_one_is_refused(jobs, tmp_
     winner.wait_for_iteration(1)
     assert loser.finish() == 2
     assert f"spec.checkpoint.path = '{path}': " in loser.output
-    assert f"job {winner.name}" in loser.output
+    # The winner's name is known only once it has written the marker file.
+    assert f"job {winner.name}" in loser.output or "another job is running" in loser.output
     assert loser.run("--replace") == 2
+    assert f"job {winner.name}" in loser.output
     winner.interrupt()
     assert winner.finish() == 130, winner.explain()
     assert checkpoint_ownership.owner_of(path).job == winner.name

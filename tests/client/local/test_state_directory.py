@@ -1,5 +1,6 @@
 """The state directory: location, content and locking."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -105,6 +106,38 @@ def test_a_checkpoint_directory_belongs_to_the_job_that_created_it(tmp_path):
     checkpoint_ownership.check(path, "digits", replace=True)
     assert not checkpoint_ownership.delete(path, "other")
     assert path.exists()
+    assert checkpoint_ownership.delete(path, "digits")
+    assert not path.exists()
+
+
+def test_a_directory_that_another_job_is_claiming_is_refused_as_in_use(tmp_path, monkeypatch):
+    refusals = []
+
+    def start_second_job(_handle):
+        try:
+            checkpoint_ownership.check(tmp_path, "second", replace=False)
+            with checkpoint_ownership.locked(tmp_path):
+                pass
+        except BackupSyncError as refusal:
+            refusals.append(str(refusal))
+
+    monkeypatch.setattr(checkpoint_ownership, "_LOCK_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(os, "fsync", start_second_job)  # called before and after the marker is renamed
+    with checkpoint_ownership.locked(tmp_path):
+        checkpoint_ownership.claim(tmp_path, "first", "uid")
+    before_rename, after_rename = refusals
+    assert "another job is running" in before_rename
+    assert "job first" in after_rename
+
+
+def test_a_run_that_was_killed_while_it_claimed_a_directory_does_not_block_it(tmp_path, monkeypatch):
+    path = tmp_path / "out"
+    with monkeypatch.context() as killed:
+        killed.setattr(Path, "replace", lambda *_: None)
+        checkpoint_ownership.claim(path, "killed", "uid")
+    assert any(path.iterdir())
+    checkpoint_ownership.check(path, "digits", replace=False)
+    checkpoint_ownership.claim(path, "digits", "uid")
     assert checkpoint_ownership.delete(path, "digits")
     assert not path.exists()
 
