@@ -39,7 +39,7 @@ from backupsync_client.local.validation import (
     torch_problems_in_fork,
 )
 from backupsync_client.local.virtual_time import processes_for, require_times
-from backupsync_client.local.warm_start import resolve_warm_start, with_warm_start
+from backupsync_client.local.warm_start import check_same_warm_start, resolve_warm_start, with_warm_start
 
 
 class RunOptions(Struct, frozen=True, kw_only=True):
@@ -255,6 +255,7 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
     if has_saved:
         best = status.progress.best if status.progress else None
         check_fixed_settings(name, job.spec, FixedSettings.of(stopped), best)
+    check_same_warm_start(job, stopped, directory, has_checkpoints=has_saved)
     location = settings.checkpoint_directory
     if (iteration := due_resume_iteration(job.spec, location)) is not None:
         CheckpointListing.of_files(ObjectStore(location).names()).require(iteration, location)

@@ -6,7 +6,8 @@ from typing import Final
 from backupsync.checkpoints.layout import MODEL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
-from backupsync.spec import BackupSyncJob
+from backupsync.spec import BackupSyncJob, JobSpec
+from backupsync.spec.resume import WITH_REPLACE
 from backupsync.spec.storage import WarmStartSpec
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.local.state_directory import JobDirectory, has_checkpoint
@@ -48,6 +49,56 @@ def with_warm_start(
         "training": job.spec.training.model_copy(update={"init_from": weights}),
     }
     return job.model_copy(update={"spec": job.spec.model_copy(update=parts)})
+
+
+def check_same_warm_start(
+    job: BackupSyncJob, stopped: JobSpec, directory: JobDirectory, *, has_checkpoints: bool
+) -> None:
+    """Raise BackupSyncError if `job` names other starting weights than the `stopped` run that it resumes.
+
+    A resumed job keeps those of its first run, so the new ones would be ignored. Once it has checkpoints,
+    it no longer needs them: they may then be left out of the manifest, or have been deleted.
+    """
+    earlier = _source_of(stopped)
+    if has_checkpoints and _source_of(job.spec) is None:
+        return
+    try:
+        wanted = _source_of(resolve_warm_start(job, directory).spec)
+    except BackupSyncError:
+        if has_checkpoints and earlier is not None:
+            return
+        raise
+    if _canonical(wanted) == _canonical(earlier):
+        return
+    setting = f"{_setting_of(job.spec)}:" if wanted else f"{_field_of(stopped)}: is not set, but"
+    remedy = "remove the field" if has_checkpoints or earlier is None else "restore that setting"
+    raise BackupSyncError(
+        f"{setting} job {directory.name} started from {earlier or 'its own initial weights'}; {remedy} to "
+        f"resume, or {WITH_REPLACE}"
+    )
+
+
+def _source_of(spec: JobSpec) -> str | None:
+    """Return the path, URL, job or claim that `spec` names for its starting weights, if it has any."""
+    source = spec.checkpoint.from_
+    return spec.training.init_from if source is None else source.job or source.path or source.claim
+
+
+def _field_of(spec: JobSpec) -> str:
+    return "spec.training.initFrom" if spec.checkpoint.from_ is None else _FIELD
+
+
+def _setting_of(spec: JobSpec) -> str:
+    """Return the field and value that name the starting weights of `spec`, for an error message."""
+    source = spec.checkpoint.from_
+    key = "" if source is None else ".job" if source.job else ".path"
+    return f"{_field_of(spec)}{key} = {_source_of(spec)!r}"
+
+
+def _canonical(location: str | None) -> Path | str | None:
+    if location is None:
+        return None
+    return location.rstrip("/") if is_store_url(location) else Path(location).resolve()
 
 
 def _existing(field: str, value: str) -> str:

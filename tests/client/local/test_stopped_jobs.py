@@ -1,0 +1,104 @@
+"""What the commands do with a stopped job whose starting weights or checkpoint directory have changed."""
+
+from pathlib import Path
+
+import pytest
+from documents import job_document
+from message_facts import mentions
+
+from backupsync.errors import BackupSyncError
+from backupsync.lifecycle.types import JobStatus
+from backupsync.spec import BackupSyncJob
+from backupsync_client.local.job_setup import RunOptions, check_can_start, prepare
+from backupsync_client.local.state_directory import JobDirectory
+
+CHECKPOINT = "checkpoint-00000000-epoch-00000001"
+
+
+@pytest.fixture(autouse=True)
+def _weights(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("a", "b"):
+        (tmp_path / name).touch()
+
+
+def manifest(name="digits", *, init_from=None, **checkpoint):
+    document = job_document({"name": name}, {"checkpoint": checkpoint})
+    if init_from:
+        document["spec"]["training"]["initFrom"] = init_from
+    return BackupSyncJob.model_validate(document)
+
+
+def start_and_stop(job, state="state", *, saves=True, replace=False):
+    """Admit a job as `backupsync run` does, and leave the state of a run that was stopped."""
+    directory = JobDirectory(Path(state).absolute(), job.metadata.name)
+    options = RunOptions(replace=replace)
+    with directory.lock.held(directory.name):
+        check_can_start(job, directory, options)
+        prepared = prepare(job, Path("job.yaml"), directory, options)
+    directory.write_status(JobStatus(phase="Suspended"))
+    if saves:
+        Path(prepared.settings.checkpoint_directory, CHECKPOINT).mkdir(exist_ok=True)
+    return directory
+
+
+def from_path(path):
+    return {"from": {"path": path}}
+
+
+@pytest.mark.parametrize("saves", [False, True], ids=["before a checkpoint", "with a checkpoint"])
+@pytest.mark.parametrize(
+    ("first", "second", "field"),
+    [
+        ({"init_from": "a"}, {"init_from": "b"}, "spec.training.initFrom"),
+        ({}, {"init_from": "b"}, "spec.training.initFrom"),
+        (from_path("a"), {"init_from": "b"}, "spec.training.initFrom"),
+        (from_path("a"), from_path("b"), "spec.checkpoint.from"),
+        ({}, from_path("b"), "spec.checkpoint.from"),
+        ({}, from_path("missing/b"), "spec.checkpoint.from"),
+        ({"init_from": "a"}, from_path("b"), "spec.checkpoint.from"),
+    ],
+)
+def test_other_starting_weights_are_refused_and_not_ignored(first, second, field, saves):
+    directory = start_and_stop(manifest(**first), saves=saves)
+    stored = directory.read_job()
+    with pytest.raises(BackupSyncError, match=rf"^{field}.* = '(missing/)?b'"):
+        start_and_stop(manifest(**second))
+    assert directory.read_job() == stored
+
+
+def test_the_refusal_names_the_earlier_weights_and_its_remedy_works(tmp_path):
+    start_and_stop(manifest(init_from="a"), saves=False)
+    with pytest.raises(BackupSyncError) as refusal:
+        start_and_stop(manifest(init_from="b"))
+    assert mentions(str(refusal.value), str(tmp_path / "a"), "--replace")
+    directory = start_and_stop(manifest(init_from="b"), replace=True)
+    assert directory.read_job().spec.training.init_from == str(tmp_path / "b")
+
+
+@pytest.mark.parametrize("weights", [{"init_from": "a"}, from_path("a")])
+def test_starting_weights_can_be_removed_only_once_the_job_has_a_checkpoint(weights):
+    start_and_stop(manifest(**weights), saves=False)
+    with pytest.raises(BackupSyncError, match=r"is not set.*--replace"):
+        start_and_stop(manifest())
+    stored = start_and_stop(manifest(**weights)).read_job()
+    assert start_and_stop(manifest()).read_job() == stored
+
+
+@pytest.mark.parametrize("weights", [{"init_from": "a"}, from_path("a")])
+def test_a_job_with_a_checkpoint_resumes_although_its_starting_weights_are_gone(weights):
+    stored = start_and_stop(manifest(**weights)).read_job()
+    Path("a").unlink()
+    assert start_and_stop(manifest(**weights)).read_job() == stored
+
+
+def test_a_job_that_started_from_another_resumes_only_with_that_one():
+    source = start_and_stop(manifest("source"))
+    start_and_stop(manifest("other"))
+    job = manifest(**{"from": {"job": "source"}})
+    stored = start_and_stop(job).read_job()
+    assert start_and_stop(job).read_job() == stored
+    with pytest.raises(BackupSyncError, match=r"spec\.checkpoint\.from\.job = 'other'"):
+        start_and_stop(manifest(**{"from": {"job": "other"}}))
+    source.remove()
+    assert start_and_stop(job).read_job() == stored
