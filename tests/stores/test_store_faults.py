@@ -19,7 +19,7 @@ from werkzeug.wrappers import Response
 
 from backupsync.checkpoints import object_store
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
-from backupsync.errors import Fenced
+from backupsync.errors import BackupSyncError, Fenced
 from backupsync_aggregator.checkpoints.model_files import write_models
 from backupsync_client.cluster.download import fetch_stored
 from backupsync_client.local import checkpoint_ownership as ownership
@@ -334,3 +334,11 @@ def test_a_copy_in_azure_is_awaited_and_repeated_if_it_fails(s3, monkeypatch, fi
     )
     ObjectStore("az://models/run").copy("aside", "model")
     assert (statuses, len(ends)) == ([], first_end == "success")
+
+
+def test_a_location_that_another_run_has_taken_over_is_not_read_as_the_jobs(address):
+    ownership.claim_store(address, "job", "first")
+    ownership.check_not_taken_over(address, "first", "job job")
+    ownership.claim_store(address, "job", "second")
+    with pytest.raises(BackupSyncError, match="checkpoints of another run"):
+        ownership.check_not_taken_over(address, "first", "job job")

@@ -303,7 +303,9 @@ class LocalBackend(Struct, frozen=True):
             kind = "finished"
         else:
             kind = "newest"
-        files = fetch_stored(directory.read_settings().checkpoint_directory, out, kind, averaged)
+        settings = directory.read_settings()
+        checkpoint_ownership.check_not_taken_over(settings.checkpoint_directory, settings.uid, f"job {job}")
+        files = fetch_stored(settings.checkpoint_directory, out, kind, averaged)
         iteration = status.progress.iteration if status.progress else 0
         is_running = status.active and directory.lock.holder() is not None
         if warning := outdated_model_warning(files[0], iteration, is_running=is_running):

@@ -20,6 +20,7 @@ from backupsync.checkpoints.layout import ABANDONED, CLAIMS, EVALUATING, INITIAL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.resume_iteration import RECORD_PATTERN
 from backupsync.errors import BackupSyncError
+from backupsync.spec.store_urls import is_store_url
 from backupsync_client.local.files import temporary_prefix, write_atomically
 
 with suppress(ImportError):  # the command line also imports this module on Windows
@@ -107,6 +108,20 @@ def check_same_run(path: Path, uid: str) -> None:
             path,
             f"now contains the checkpoints of another run (job {owner.job}); choose another directory and "
             "start over with --replace",
+        )
+
+
+def check_not_taken_over(location: str, uid: str, subject: str) -> None:
+    """Raise BackupSyncError if the checkpoints at `location` are now those of another run than `uid`.
+
+    Whatever reads a job's checkpoints by the job's name calls this first. `location` is a directory or an
+    object store URL, and `subject` begins the message, as in "job digits".
+    """
+    owner = _store_owner(ObjectStore(location)) if is_store_url(location) else owner_of(Path(location))
+    if owner is not None and owner.uid != uid:
+        raise BackupSyncError(
+            f"{subject}: {location} now contains the checkpoints of another run (job {owner.job}); if you "
+            "have moved the earlier ones, move them back, or use their files directly"
         )
 
 

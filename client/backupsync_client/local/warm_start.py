@@ -10,6 +10,7 @@ from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.spec.resume import WITH_REPLACE
 from backupsync.spec.storage import WarmStartSpec
 from backupsync.spec.store_urls import is_store_url
+from backupsync_client.local.checkpoint_ownership import check_not_taken_over
 from backupsync_client.local.state_directory import JobDirectory, has_checkpoint
 
 _FIELD: Final = "spec.checkpoint.from"
@@ -129,7 +130,9 @@ def _checkpoints_of(name: str, directory: JobDirectory) -> str:
         earlier.require()
     except BackupSyncError as error:
         raise BackupSyncError(f"{_FIELD}.job = {name}: {error}") from error
-    location = earlier.read_settings().checkpoint_directory
+    settings = earlier.read_settings()
+    location = settings.checkpoint_directory
+    check_not_taken_over(location, settings.uid, f"{_FIELD}.job = {name}")
     pid = earlier.lock.holder()
     if pid is not None and name != directory.name:
         raise BackupSyncError(

@@ -5,10 +5,12 @@ from pathlib import Path
 import pytest
 from documents import job_document
 from message_facts import mentions
+from typer.testing import CliRunner
 
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
+from backupsync_client.cli.app import app
 from backupsync_client.local.job_setup import RunOptions, check_can_start, prepare
 from backupsync_client.local.state_directory import JobDirectory
 
@@ -102,3 +104,28 @@ def test_a_job_that_started_from_another_resumes_only_with_that_one():
         start_and_stop(manifest(**{"from": {"job": "other"}}))
     source.remove()
     assert start_and_stop(job).read_job() == stored
+
+
+def call(*arguments):
+    return CliRunner().invoke(app, [*arguments, "--local", "--state-dir", "state"])
+
+
+@pytest.fixture(params=["digits", "other"], ids=["by a job of the same name", "by another job"])
+def taken_over(request):
+    """The checkpoint directory of the stopped job `digits`, which a job in another state now owns."""
+    start_and_stop(manifest(path="out"))
+    Path("out").rename("moved")
+    start_and_stop(manifest(request.param, path="out"), state="second-state")
+    return Path("out").absolute()
+
+
+@pytest.mark.parametrize("command", ["get-model", "checkpoints"])
+def test_another_runs_checkpoints_are_not_shown_as_the_jobs(taken_over, command):
+    result = call(command, "digits")
+    assert result.exit_code == 2
+    assert mentions(result.stderr, "job digits", str(taken_over), "another run")
+
+
+def test_another_runs_checkpoints_are_not_used_as_starting_weights(taken_over):
+    with pytest.raises(BackupSyncError, match=r"spec\.checkpoint\.from\.job = digits: .*another run"):
+        start_and_stop(manifest("tuned", **{"from": {"job": "digits"}}))

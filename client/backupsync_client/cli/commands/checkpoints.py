@@ -20,6 +20,7 @@ from backupsync_client.cli.output import print_result
 from backupsync_client.cluster import Run, SavedCheckpoint
 from backupsync_client.cluster.safetensors_file import model_iteration
 from backupsync_client.cluster.stored_run import stored_runs
+from backupsync_client.local.checkpoint_ownership import check_not_taken_over
 from backupsync_client.local.job_kinds import kind_of
 
 
@@ -168,6 +169,7 @@ def _local_runs(jobs: LocalBackend, job: str, remove: list[str] | None, image: s
             f"job {job}: {kind_of(spec).description}, so its script saves its own checkpoints; the script "
             f"ran in {settings.working_directory}"
         )
+    check_not_taken_over(settings.checkpoint_directory, settings.uid, f"job {job}")
     return stored_runs(settings.checkpoint_directory, settings.uid)
 
 
