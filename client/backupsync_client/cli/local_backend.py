@@ -402,9 +402,12 @@ def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
             is_deleted = remove and checkpoint_ownership.delete_from_store(address, name, facts.uid)
             directory.remove()
             return None if is_deleted else address
-        is_deleted = remove and checkpoint_ownership.delete(path, name)
         # Resolve both paths, which may contain symlinks or `..`.
-        if path.resolve().is_relative_to(directory.path.resolve()) and any(path.glob("*")):
+        is_inside_state = path.resolve().is_relative_to(directory.path.resolve())
+        # Inside the job's own state, another UID is that of a `--replace` that was killed as it began.
+        uid = None if is_inside_state else facts.uid
+        is_deleted = remove and checkpoint_ownership.delete(path, name, uid)
+        if is_inside_state and any(path.glob("*")):
             what = "files that the job did not write" if remove else "its checkpoints"
             remedy = "" if remove else ", or pass --checkpoints to delete them too"
             raise BackupSyncError(
@@ -412,7 +415,9 @@ def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
                 f"move them elsewhere{remedy}"
             )
         directory.remove()
-    return path if path.exists() and not is_deleted else None
+    owner = checkpoint_ownership.owner_of(path)
+    is_taken_over = owner is not None and owner.uid != facts.uid
+    return path if path.exists() and not is_deleted and not is_taken_over else None
 
 
 def metrics_targets(directory: JobDirectory) -> list[dict[str, Any]]:

@@ -151,16 +151,16 @@ def clear(path: Path) -> None:
         (path / "claims").rmdir()
 
 
-def delete(path: Path, job: str) -> bool:
+def delete(path: Path, job: str, uid: str | None = None) -> bool:
     """Delete the job's checkpoints in `path`, and that directory if it is then empty. Returns True.
 
-    If the job does not own the directory, nothing is deleted and False is returned. Raises BackupSyncError
-    while a run uses it.
+    If the job does not own the directory, nothing is deleted and False is returned. With `uid`, another run
+    of a job with the same name does not count as that job. Raises BackupSyncError while a run uses it.
     """
-    if not _belongs_to(path, job):
+    if not _belongs_to(path, job, uid):
         return False
     with locked(path):
-        if not _belongs_to(path, job):
+        if not _belongs_to(path, job, uid):
             return False
         clear(path)
         with suppress(OSError):
@@ -184,9 +184,9 @@ def _written(path: Path) -> list[Path]:
     return [entry for entry in path.iterdir() if WRITTEN_NAMES.fullmatch(entry.name)]
 
 
-def _belongs_to(path: Path, job: str) -> bool:
+def _belongs_to(path: Path, job: str, uid: str | None) -> bool:
     owner = owner_of(path)
-    return owner is not None and owner.job == job
+    return owner is not None and owner.job == job and uid in (None, owner.uid)
 
 
 def _lock(path: Path) -> int:

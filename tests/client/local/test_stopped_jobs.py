@@ -11,6 +11,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
 from backupsync_client.cli.app import app
+from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.job_setup import RunOptions, check_can_start, prepare
 from backupsync_client.local.state_directory import JobDirectory
 
@@ -129,3 +130,17 @@ def test_another_runs_checkpoints_are_not_shown_as_the_jobs(taken_over, command)
 def test_another_runs_checkpoints_are_not_used_as_starting_weights(taken_over):
     with pytest.raises(BackupSyncError, match=r"spec\.checkpoint\.from\.job = digits: .*another run"):
         start_and_stop(manifest("tuned", **{"from": {"job": "digits"}}))
+
+
+@pytest.mark.parametrize("options", [[], ["--checkpoints"]])
+def test_deleting_a_job_leaves_another_runs_checkpoints_and_does_not_call_them_its_own(taken_over, options):
+    result = call("delete", "digits", *options)
+    assert result.stdout == "job digits: deleted\n"
+    assert (taken_over / CHECKPOINT).exists()
+
+
+def test_a_job_whose_replacement_was_killed_is_deleted_with_the_checkpoints_in_its_state():
+    directory = start_and_stop(manifest())
+    checkpoint_ownership.claim(directory.checkpoints, "digits", "uid-of-the-replacement")
+    assert call("delete", "digits", "--checkpoints").exit_code == 0
+    assert not directory.path.exists()
