@@ -415,9 +415,9 @@ def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
                 f"move them elsewhere{remedy}"
             )
         directory.remove()
-    owner = checkpoint_ownership.owner_of(path)
-    is_taken_over = owner is not None and owner.uid != facts.uid
-    return path if path.exists() and not is_deleted and not is_taken_over else None
+    if is_deleted or checkpoint_ownership.taken_over_by(address, facts.uid):
+        return None
+    return path if path.exists() else None
 
 
 def metrics_targets(directory: JobDirectory) -> list[dict[str, Any]]:

@@ -100,10 +100,15 @@ def admit(path: Path | str, owner: Owner | None, job: str, *, overwrites: bool) 
         )
 
 
+def taken_over_by(location: str, uid: str) -> Owner | None:
+    """Return the owner of a checkpoint directory or object store URL, if it is another run than `uid`."""
+    owner = _store_owner(ObjectStore(location)) if is_store_url(location) else owner_of(Path(location))
+    return owner if owner is not None and owner.uid != uid else None
+
+
 def check_same_run(path: Path, uid: str) -> None:
     """Raise BackupSyncError if another run has taken over the checkpoint directory that run `uid` resumes."""
-    owner = owner_of(path)
-    if owner is not None and owner.uid != uid:
+    if owner := taken_over_by(str(path), uid):
         raise _path_error(
             path,
             f"now contains the checkpoints of another run (job {owner.job}); choose another directory and "
@@ -117,8 +122,7 @@ def check_not_taken_over(location: str, uid: str, subject: str) -> None:
     Whatever reads a job's checkpoints by the job's name calls this first. `location` is a directory or an
     object store URL, and `subject` begins the message, as in "job digits".
     """
-    owner = _store_owner(ObjectStore(location)) if is_store_url(location) else owner_of(Path(location))
-    if owner is not None and owner.uid != uid:
+    if owner := taken_over_by(location, uid):
         raise BackupSyncError(
             f"{subject}: {location} now contains the checkpoints of another run (job {owner.job}); if you "
             "have moved the earlier ones, move them back, or use their files directly"

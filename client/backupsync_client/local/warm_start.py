@@ -60,18 +60,19 @@ def check_same_warm_start(
     A resumed job keeps those of its first run, so the new ones would be ignored. Once it has checkpoints,
     it no longer needs them: they may then be left out of the manifest, or have been deleted.
     """
-    earlier = _source_of(stopped)
-    if has_checkpoints and _source_of(job.spec) is None:
+    earlier_field, earlier = _source_of(stopped)
+    field, value = _source_of(job.spec)
+    if has_checkpoints and value is None:
         return
     try:
-        wanted = _source_of(resolve_warm_start(job, directory).spec)
+        _, wanted = _source_of(resolve_warm_start(job, directory).spec)
     except BackupSyncError:
         if has_checkpoints and earlier is not None:
             return
         raise
     if _canonical(wanted) == _canonical(earlier):
         return
-    setting = f"{_setting_of(job.spec)}:" if wanted else f"{_field_of(stopped)}: is not set, but"
+    setting = f"{field} = {value!r}:" if value else f"{earlier_field}: is not set, but"
     remedy = "remove the field" if has_checkpoints or earlier is None else "restore that setting"
     raise BackupSyncError(
         f"{setting} job {directory.name} started from {earlier or 'its own initial weights'}; {remedy} to "
@@ -79,21 +80,16 @@ def check_same_warm_start(
     )
 
 
-def _source_of(spec: JobSpec) -> str | None:
-    """Return the path, URL, job or claim that `spec` names for its starting weights, if it has any."""
+def _source_of(spec: JobSpec) -> tuple[str, str | None]:
+    """Return the field of `spec` that names its starting weights, and its value, which may be None."""
     source = spec.checkpoint.from_
-    return spec.training.init_from if source is None else source.job or source.path or source.claim
-
-
-def _field_of(spec: JobSpec) -> str:
-    return "spec.training.initFrom" if spec.checkpoint.from_ is None else _FIELD
-
-
-def _setting_of(spec: JobSpec) -> str:
-    """Return the field and value that name the starting weights of `spec`, for an error message."""
-    source = spec.checkpoint.from_
-    key = "" if source is None else ".job" if source.job else ".path"
-    return f"{_field_of(spec)}{key} = {_source_of(spec)!r}"
+    if source is None:
+        return "spec.training.initFrom", spec.training.init_from
+    if source.job:
+        return f"{_FIELD}.job", source.job
+    if source.claim:
+        return f"{_FIELD}.claim", source.claim
+    return f"{_FIELD}.path", source.path
 
 
 def _canonical(location: str | None) -> Path | str | None:
