@@ -11,8 +11,6 @@ from importlib import import_module
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
 
-from backupsync._compat import install_aliases
-
 if TYPE_CHECKING:
     from backupsync_client.python_api import JobFailed as JobFailed
     from backupsync_client.python_api import run as run
@@ -63,8 +61,6 @@ __version__ = version("backupsync")
 _HOMES: Final = dict.fromkeys(__all__, "backupsync_worker") | dict.fromkeys(
     ("JobFailed", "run"), "backupsync_client.python_api"
 )
-
-install_aliases()
 
 
 def __getattr__(name: str) -> Any:

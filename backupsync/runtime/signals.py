@@ -25,8 +25,6 @@ class Waker:
         with contextlib.suppress(BlockingIOError, OSError):
             self._sender.send(b"\0")
 
-    set = wake  # its former name in the local backend
-
     def clear(self) -> None:
         """Consume all pending wake-ups."""
         with contextlib.suppress(BlockingIOError):

@@ -3,5 +3,3 @@
 No container image includes this package. Programs import it through `backupsync`, as in `from
 backupsync.cluster import Client`.
 """
-
-import backupsync  # noqa: F401 -- installs the aliases for old import paths

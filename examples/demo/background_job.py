@@ -38,7 +38,7 @@ class BackgroundJob:
         self.files = files
         self._known_events = 0
         shutil.rmtree(files.home, ignore_errors=True)  # left by an earlier run
-        command = [sys.executable, "-m", "backupsync.cli", "run", str(manifest), "--replace"]
+        command = [sys.executable, "-m", "backupsync", "run", str(manifest), "--replace"]
         command += ["--inject", str(profile), "--state-dir", str(files.state), "--report", str(files.report)]
         environment = {**os.environ, "PYTHONPATH": PROGRAM_PATH}
         with files.log.open("wb") as log:

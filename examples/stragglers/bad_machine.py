@@ -11,7 +11,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from backupsync.local.events import read_events
+from backupsync_client.local.events import read_events
 
 RUN_SECONDS = 0.06
 STOPPED_SECONDS = 0.24

@@ -87,7 +87,7 @@ def main() -> int:
         story = watch(job)
     job.check()
     print("\n$ backupsync explain stragglers", flush=True)
-    explain = [sys.executable, "-m", "backupsync.cli", "explain", JOB, "--state-dir", str(out / "state")]
+    explain = [sys.executable, "-m", "backupsync", "explain", JOB, "--state-dir", str(out / "state")]
     subprocess.run([*explain, "--local", "--all"], check=True)
     (out / "story.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(story))
     picture = out / "iteration-time.png"

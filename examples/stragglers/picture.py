@@ -10,7 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
-from backupsync.local.events import Event
+from backupsync_client.local.events import Event
 from backupsync.trace import Gradient, Header, Iteration, Line, read_trace
 
 WARM_UP: Final = 10

@@ -3,7 +3,3 @@
 Start with `controller.reconciler`. It reads the informer cache in `k8s` and the step times from `prometheus`,
 writes the job's `status`, and creates the objects that `render` builds. `app` wires everything together.
 """
-
-from backupsync._compat import install_aliases
-
-install_aliases()

@@ -58,7 +58,7 @@ NOT_IN_EVERY_SOURCE = """_get_sequence_number_for_group _Options _raw_saved_ _ro
 PYTHON = """_asdict _builtin_open _clear _current_exceptions _current_frames _exit _fields _forkserver
     _forkserver_pid _getframe _inst _make _parent_process _replace _run_exitfuncs _StringGlobber
     _threading_atexits"""
-OTHERS = "_backupsync_scaled _backupsync_unseeded _compat _per_second _preparation_time _request_timeout"
+OTHERS = "_backupsync_scaled _backupsync_unseeded _per_second _preparation_time _request_timeout"
 """Names that we set on other objects, suffixes, and a documented argument of the Kubernetes client."""
 
 

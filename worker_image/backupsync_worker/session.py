@@ -117,14 +117,6 @@ class Session:
         return Membership(*arguments)
 
     @property
-    def looks_on(self) -> bool:  # noqa: D102 -- the former name of `custom_loop`, left out of the reference
-        return self.custom_loop
-
-    @looks_on.setter
-    def looks_on(self, value: bool) -> None:
-        self.custom_loop = value
-
-    @property
     def exit_code(self) -> Exit | None:
         """The exit code for this process once the job has ended or this worker was stopped; else None."""
         return self._exit_before_joining if self._loop is None else self._loop.exit_code

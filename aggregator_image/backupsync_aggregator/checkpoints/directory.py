@@ -170,10 +170,6 @@ class Claims:
         if self._owner_of(highest) not in (self._owner, None):
             raise self._fenced(self.epoch, highest)
 
-    # The former names of these methods
-    highest = highest_claim
-    verify = verify_claim
-
     def scratch(self) -> Path:
         """Create a temporary folder in the checkpoint directory, to prepare files in. Raises OSError."""
         folder = self.path / f"{SCRATCH}{self.epoch:08d}-{uuid.uuid4().hex}"

@@ -116,11 +116,6 @@ class Recorder:
         """Mini-batches in one epoch, or None if unknown."""
         return self._data_length()
 
-    @batches_per_epoch.setter
-    def batches_per_epoch(self, length: int | None) -> None:
-        """Set the mini-batches per epoch to a constant; this setter is kept for backward compatibility."""
-        self._data_length = lambda: length
-
     @property
     def trace(self) -> TraceFile | None:
         """The writer of the job's trace file; None if tracing is off."""

@@ -194,8 +194,6 @@ class WorkloadReconciler:
             )
         return Grant(permission, pod_placements, again, _beyond_quota(queue, permission, state))
 
-    ask = admit  # the former name
-
     def _job_state(self, record: JobRecord, resource: Object, context: JobContext) -> JobQueueState:
         pods = self._store.owned(PODS, record.key, record.uid)
         alive = [

@@ -128,8 +128,6 @@ class PrometheusPoller:
         task = asyncio.create_task(self._run(key, question), name=f"poll Prometheus for {key}")
         self._jobs[key] = question, task
 
-    point = watch  # the former name
-
     def drop(self, key: Key) -> None:
         """Stop polling for this job and discard its samples."""
         current = self._jobs.pop(key, None)

@@ -5,7 +5,6 @@ import math
 import pytest
 from msgspec import structs
 
-from backupsync._deprecated import decayed_at
 from backupsync.stragglers import JobView, MemberView, StragglerHistory
 from backupsync.stragglers.remediation_history import (
     HALF_LIFE_SECONDS,
@@ -35,24 +34,6 @@ def test_how_long_a_node_is_avoided(stragglers, hours):
         history = with_suspicion(history, "a", now=0.0)
     assert avoided_nodes(SCENE, history, "", hours * 3600 - 1) == ("a",)
     assert avoided_nodes(SCENE, history, "", hours * 3600) == ()
-
-
-@pytest.mark.parametrize(("stragglers", "hours"), [(0, 0), (1, 2), (2, 3)])
-def test_the_decay_time_does_not_depend_on_when_it_is_computed(stragglers, hours):
-    history = EMPTY
-    for _ in range(stragglers):
-        history = with_suspicion(history, "a", now=0.0)
-    assert decayed_at(history.nodes) == pytest.approx(hours * 3600)
-    later = with_suspicion(with_suspicion(history, "a", 1800.0), "a", 1800.0, weight=-1.0)
-    assert decayed_at(later.nodes) == pytest.approx(hours * 3600)
-
-
-def test_suspicions_of_several_jobs_decay_together():
-    one = with_suspicion(EMPTY, "a", now=0.0).nodes
-    assert decayed_at([*one, *one]) == pytest.approx(3 * 3600)
-    assert decayed_at([*one, *with_suspicion(EMPTY, "a", now=3600.0).nodes]) == pytest.approx(
-        3600 + 3600 * math.log2(1.5 / 0.25)
-    )
 
 
 def test_the_own_node_comes_first_and_then_the_most_suspected():

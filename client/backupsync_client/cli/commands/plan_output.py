@@ -242,12 +242,3 @@ def network_hint(run: TraceStats, network: Network | None = None) -> str:
             "several machines, pass their network speed in Gbit/s with --link."
         )
     return f"{measured} its speed in Gbit/s with --link."
-
-
-def growth_without_steps(spec: JobSpec) -> int:  # noqa: ARG001
-    """Return 1. Unused, and kept only for backward compatibility.
-
-    The value is the factor by which a job's traffic per exchange of gradients grows if it stops using local
-    steps. There is no growth, because the job keeps its compression.
-    """
-    return 1
