@@ -19,7 +19,7 @@ NODE_VARIABLE: Final = "BACKUPSYNC_NODE"
 overrides the launch configuration."""
 OBSERVE_VARIABLE: Final = "BACKUPSYNC_OBSERVE"
 """The environment variable that makes BackupSync monitor a script started by another launcher, such as
-torchrun. `backupsync_lightning_hook` reads it before it imports this module."""
+torchrun. `backupsync_startup` reads it before it imports this module."""
 START_VARIABLE: Final = "BACKUPSYNC_START"
 """The environment variable that counts how often a worker has restarted by re-executing itself. The higher of
 its value and `WorkerLaunch.start` applies."""

@@ -7,9 +7,9 @@ installation whose `.pth` files Python does not read, such as one made with `pip
 from importlib import import_module
 from typing import Any
 
-import backupsync_lightning_hook
+import backupsync_startup
 
-backupsync_lightning_hook.install()
+backupsync_startup.install()
 
 
 def __getattr__(name: str) -> Any:

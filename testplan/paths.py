@@ -81,7 +81,7 @@ TESTS_BY_PATH: Final = {
     "testplan/": "tests/testplan/",
     "website/": "tests/docs/test_site.py",
     "worker_image/": "tests/worker/test_* tests/worker/tensors/ tests/acceptance/ tests/parity/ tests/gpu/",
-    "worker_image/backupsync_lightning_hook/": "tests/worker/integrations/ tests/*/test_observ*",
+    "worker_image/backupsync_startup/": "tests/worker/integrations/ tests/*/test_observ*",
     f"{_WORKER}/chief/": "tests/worker/chief/ tests/*/test_*chief* tests/*existing_loops* e2e/test_chief.py",
     f"{_WORKER}/data/": (
         "tests/worker/tensors/ tests/worker/test_dataloader_* tests/acceptance/test_*data* "

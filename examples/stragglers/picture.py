@@ -10,8 +10,8 @@ from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
-from backupsync_client.local.events import Event
 from backupsync.trace import Gradient, Header, Iteration, Line, read_trace
+from backupsync_client.local.events import Event
 
 WARM_UP: Final = 10
 """Warm-up iterations that belong to no phase."""

@@ -9,7 +9,7 @@ from backupsync.runtime.patches import Patch
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("backupsync", "client", "operator", "aggregator_image", "worker_image")
-INSTALLERS = ("runtime/patches.py", "lightning_hook/import_callbacks.py")
+INSTALLERS = ("runtime/patches.py", "backupsync_startup/import_callbacks.py")
 PATCHING = (
     r"\b(?:setattr|delattr|replaced)\([\w.]+, [\w\"]+|vars\(\S+\)\[\S+\](?= = )|method-assign"
     r"|\b(?:register_(?:module|optimizer)_\w+|addaudithook|meta_path\.\w+)\("

@@ -28,7 +28,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import NoReturn
 
-from backupsync_lightning_hook.import_callbacks import after_import
+from backupsync_startup.import_callbacks import after_import
 from setproctitle import setproctitle
 
 from backupsync.launch_config import HASH_SEED_VARIABLE

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from backupsync.report import from_trace, read_report
-from backupsync_client.simulate.sources import of_trace
 from backupsync.trace import Gradient, Header, Iteration, TraceWriter, read_trace
+from backupsync_client.simulate.sources import of_trace
 
 DATA = Path(__file__).parent / "data"
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from subprocess import SubprocessError
 from typing import Final
 
-import backupsync_lightning_hook
-from backupsync_lightning_hook.import_callbacks import after_import
+import backupsync_startup
+from backupsync_startup.import_callbacks import after_import
 
 from backupsync.errors import BackupSyncError, ProgramError
 from backupsync.launch_config import WorkerLaunch
@@ -71,7 +71,7 @@ def run_with_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], Non
     HOOKS.install()
     patch_distributed()
     patch_framework_ranks()
-    backupsync_lightning_hook.install()
+    backupsync_startup.install()
     route_collectives()
     after_import("accelerate", patch_accelerate)
     for package in ("lightning.fabric", "lightning_fabric"):

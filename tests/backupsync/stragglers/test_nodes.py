@@ -1,7 +1,5 @@
 """Node suspicion grows, decays and is bounded, and applies only if nodes are known."""
 
-import math
-
 import pytest
 from msgspec import structs
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from backupsync_lightning_hook import observation
+from backupsync_startup import observation
 from message_facts import mentions
 
 from backupsync_worker import bootstrap

@@ -35,7 +35,7 @@ import site, sys
 sys.path += [{str(ROOT / "worker_image")!r}, {str(tmp_path)!r}]
 import locale, encodings.utf_8_sig  # site reads .pth files with these
 before = set(sys.modules)
-site.addpackage({str(ROOT / "backupsync")!r}, "backupsync-lightning.pth", set())
+site.addpackage({str(ROOT / "backupsync")!r}, "backupsync-startup.pth", set())
 print(*sorted(set(sys.modules) - before))
 import pytorch_lightning.strategies
 """
@@ -43,7 +43,7 @@ import pytorch_lightning.strategies
         [sys.executable, "-ES", "-c", program], capture_output=True, text=True, check=True
     )
     assert printed.stdout.splitlines() == [
-        "backupsync_lightning_hook backupsync_lightning_hook.import_callbacks",
+        "backupsync_startup backupsync_startup.import_callbacks",
         "registered backupsync",
     ]
 

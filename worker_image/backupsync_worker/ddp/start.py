@@ -17,7 +17,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, ClassVar, Final
 
-from backupsync_lightning_hook.import_callbacks import after_import
+from backupsync_startup.import_callbacks import after_import
 
 import backupsync.ddp.decisions  # noqa: F401 -- before a module of the script can shadow its imports
 from backupsync import reasons

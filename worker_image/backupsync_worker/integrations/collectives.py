@@ -5,7 +5,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, Final
 
-from backupsync_lightning_hook.import_callbacks import after_import
+from backupsync_startup.import_callbacks import after_import
 
 from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.chief.distributed import collectives

@@ -12,7 +12,7 @@ from types import ModuleType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from backupsync_lightning_hook.import_callbacks import after_import
+from backupsync_startup.import_callbacks import after_import
 from torch.compiler import is_compiling
 
 from backupsync import reasons

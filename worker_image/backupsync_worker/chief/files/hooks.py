@@ -20,7 +20,7 @@ from types import FrameType, ModuleType
 from typing import Any, Final
 from urllib.parse import quote, unquote, urlsplit
 
-from backupsync_lightning_hook.import_callbacks import after_import
+from backupsync_startup.import_callbacks import after_import
 
 from backupsync.runtime.patches import Function, Patch
 from backupsync_worker.chief.process import script_frames

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import torch
 import torch.distributed as dist
-from backupsync_lightning_hook.import_callbacks import after_import
+from backupsync_startup.import_callbacks import after_import
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook

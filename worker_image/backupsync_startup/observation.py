@@ -7,7 +7,7 @@ nothing that Python has not loaded by then, and runs on Python 3.7.
 import os
 import sys
 
-from backupsync_lightning_hook.import_callbacks import after_import
+from backupsync_startup.import_callbacks import after_import
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

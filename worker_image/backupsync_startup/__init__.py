@@ -1,13 +1,13 @@
 """Registers `strategy="backupsync"` with Lightning as soon as a program imports Lightning.
 
 It also observes a rank that has `BACKUPSYNC_OBSERVE` set. Neither Lightning nor torch has an entry point for
-this, so the wheel's `backupsync-lightning.pth` calls `install()` when Python starts. Every program pays for
+this, so the wheel's `backupsync-startup.pth` calls `install()` when Python starts. Every program pays for
 that, which is why this package imports only modules that are loaded by then.
 """
 
 import os
 
-from backupsync_lightning_hook.import_callbacks import after_import
+from backupsync_startup.import_callbacks import after_import
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -36,6 +36,6 @@ def install() -> None:
     for name in _REGISTRIES:
         after_import(name, _register)
     if "BACKUPSYNC_OBSERVE" in os.environ:
-        from backupsync_lightning_hook.observation import observe_after_import  # noqa: PLC0415
+        from backupsync_startup.observation import observe_after_import  # noqa: PLC0415
 
         observe_after_import()
