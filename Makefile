@@ -71,7 +71,7 @@ mutate: setup ## List small changes to the decision logic that no test notices (
 	$(BIN)/python tests/mutate.py $(if $(MINUTES),--minutes=$(MINUTES)) $(WHERE) $(ARGS)
 
 parity: setup ## Check that public architectures train as in a plain PyTorch loop, and run the large examples
-	$(BIN)/python -m pytest tests/parity tests/acceptance/test_examples_train.py tests/worker/integrations -n logical --maxprocesses 4 $(ARGS)
+	$(BIN)/python -m pytest tests/parity tests/acceptance/test_examples_train.py -n logical --maxprocesses 4 $(ARGS)
 
 chart-test: setup ## Test the chart, its alerts and dashboards (helm, promtool, prometheus: on the PATH, or `make cluster`)
 	REQUIRE_HELM=1 REQUIRE_PROMETHEUS=1 $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder --suite chart $(ARGS)

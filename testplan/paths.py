@@ -21,7 +21,7 @@ _STRAGGLER_TESTS: Final = (
 )
 TESTS_BY_PATH: Final = {
     "README.md": "tests/docs/",
-    "constraints.txt": "tests/versions/ tests/parity/ tests/worker/integrations/ e2e/test_containers.py",
+    "constraints.txt": "tests/versions/ tests/parity/ e2e/test_containers.py",
     "pyproject.toml": "tests/versions/ tests/release/ tests/layout/",
     "aggregator_image/": "tests/aggregator/ tests/acceptance/ e2e/test_aggregator_pod.py",
     f"{_AGGREGATOR}/checkpoints/": (
@@ -81,15 +81,13 @@ TESTS_BY_PATH: Final = {
     "testplan/": "tests/testplan/",
     "website/": "tests/docs/test_site.py",
     "worker_image/": "tests/worker/test_* tests/worker/tensors/ tests/acceptance/ tests/parity/ tests/gpu/",
-    "worker_image/backupsync_startup/": "tests/worker/integrations/ tests/*/test_observ*",
-    f"{_WORKER}/chief/": "tests/worker/chief/ tests/*/test_*chief* tests/*existing_loops* e2e/test_chief.py",
+    "worker_image/backupsync_startup/": "tests/worker/test_startup.py tests/*/test_observ*",
     f"{_WORKER}/data/": (
         "tests/worker/tensors/ tests/worker/test_dataloader_* tests/acceptance/test_*data* "
         "tests/acceptance/test_*stream* tests/acceptance/test_*batch* tests/parity/test_combinations.py "
         "tests/parity/test_data_libraries.py"
     ),
     f"{_WORKER}/ddp/": _DDP_TESTS,
-    f"{_WORKER}/integrations/": "tests/worker/integrations/ tests/*/test_trainer.py tests/*existing_loops*",
 }
 """The tests of each folder or file, as patterns for the beginning of their paths. The innermost applies."""
 

@@ -30,7 +30,6 @@ EXTRAS = {
     "fakes": "aiohttp",
     "client/cluster": "kubernetes",
     "dashboards": "grafana_foundation_sdk",
-    "worker/integrations": "lightning",
 }
 MISSING = [folder for folder, module in EXTRAS.items() if find_spec(module) is None]
 collect_ignore = MISSING

@@ -30,37 +30,12 @@ class Patch(Enum):
     SEEDING = "DataLoader.__iter__ bit_generator.randbits"
     KEPT_GENERATORS = "Random.seed Random.__reduce__"
     STREAM_SEEDS = "torch.manual_seed"
-    SHARED_GENERATORS = "randperm shuffle permutation seed manual_seed manual_seed_all"
     MISSING_JOIN = "autograd.backward register_optimizer_step_post_hook"
     MODEL_CHANGES = """register_module_parameter_registration_hook register_module_buffer_registration_hook
         register_module_module_registration_hook"""
     OVERLAP = "os.register_at_fork sys.settrace"
     IGNORED_CODE = """Optimizer.add_param_group Optimizer.state_dict register_optimizer_step_pre_hook
         LRScheduler.step GradScaler.scale clip_grad_norm_ clip_grad_value_"""
-    OWN_OPTIMIZER = "Optimizer.__init__ Optimizer.step GradScaler.__init__"
-    OWN_LOADER = "DataLoader._get_iterator itertools.cycle Fabric.setup_dataloaders"
-    LOOP_CHECKS = "BatchSampler.__len__ Module.train autograd.backward register_module_forward_pre_hook"
-    WORKER_FILES = """torch.save safetensors.torch.save_file open os.remove os.rename os.replace os.rmdir
-        os.unlink os.open os.truncate os.mkdir os.link os.symlink os.stat os.lstat os.chmod os.utime
-        os.listdir os.scandir shutil.rmtree tarfile.bltn_open bz2._builtin_open load_file os.system
-        subprocess.Popen.__init__ sqlite3.connect"""
-    HYDRA = "hydra.core.utils.datetime"
-    ACCELERATE = """is_main_process is_local_main_process on_main_process prepare
-        skip_first_batches save_state load_state save_model register_for_checkpointing"""
-    TRAINING_ARGUMENTS = """world_size process_index should_log should_save main_process_first _setup_devices
-        __post_init__"""
-    TRAINER = """Accelerator.backward prepare_data_loader Trainer.log call_event rotate_checkpoints
-        _rotate_checkpoints"""
-    LIGHTNING = """prepare_data register_signal_handlers on_run_start _ResultCollection.log
-        Metric.update _get_train_description"""
-    COLLECTIVES = """wait_for_everyone _goes_first set_trigger check_trigger broadcast broadcast_object_list
-        Fabric.barrier rank_zero_first"""
-    DISTRIBUTED = """environ.__getitem__ environ.get environ.__contains__ DistributedSampler.__init__
-        init_process_group destroy_process_group is_initialized get_rank get_world_size barrier broadcast
-        broadcast_object_list"""
-    RANKS = """process_index local_process_index num_processes is_local_main_process on_process
-        on_local_main_process print global_rank local_rank world_size is_global_zero prepare_scheduler
-        AcceleratedScheduler.step"""
     DDP_RANKS = "init_process_group DistributedSampler.__init__"
     DDP_SKIPPING = "_pre_forward _post_forward _register_accum_grad_hook autograd.backward"
     DDP_OBSERVATION = """GradScaler.scale Tensor.register_hook Tensor.retain_grad Parameter.grad

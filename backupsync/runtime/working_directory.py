@@ -52,7 +52,7 @@ def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
     program = Path(launch.program_directory).resolve()
     directory = Path(launch.working_directory)
     try:
-        if launch.resume and not launch.chief:
+        if launch.resume:
             _require_earlier_files(directory)
         (directory / OWN_DIRECTORY).mkdir(parents=True, exist_ok=True)
         if launch.upload:
@@ -81,11 +81,8 @@ def saved_output_paths(directory: str, uid: str, rank: int, attempt: int) -> tup
 
 
 def warn_of_lost_files(launch: WorkerLaunch) -> None:
-    """Warn that the files which a worker wrote into its copy of the project are deleted with its pod.
-
-    There is no warning with `program.chief`, where a separate copy of the script saves and keeps the files.
-    """
-    if not launch.working_directory or launch.manifest["spec"]["program"].get("chief"):
+    """Warn that the files which a worker wrote into its copy of the project are deleted with its pod."""
+    if not launch.working_directory:
         return
     with suppress(OSError):
         if written := written_files(Path(launch.working_directory, OWN_DIRECTORY)):

@@ -18,7 +18,6 @@ TORCH = ("torch._dynamo", "sklearn.datasets", "backupsync_client.cli.app")
 """Besides torch and the roles: what torch's optimizers import, the examples' data, and the command line."""
 FRAMEWORKS = (
     *TORCH,
-    "backupsync_worker.chief_main",
     "accelerate",
     "lightning.pytorch",
     "peft",

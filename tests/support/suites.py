@@ -26,7 +26,7 @@ FOLDERS = {
     "gpu": "gpu",
     **dict.fromkeys(("alerts", "chart", "dashboards", "e2e_images", "release"), "chart"),
     "parity": "integration",
-    **dict.fromkeys(("bench", "stores", "worker/integrations"), "slow"),
+    **dict.fromkeys(("bench", "stores"), "slow"),
 }
 """The folders that need other programs or large imports. The fast suite does not even collect them."""
 DECISION_LOGIC = (

@@ -10,9 +10,6 @@ from typing import TYPE_CHECKING, Any, Final
 from backupsync.errors import ProgramError
 
 if TYPE_CHECKING:
-    from backupsync_worker.chief import SaveAndExit, is_chief, job_uid, world_size
-    from backupsync_worker.chief.distributed.collectives import broadcast
-    from backupsync_worker.chief.loop.api import backward, logged_metrics, prepare
     from backupsync_worker.model_loading import load_model
     from backupsync_worker.program import Program
     from backupsync_worker.session import Iteration, Session, current_iteration, finish, join, log
@@ -22,21 +19,13 @@ __all__ = [
     "Iteration",
     "Program",
     "ProgramError",
-    "SaveAndExit",
     "Session",
-    "backward",
-    "broadcast",
     "current_iteration",
     "device",
     "finish",
-    "is_chief",
-    "job_uid",
     "join",
     "load_model",
     "log",
-    "logged_metrics",
-    "prepare",
-    "world_size",
 ]
 
 _FOUND_IN: Final = {
@@ -49,14 +38,6 @@ _FOUND_IN: Final = {
     "join": "session",
     "log": "session",
     "device": "tensors.device_selection",
-    "SaveAndExit": "chief",
-    "is_chief": "chief",
-    "job_uid": "chief",
-    "world_size": "chief",
-    "broadcast": "chief.distributed.collectives",
-    "backward": "chief.loop.api",
-    "logged_metrics": "chief.loop.api",
-    "prepare": "chief.loop.api",
 }
 
 

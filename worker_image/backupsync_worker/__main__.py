@@ -19,7 +19,7 @@ if __name__ == "__main__":
             from backupsync_worker.ddp.launch import launcher
 
             process.end(launcher.main(enter_working_directory(launch)))
-        process.begin(Exit.RESTART if launch.chief else Exit.SUCCESS)  # a chief's 0 would end the job
+        process.begin(Exit.SUCCESS)
         origin = StartupState.here()
         launch = enter_working_directory(with_next_start(launch))
     except BackupSyncError as error:

@@ -39,7 +39,7 @@ from backupsync_worker.runtime.gil_watchdog import WATCHDOG
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.runtime.program_digests import PROGRAM_FILES, user_packages
 from backupsync_worker.runtime.program_errors import may_recur, trim_traceback
-from backupsync_worker.runtime.script_launch import advising_module, prepare_script, run_as_main
+from backupsync_worker.runtime.script_launch import prepare_script, run_as_main
 from backupsync_worker.runtime.shown_output import SHOWN_OUTPUT
 from backupsync_worker.runtime.signals_and_restart import STOP
 from backupsync_worker.session import Session, current, join
@@ -68,12 +68,8 @@ _log = logging.getLogger(__name__)
 
 def main(launch: WorkerLaunch) -> int:
     """Run the worker and return its exit code (see `backupsync.runtime.exit_codes`)."""
-    if launch.chief:
-        logs.configure(launch.log_format, "chief", job=launch.job, attempt=launch.attempt)
-        setproctitle(f"backupsync chief {launch.job}")
-    else:
-        logs.configure(launch.log_format, "worker", job=launch.job, rank=launch.rank, attempt=launch.attempt)
-        setproctitle(f"backupsync worker {launch.job} {launch.rank}")
+    logs.configure(launch.log_format, "worker", job=launch.job, rank=launch.rank, attempt=launch.attempt)
+    setproctitle(f"backupsync worker {launch.job} {launch.rank}")
     STOP.install()
     WATCHDOG.install()
     torch.set_num_threads(launch.threads)
@@ -88,7 +84,7 @@ def _run_worker(launch: WorkerLaunch) -> int:
         program = spec.program
         logs.add_program_packages(user_packages(program.entrypoint or program.module))
         local_rank = SINGLE_PROCESS
-        if spec.worker.process_count > 1 and not launch.chief:
+        if spec.worker.process_count > 1:
             launch, local_rank = _fork(launch, spec)
         SHOWN_OUTPUT.install(launch, local_rank.process, is_script=program.script is not None)
         set_up_device(launch, spec, local_rank)
@@ -96,25 +92,10 @@ def _run_worker(launch: WorkerLaunch) -> int:
         STARTUP_OUTPUT.record(program)
         if not local_rank.process:
             PROGRAM_FILES.watch(launch.program_directory, program.entrypoint or program.module)
-        if spec.has_chief:
-            return _run_with_own_optimizer(launch, spec, local_rank)
         return run_with_manifest_optimizer(launch, spec, local_rank)
     except BaseException as error:
         DEBUGGING.exit_if_breakpoint(error)
         return _exit_code_for_error(error)
-
-
-def _run_with_own_optimizer(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> int:
-    # Other jobs load none of the chief's code.
-    from backupsync_worker.chief_main import HOW_TO_JOIN, run_with_chief  # noqa: PLC0415
-
-    if not launch.chief:
-        seed_loaders_per_process(launch, spec, lambda: None, lambda: False, local_rank)
-    path = _prepare_script(launch, spec.program)
-    MISSING_JOIN_CHECK.watch(resolve_links(path), HOW_TO_JOIN)
-    logs.release_root_logger()
-    with advising_module(path):
-        return run_with_chief(launch, spec, partial(run_as_main, path, spec.program.module))
 
 
 def run_with_manifest_optimizer(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> int:
@@ -213,16 +194,10 @@ def train(session: Session, program: Program) -> None:
                 raise
 
 
-def _prepare_script(launch: WorkerLaunch, spec: ProgramSpec) -> Path:
-    """Set up the process as `python SCRIPT` would, and return the script's path."""
-    path = prepare_script(launch, spec)
-    set_command_line(str(path), spec)
-    return path
-
-
 def run_script(launch: WorkerLaunch, spec: ProgramSpec) -> int:
     """Run the user's script, which calls `backupsync_worker.join()` itself, and return the exit code."""
-    path = _prepare_script(launch, spec)
+    path = prepare_script(launch, spec)
+    set_command_line(str(path), spec)
     MISSING_JOIN_CHECK.watch(resolve_links(path))
     try:
         run_as_main(path)

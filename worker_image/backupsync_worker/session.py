@@ -439,9 +439,7 @@ class Session:
     @property
     def short_batch_note(self) -> str:  # noqa: D102 -- internal, and left out of the reference
         # A script's loop cannot be run again to find out whether the size has caused its error.
-        if self._steps is None or not self.custom_loop or self._spec.has_chief:
-            return ""
-        if not self._steps.in_short_batch:
+        if self._steps is None or not self.custom_loop or not self._steps.in_short_batch:
             return ""
         return (
             " in an epoch's short last mini-batch; if the program needs all "
@@ -490,20 +488,6 @@ class Session:
 
 
 _sessions: list[Session] = []
-_other_logs: list[Callable[[dict[str, Any]], None]] = []
-
-
-def register(session: Session) -> None:
-    """Make `session` the one that `current()`, `backupsync.log()` and the like use in this process."""
-    _sessions.append(session)
-
-
-def log_without_session(handle: Callable[[dict[str, Any]], None]) -> None:
-    """Make `backupsync.log()` pass its metrics to `handle` if this process has no `Session` from `join()`.
-
-    This serves scripts that run their own optimizer.
-    """
-    _other_logs[:] = [handle]
 
 
 def join(launch: WorkerLaunch | None = None) -> Session:
@@ -526,14 +510,8 @@ def join(launch: WorkerLaunch | None = None) -> Session:
         raise ProgramError("join() was called twice: a worker process has only one session")
     release_freed_memory()
     launch = from_environment(WorkerLaunch) if launch is None else launch
-    if launch.manifest["spec"]["program"].get("chief"):
-        raise ProgramError(
-            "join() is for a job whose manifest defines the optimizer, but this job has a chief "
-            "(spec.program.chief), as does every job that is started from a .py file; run the script from a "
-            "manifest with spec.training, or use backupsync.prepare() and backupsync.backward()"
-        )
     session = Session(launch)
-    register(session)
+    _sessions.append(session)
     KEPT_GENERATORS.enable()
     seed_everything(session.seed, "init")
     return session
@@ -548,10 +526,6 @@ def finish(why: str = "") -> None:
     Raises:
         ProgramError: It was called outside a worker, or before the model was attached.
     """
-    if _other_logs:
-        raise ProgramError(
-            "finish() is not needed with a chief: leave the loop, and the job ends with the script"
-        )
     if not _sessions:
         raise ProgramError("finish() was called before join(): there is no job to end yet")
     _sessions[0].finish(why)
@@ -566,12 +540,9 @@ def log(**metrics: Any) -> None:
     Raises:
         ProgramError: It was called outside a worker, or a value is not a single number.
     """
-    if _sessions:
-        _sessions[0].log(**metrics)
-    elif _other_logs:
-        _other_logs[0](metrics)
-    else:
+    if not _sessions:
         raise ProgramError("log() was called before join(): there is no job to report to yet")
+    _sessions[0].log(**metrics)
 
 
 def current_iteration() -> Iteration:
@@ -584,12 +555,10 @@ def current_iteration() -> Iteration:
             had; there is no mini-batch, so `ticket` is −1 and there is no `epoch`.
 
     Raises:
-        ProgramError: It was called anywhere else, or in a job with a chief. The dataset and `collate` cannot
-            call it, because a mini-batch may be read before its iteration is known.
+        ProgramError: It was called anywhere else. The dataset and `collate` cannot call it, because a
+            mini-batch may be read before its iteration is known.
     """
     session = current()
-    if _other_logs or (session is not None and session._spec.has_chief):
-        raise ProgramError("current_iteration() is not available with a chief: use the script's own counters")
     step = session.steps.current_iteration() if session is not None and session.attached else None
     if step is None:
         raise ProgramError(

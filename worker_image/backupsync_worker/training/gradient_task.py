@@ -24,7 +24,6 @@ from backupsync.wire.messages import (
     ROLES,
     SHORT_BATCH,
     SKIPPED_BATCH,
-    SKIPPING,
     THREADS,
     WEIGHTS,
     Abandoned,
@@ -130,7 +129,7 @@ class GradientTask:
         self.began_with_overlap = False
         """Whether the forward pass began before all parameters were loaded (`overlapForward`). It stays true
         after they have arrived, and after the task has ended."""
-        self.can_skip = spec.has_chief and member.protocol >= SKIPPING
+        self.can_skip = False
         """Whether a mini-batch that the script skips still counts as one of the update's N gradients. If so,
         micro-batches with an error or a NaN loss can be skipped too. It requires a job with a chief (the
         process that runs a script's own optimizer), and an aggregator that is recent enough."""

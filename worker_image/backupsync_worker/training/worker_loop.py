@@ -272,7 +272,6 @@ class WorkerLoop:
             local_rank=self._local_rank,
             pin_for=self._flat.device,
             send=self._report_stream,
-            saves_state=not self._spec.has_chief,  # a chief's script keeps its own position
         )
 
     def _stream_reading(self) -> Reading:
@@ -635,7 +634,7 @@ class WorkerLoop:
 
         Returns None otherwise, and if the job cannot skip such a mini-batch.
         """
-        if self._batches is None or self._spec.has_chief or self._member.protocol < UNREADABLE:
+        if self._batches is None or self._member.protocol < UNREADABLE:
             return None
         if isinstance(error, (*JOB_ERRORS, *UNRELATED_TO_SIZE)):
             return None

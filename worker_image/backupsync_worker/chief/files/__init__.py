@@ -1,1 +1,0 @@
-"""Protects the chief's files, and remembers where it has saved."""

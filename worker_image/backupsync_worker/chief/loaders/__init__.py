@@ -1,1 +1,0 @@
-"""Turns the script's DataLoader into tickets, and tickets into its batches."""

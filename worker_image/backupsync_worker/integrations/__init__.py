@@ -1,1 +1,0 @@
-"""Integrations with training frameworks, each of which is an optional extra."""
