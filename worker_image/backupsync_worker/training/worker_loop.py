@@ -272,6 +272,7 @@ class WorkerLoop:
             local_rank=self._local_rank,
             pin_for=self._flat.device,
             send=self._report_stream,
+            saves_state=True,
         )
 
     def _stream_reading(self) -> Reading:
