@@ -92,13 +92,12 @@ class JobSource(NamedTuple):
     def text(self, **sections: Any) -> str:
         """Return the job's manifest as YAML, before `--set` and the other overrides are applied.
 
-        For a script, a manifest is generated, and `sections` are added to its `spec`.
+        For a script, a manifest in DDP mode is generated, and `sections` are added to its `spec`.
         """
         if not self.is_script:
             return read_text(self.file, ManifestError)
         kind = "module" if self.is_module else "script"
-        mode = "ddp" if self.enables("ddp") else "chief"
-        program = {kind: self.file.as_posix(), mode: True} | ({"argv": self.argv} if self.argv else {})
+        program = {kind: self.file.as_posix(), "ddp": True} | ({"argv": self.argv} if self.argv else {})
         spec = {"program": program, "aggregation": {"workers": 1}} | sections
         name = job_name_of(Path(f"{self.file}.py") if self.is_module else self.file)
         return to_yaml({"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}, "spec": spec})
@@ -111,9 +110,8 @@ class JobOptions(NamedTuple):
         Path,
         typer.Argument(
             metavar="JOB.yaml|SCRIPT.py",
-            help="A BackupSyncJob manifest, or a training script. A script keeps its own optimizer, and the "
-            "job is named after it. Pass --ddp for a torchrun script. Any other script runs with a chief: "
-            "one more copy of the script, which applies the workers' gradients and saves the results.",
+            help="A BackupSyncJob manifest, or a torchrun script. A script runs in DDP mode, and the job is "
+            "named after it. A script that calls backupsync.join() needs a manifest.",
         ),
     ]
     arguments: Annotated[
@@ -128,7 +126,7 @@ class JobOptions(NamedTuple):
         typer.Option(
             "--workers",
             metavar="N",
-            help="Number of gradients that each step averages, like the world size under DDP. With --ddp "
+            help="Number of gradients that each step averages, like the world size under DDP. In DDP mode "
             "it is the minimum, and the script runs on N+B workers. (default: 1 for a script)",
         ),
     ] = None
@@ -137,21 +135,20 @@ class JobOptions(NamedTuple):
         typer.Option(
             "--backup-workers",
             metavar="B",
-            help="Number of extra workers. No step waits for the B slowest; with --ddp, up to B may skip a "
+            help="Number of extra workers. No step waits for the B slowest; in DDP mode, up to B may skip a "
             "backward pass. (default: 0 for a script)",
         ),
     ] = None
     shards: Annotated[
         int | None,
-        typer.Option(
-            "--shards", metavar="S", help="Number of parameter server shards. (default: 1 for a script)"
-        ),
+        typer.Option("--shards", metavar="S", help="With a manifest, the number of parameter server shards."),
     ] = None
     ddp: Annotated[
         bool,
         typer.Option(
             "--ddp",
-            help="Run an unchanged torchrun script. Up to B late workers skip their backward pass.",
+            help="Run a manifest's script in DDP mode, as an unchanged torchrun script. SCRIPT.py and -m "
+            "always run in that mode.",
         ),
     ] = False
     module: Annotated[
@@ -162,8 +159,8 @@ class JobOptions(NamedTuple):
         bool,
         typer.Option(
             "--script-resumes",
-            help="With --ddp, declare that the script resumes from its own checkpoints. All workers are then "
-            "restarted when one is lost.",
+            help="In DDP mode, declare that the script resumes from its own checkpoints. All workers are "
+            "then restarted when one is lost.",
         ),
     ] = False
     script_saves_on_sigterm: Annotated[
@@ -179,8 +176,8 @@ class JobOptions(NamedTuple):
         typer.Option(
             "--hang-timeout",
             metavar="SECONDS",
-            help="With --ddp, how long ranks may wait for a stuck rank. Then the job fails, or restarts with "
-            "--script-resumes. Allow for your longest evaluation or save. (default: no limit)",
+            help="In DDP mode, how long ranks may wait for a stuck rank. Then the job fails, or restarts "
+            "with --script-resumes. Allow for your longest evaluation or save. (default: no limit)",
         ),
     ] = None
     skip_policy: Annotated[
@@ -189,9 +186,9 @@ class JobOptions(NamedTuple):
             "--skip-policy",
             metavar="Throughput|IterationTime",
             case_sensitive=False,
-            help="With --ddp, which late workers may skip a backward pass. Throughput skips only for a slow "
-            "machine or late data, and only if that lowers the time per trained example. IterationTime lets "
-            "any late worker skip, also one with a costly batch. (default: Throughput)",
+            help="In DDP mode, which late workers may skip a backward pass. Throughput skips only for a "
+            "slow machine or late data, and only if that lowers the time per trained example. IterationTime "
+            "lets any late worker skip, also one with a costly batch. (default: Throughput)",
         ),
     ] = None
     name: NameOption = None
@@ -221,15 +218,11 @@ class JobOptions(NamedTuple):
             )
         if self.module and re.search(r"^\.|/|\.(py|yaml)$", str(file)):
             raise BackupSyncError(f"-m {file}: is a path; omit -m, or name a module such as package.train")
-        needs_ddp = {
-            "--script-resumes": source.enables("resumes"),
-            "--script-saves-on-sigterm": self.script_saves_on_sigterm,
-            "--hang-timeout": self.hang_timeout,
-            "--skip-policy": self.skip_policy,
-        }
-        for option, given in needs_ddp.items():
-            if given and source.is_script and not source.enables("ddp"):
-                raise BackupSyncError(f"{option}: applies only to a torchrun script; put --ddp before it")
+        if source.is_script and self.shards not in (None, 1):
+            raise BackupSyncError(
+                f"--shards {self.shards}: a script runs in DDP mode, which has no parameter server to shard; "
+                "omit the option"
+            )
         if self.script_saves_on_sigterm and source.is_script and not source.enables("resumes"):
             raise BackupSyncError(
                 "--script-saves-on-sigterm: needs a script that resumes from its checkpoints; add "

@@ -32,7 +32,7 @@ def reason_to_replace(job: BackupSyncJob, directory: JobDirectory) -> str:
             "--replace"
         )
     if before.is_ddp and not job.spec.program.resumes:
-        return "continues only with --ddp and --script-resumes"
+        return "continues only with --script-resumes"
     return "had other arguments" if before.program.argv != job.spec.program.argv else ""
 
 

@@ -12,7 +12,7 @@ from msgspec import structs
 from backupsync.errors import BackupSyncError
 from backupsync.kube.template_validation import template_problems
 from backupsync.runtime.import_path import program_directory_of
-from backupsync.spec import JobSpec, suggestions
+from backupsync.spec import suggestions
 from backupsync.spec.manifest import parse_manifest_file
 from backupsync.spec.overrides import Override, Overrides
 from backupsync_client.cli.job_source import JobSource
@@ -99,8 +99,7 @@ class PodOptions(NamedTuple):
         _pod_option(
             min=0,
             metavar="COUNT",
-            help="With a script, the number of NVIDIA GPUs per worker, which runs one process for each. A "
-            "chief then gets one GPU too.",
+            help="With a script, the number of NVIDIA GPUs per worker, which runs one process for each.",
         ),
     ] = None
     processes: Annotated[
@@ -134,7 +133,7 @@ class PodOptions(NamedTuple):
         container: dict[str, Any] = {"image": self.image} if self.image else {}
         if self.gpus:
             container["resources"] = {"limits": {_GPU: self.gpus}}
-        if container:  # the chief inherits this template
+        if container:
             template = {"spec": {"containers": [{"name": "worker"} | container]}}
             sections["worker"] = ({"processes": "Auto"} if self.gpus else {}) | {"template": template}
         if self.image:
@@ -309,24 +308,10 @@ def submission_of(
         text,
         project=project,
     )
-    speed_notes = _speed_notes(job.spec, is_script=source.is_script)
+    speed_note = suggestions.speed_note(job.spec)
+    speed_notes = ["\n  ".join(speed_note)] if speed_note else []
     notes = (*dict.fromkeys(pip.notes), *(project.notes if project else ()), *speed_notes)
     return structs.replace(submission, remarks=notes)
-
-
-def _speed_notes(spec: JobSpec, *, is_script: bool) -> list[str]:
-    """Return a list with a note on unset manifest fields that would speed up the job, or [].
-
-    A script has no manifest to edit, so its note also gives the `--set` options.
-    """
-    lines = suggestions.speed_note(spec)
-    if not lines:
-        return []
-    if is_script:
-        changes = suggestions.speedups(spec)
-        options = " ".join(f"--set {path}={suggestions.as_yaml(value)}" for path, value in changes.items())
-        lines.insert(1, f"For a script, pass {options} before its name.")
-    return ["\n  ".join(lines)]
 
 
 def _with_options(

@@ -20,6 +20,16 @@ from backupsync_client.local.state_directory import JobDirectory
 
 from .command_line import call, printed
 
+JOINS = """
+apiVersion: backupsync.dev/v1alpha1
+kind: BackupSyncJob
+metadata: {name: train}
+spec:
+  program: {script: train.py}
+  aggregation: {workers: 3}
+  training: {batchSize: 8, iterations: 10, optimizer: {name: SGD, lr: 0.1}}
+"""
+
 
 @pytest.fixture(autouse=True)
 def project(tmp_path, monkeypatch):
@@ -27,6 +37,7 @@ def project(tmp_path, monkeypatch):
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "no-cluster"))
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text("print(1)\n")
+    Path("joins.yaml").write_text(JOINS)
 
 
 @pytest.fixture
@@ -34,7 +45,7 @@ def stopped(tmp_path):
     """The state of a DDP job that was stopped at iteration 7."""
     directory = JobDirectory(tmp_path / "state", "train")
     with directory.lock.held("train"):
-        prepare(job_of("--ddp --workers 3 train.py"), Path("train.py"), directory, RunOptions())
+        prepare(job_of("--workers 3 train.py"), Path("train.py"), directory, RunOptions())
     progress = AggregatorStatus(job="train", uid="u", epoch=1, phase="Suspended", iteration=7)
     directory.write_status(JobStatus(phase="Suspended", progress=progress))
     return directory
@@ -51,24 +62,39 @@ def job_of(arguments, command="run"):
 )
 def test_the_options_describe_the_job_and_the_rest_is_the_scripts(command, target, expected):
     own = ["--workers", "9", "-m", "x", "--ddp", "-h"]
-    options = "--ddp --script-resumes --workers 7 --backup-workers 1 --processes 2"
+    options = "--script-resumes --workers 7 --backup-workers 1 --processes 2"
     job = job_of(f"{options} {target} {shlex.join(own)}", command)
     program = job.spec.program
     assert (job.metadata.name, program.script, program.module) == expected
-    assert (program.ddp, program.resumes, program.chief, program.argv) == (True, True, None, own)
+    assert (program.ddp, program.resumes, program.argv) == (True, True, own)
     assert (job.spec.aggregation.total, job.spec.worker.process_count) == (8, 2)
+
+
+@pytest.mark.parametrize("command", ["run", "submit"])
+@pytest.mark.parametrize("target", ["train.py", "-m train"])
+def test_a_script_runs_in_ddp_mode_with_or_without_the_option(command, target):
+    options = "--workers 2 --script-resumes --hang-timeout 600 --skip-policy Throughput"
+    job = job_of(f"{options} {target}", command)
+    assert job.spec.is_ddp
+    assert job == job_of(f"--ddp {options} {target}", command)
+
+
+@pytest.mark.parametrize("command", ["run", "submit"])
+def test_the_script_of_a_manifest_runs_in_ddp_mode_only_with_the_option(command):
+    assert not job_of("joins.yaml", command).spec.is_ddp
+    assert job_of("joins.yaml --ddp --set training=null", command).spec.is_ddp
 
 
 @pytest.mark.parametrize(("option", "mode"), [("", "ReadWriteOnce"), ("--script-resumes", "ReadWriteMany")])
 def test_only_a_script_that_resumes_needs_a_shared_volume(option, mode):
-    claim = job_of(f"--ddp {option} train.py", "submit").spec.checkpoint.volume_claim_template
+    claim = job_of(f"{option} train.py", "submit").spec.checkpoint.volume_claim_template
     assert claim["spec"]["accessModes"] == [mode]
 
 
 @pytest.mark.parametrize("command", ["run", "submit"])
 def test_a_script_saves_on_sigterm_only_if_the_option_says_so(command):
-    assert job_of("--ddp --script-resumes train.py", command).spec.program.saves_on_sigterm is None
-    job = job_of("--ddp --script-resumes --script-saves-on-sigterm train.py", command)
+    assert job_of("--script-resumes train.py", command).spec.program.saves_on_sigterm is None
+    job = job_of("--script-resumes --script-saves-on-sigterm train.py", command)
     assert job.spec.program.saves_on_sigterm
 
 
@@ -76,7 +102,7 @@ def test_a_module_is_uploaded_with_its_package_and_what_that_imports():
     Path("pkg").mkdir()
     for name, text in {"pkg/fit.py": "import helper", "pkg/config.json": "{}", "helper.py": "x = 1"}.items():
         Path(name).write_text(text)
-    program, _ = yaml.safe_load_all(printed("submit --dry-run --ddp -m pkg.fit"))
+    program, _ = yaml.safe_load_all(printed("submit --dry-run -m pkg.fit"))
     assert set(program["data"]) == {"pkg_fit.py", "pkg_config.json", "helper.py"}
 
 
@@ -85,7 +111,7 @@ def test_a_suggested_option_goes_before_a_module_without_options():
 
 
 def test_a_suggested_option_goes_before_the_module():
-    source = JobOptions(Path("pkg.fit"), ["a b"], ddp=True, module=True).source()
+    source = JobOptions(Path("pkg.fit"), ["a b"], module=True).source()
     program = job_of(with_option(source.command_line, "--script-resumes")).spec.program
     assert (program.module, program.argv, program.resumes) == ("pkg.fit", ["a b"], True)
 
@@ -93,21 +119,17 @@ def test_a_suggested_option_goes_before_the_module():
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        ("submit --dry-run --script-resumes train.py", "put --ddp"),
-        ("run --script-saves-on-sigterm train.py", "put --ddp"),
-        ("run --ddp --script-saves-on-sigterm train.py", "add --script-resumes"),
-        ("run --ddp --set program.savesOnSigterm=true train.py", "requires ddp and resumes"),
-        ("run --skip-policy Throughput train.py", "put --ddp"),
-        ("run --hang-timeout 600 train.py", "put --ddp"),
-        ("run --ddp --hang-timeout 0 train.py", "runPolicy.hangTimeoutSeconds = 0"),
-        ("run --standalone train.py", "put --ddp"),
-        ("submit --dry-run --ddp --standalone train.py", "only to `backupsync run`"),
-        ("run --ddp -m train.py", "omit -m"),
-        ("run --ddp --workers 2 --shards 2 train.py", "aggregation.shards = 2"),
-        ("run --ddp --virtual profile.yaml train.py", "use --inject"),
-        ("run --ddp --replay trace.jsonl train.py", "omit the option"),
+        ("run --script-saves-on-sigterm train.py", "add --script-resumes"),
+        ("run --set program.savesOnSigterm=true train.py", "requires ddp and resumes"),
+        ("run --hang-timeout 0 train.py", "runPolicy.hangTimeoutSeconds = 0"),
+        ("run --debug train.py", "torchrun --nproc-per-node 1"),
+        ("submit --dry-run --standalone train.py", "only to `backupsync run`"),
+        ("run -m train.py", "omit -m"),
+        ("run --workers 2 --shards 2 train.py", "--shards 2: a script runs in DDP mode"),
+        ("submit --dry-run --shards 2 -m train", "--shards 2: a script runs in DDP mode"),
+        ("run --virtual profile.yaml train.py", "use --inject"),
+        ("run --replay trace.jsonl train.py", "omit the option"),
         ("get-model train --local", "saves the model itself"),
-        ("logs train --chief --local", "--rank 0"),
     ],
 )
 def test_what_has_no_meaning_is_refused_with_a_remedy(stopped, line, words):
@@ -118,21 +140,20 @@ def test_what_has_no_meaning_is_refused_with_a_remedy(stopped, line, words):
 
 @pytest.mark.parametrize("command", ["run", "submit"])
 def test_the_skip_policy_is_in_the_manifest_only_if_it_is_given(command):
-    assert "skipPolicy" not in printed(f"{command} --dry-run --ddp train.py")
-    job = job_of("--ddp --skip-policy iterationtime train.py", command)
+    assert "skipPolicy" not in printed(f"{command} --dry-run train.py")
+    job = job_of("--skip-policy iterationtime train.py", command)
     assert job.spec.aggregation.skip_policy is SkipPolicy.ITERATION_TIME
 
 
 def test_standalone_needs_a_manifest_of_a_ddp_job_and_is_not_part_of_it():
-    Path("chief.yaml").write_text(printed("run --dry-run train.py"))
-    assert "set spec.program.ddp" in call("run chief.yaml --standalone").stderr
-    Path("ddp.yaml").write_text(printed("run --dry-run --ddp train.py"))
+    assert "set spec.program.ddp" in call("run joins.yaml --standalone").stderr
+    Path("ddp.yaml").write_text(printed("run --dry-run train.py"))
     assert "does not hold --standalone" in call("run ddp.yaml --standalone --dry-run").stderr
 
 
 def test_a_resumed_job_can_gain_standalone_and_keeps_it_until_it_is_replaced(stopped):
     def is_standalone(**options):
-        job = job_of("--ddp --script-resumes --workers 3 train.py")
+        job = job_of("--script-resumes --workers 3 train.py")
         with stopped.lock.held("train"):
             prepare(job, Path("train.py"), stopped, RunOptions(**options))
         return stopped.read_settings().standalone
@@ -150,14 +171,14 @@ def test_a_running_job_keeps_its_number_of_workers(stopped):
 
 
 def test_a_stopped_job_continues_only_if_its_script_resumes(stopped):
-    plain, resuming = job_of("--ddp train.py"), job_of("--ddp --script-resumes train.py")
+    plain, resuming = job_of("train.py"), job_of("--script-resumes train.py")
     assert not reason_to_replace(resuming, stopped)
     check_can_start(resuming, stopped, RunOptions())
     assert "--script-resumes" in reason_to_replace(plain, stopped)
     with pytest.raises(BackupSyncError, match=r"program\.resumes.*--replace"):
         check_can_start(plain, stopped, RunOptions())
     with pytest.raises(BackupSyncError, match=r"program\.ddp = false"):
-        check_can_start(job_of("train.py"), stopped, RunOptions())
+        check_can_start(job_of("joins.yaml"), stopped, RunOptions())
 
 
 def test_each_worker_sees_only_its_own_gpus():
@@ -180,5 +201,5 @@ def test_each_worker_sees_only_its_own_gpus():
 )
 def test_a_script_that_singles_out_local_rank_zero_gets_a_warning(line, warns):
     Path("train.py").write_text(f"import os\n{line}\n")
-    assert ("line 2" in kind_of(job_of("--ddp --workers 2 train.py").spec).script_warning(Path())) == warns
-    assert not kind_of(job_of("--ddp --processes 2 train.py").spec).script_warning(Path())
+    assert ("line 2" in kind_of(job_of("--workers 2 train.py").spec).script_warning(Path())) == warns
+    assert not kind_of(job_of("--processes 2 train.py").spec).script_warning(Path())

@@ -1,6 +1,5 @@
 """Variables, Secrets, requirements, claims and resources on the command line, and repeated options."""
 
-import re
 import shlex
 import subprocess
 import sys
@@ -30,18 +29,15 @@ def job_of(arguments):
     return parse_manifest(printed(f"submit --dry-run {arguments}"))
 
 
-@pytest.mark.parametrize(
-    ("target", "role"),
-    [("train.py", "chief"), ("-m train", "worker"), ("--ddp train.py", "worker"), ("job.yaml", "worker")],
-)
-def test_the_options_reach_every_kind_of_job(target, role, monkeypatch):
+@pytest.mark.parametrize("target", ["train.py", "-m train", "job.yaml"])
+def test_the_options_reach_every_kind_of_job(target, monkeypatch):
     monkeypatch.setenv("PASSED", "no")
     text = shlex.quote("TEXT=a 'b' = $(HOME) $$")
     job = job_of(
         f"--env {text} --env PASSED --secret hub --secret KEY=wandb:key --requirements requirements.txt "
         f"--package peft --mount sets:/data:ro --mount sets:/out --cpus 0.5 --memory 2Gi {target}"
     )
-    container = container_of(job, role)
+    container = container_of(job, "worker")
     assert container["env"] == [
         {"name": "TEXT", "value": "a 'b' = $$(HOME) $$$$"},
         {"name": "PASSED", "value": "no"},
@@ -52,7 +48,7 @@ def test_the_options_reach_every_kind_of_job(target, role, monkeypatch):
         "requests": {"cpu": "0.5", "memory": "2Gi"},
         "limits": {"memory": "2Gi"},
     }
-    (volume,) = (each for each in pod_spec_of(job, role)["volumes"] if "persistentVolumeClaim" in each)
+    (volume,) = (each for each in pod_spec_of(job, "worker")["volumes"] if "persistentVolumeClaim" in each)
     assert volume["persistentVolumeClaim"] == {"claimName": "sets", "readOnly": False}
     mounts = [
         (m["mountPath"], m.get("readOnly")) for m in container["volumeMounts"] if m["name"] == volume["name"]
@@ -147,18 +143,3 @@ def test_a_local_script_gets_its_variables():
     options = ["--env", "TEXT=a $(b)", "--env", "PYTHONPATH=src"]
     subprocess.run([sys.executable, "-m", "backupsync_client.cli", "run", *options, "train.py"], check=True)
     assert Path("seen").read_text() == "a $(b)"
-
-
-@pytest.mark.parametrize(
-    ("arguments", "shards"),
-    [
-        ("--workers 6 --backup-workers 2 train.py", ["Auto"]),
-        ("--workers 6 --shards 1 train.py", []),
-        ("--workers 6 --ddp train.py", []),
-        ("train.py", []),
-    ],
-)
-def test_a_chief_with_several_workers_is_told_to_use_shards(arguments, shards):
-    result = call(f"submit --dry-run {arguments}")
-    assert result.exit_code == 0
-    assert re.findall(r"--set aggregation.shards=(\w+)", result.stderr) == shards

@@ -38,20 +38,18 @@ def write(files):
 @pytest.mark.parametrize("command", ["run", "submit"])
 def test_everything_after_the_script_belongs_to_it(command):
     own = ["--lr", "3e-4", "--workers", "9", "-h", "--", "--name", "no", "y", "0o7", "", "a b", "b.py"]
-    text = printed(
-        f"{command} --dry-run --workers 6 --backup-workers=2 --shards 3 train.py {shlex.join(own)}"
-    )
+    text = printed(f"{command} --dry-run --workers 6 --backup-workers=2 train.py {shlex.join(own)}")
     job = parse_manifest(text)
     size = job.spec.aggregation
-    assert (job.metadata.name, job.spec.has_chief, job.spec.program.argv) == ("train", True, own)
-    assert (size.workers, size.backup_workers, size.shards) == (6, 2, 3)
+    assert (job.metadata.name, job.spec.is_ddp, job.spec.program.argv) == ("train", True, own)
+    assert (size.workers, size.backup_workers) == (6, 2)
     assert "batchSize" not in text and "optimizer" not in text
 
 
 def test_options_follow_a_manifest_even_if_a_value_looks_like_a_script():
     job = parse_manifest(printed("run --set 'program.argv=[a]' --trace t.py job.yaml --workers 3 --dry-run"))
     assert (job.spec.aggregation.workers, job.spec.aggregation.backup_workers) == (3, 2)
-    assert not job.spec.has_chief
+    assert not job.spec.is_ddp
 
 
 @pytest.mark.parametrize(
@@ -146,9 +144,11 @@ def test_a_manifests_program_is_uploaded_for_an_image_without_backupsync(install
 
 
 def test_the_hint_to_resume_selects_the_same_job():
-    options = JobOptions(Path("train.py"), ["--note", "a b"], 6, 2, name="mine", settings=["training.seed=3"])
+    options = JobOptions(
+        Path("train.py"), ["--note", "a b"], 6, 2, name="mine", settings=["training.threads=3"]
+    )
     job = parse_manifest(printed(f"run {with_option(options.source().command_line, '--dry-run')}"))
-    assert (job.metadata.name, job.spec.aggregation.total, job.spec.training.seed) == ("mine", 8, 3)
+    assert (job.metadata.name, job.spec.aggregation.total, job.spec.training.threads) == ("mine", 8, 3)
     assert job.spec.program.argv == ["--note", "a b"]
 
 
@@ -170,7 +170,7 @@ def earlier_run(arguments, phase, iteration=40, checkpoint=None):
     [
         (("train.py --lr 1", "Suspended"), ""),
         (("--workers 3 ./train.py --lr 1", "Running"), ""),
-        (("train.py --lr 1", "Failed", 40, 30), ""),
+        (("train.py --lr 1", "Failed", 40, 30), "has failed"),
         (("train.py --lr 2", "Suspended"), "had other arguments"),
         (("train.py --lr 1", "Suspended", 0), "did not train"),
         (("train.py --lr 1", "Failed"), "has failed"),
@@ -178,7 +178,7 @@ def earlier_run(arguments, phase, iteration=40, checkpoint=None):
     ],
 )
 def test_an_earlier_run_is_kept_only_if_the_same_command_can_resume_it(earlier, reason):
-    job = parse_manifest(printed("run --dry-run train.py --lr 1"))
+    job = parse_manifest(printed("run --dry-run --script-resumes train.py --lr 1"))
     assert reason_to_replace(job, earlier_run(*earlier)) == reason
 
 

@@ -9,7 +9,7 @@ import yaml
 from documents import manifest_text
 from message_facts import mentions
 
-from backupsync.spec import load_manifest, parse_manifest
+from backupsync.spec import load_manifest
 from backupsync.spec.short_forms import auto_shard_count, with_shards
 from backupsync_client.cli.commands.init import Template
 
@@ -81,9 +81,6 @@ def test_the_submitted_job_has_exactly_the_explicit_values():
     }
 
 
-def test_a_script_is_given_options_that_end_the_note():
+def test_a_script_gets_no_note():
     Path("train.py").write_text("")
-    (options,) = re.findall(r"pass (--set .*) before", call("submit --dry-run --workers 8 train.py").stderr)
-    line = f"submit --dry-run --workers 8 {options} train.py"
-    assert parse_manifest(printed(line)).spec.aggregation.shards == "Auto"
-    assert advised(line) == {}
+    assert advised("submit --dry-run --workers 7 --backup-workers 1 train.py") == {}

@@ -209,10 +209,9 @@ def failed_job(fake, options, target="train.py"):
     [
         (ON_CLAIM, "job.yaml"),
         ("--name train --set checkpoint.path=s3://bucket/run", "job.yaml"),
-        ("", "train.py"),
-        ("--ddp --script-resumes", "train.py"),
+        ("--script-resumes", "train.py"),
     ],
-    ids=["claim", "object store", "chief", "ddp"],
+    ids=["claim", "object store", "ddp"],
 )
 def test_a_job_is_resumed_again_and_again_in_its_first_directory(fake, options, target):
     before = failed_job(fake, options, target)

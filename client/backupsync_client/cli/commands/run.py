@@ -134,7 +134,7 @@ _Standalone = Annotated[
     bool,
     typer.Option(
         "--standalone",
-        help="With --ddp, give the script what `torchrun --standalone` does: all workers form one node, so "
+        help="In DDP mode, give the script what `torchrun --standalone` does: all workers form one node, so "
         "LOCAL_RANK equals RANK and all GPUs are visible, and Ctrl-C arrives as SIGINT. Without it, each "
         "worker is a node, as on a cluster. A resumed job keeps this option.",
     ),
@@ -168,11 +168,9 @@ def run(
 
     `backupsync init --template program` writes an example, which `backupsync run job.yaml` trains.
 
-    A torchrun script needs no manifest: `backupsync run --ddp --standalone --workers 7 --backup-workers 1
-    train.py --lr 3e-4`. Ctrl-C sends it SIGINT, or SIGTERM with --script-saves-on-sigterm or without
-    --standalone. The job resumes only with --script-resumes.
-
-    A script without --ddp saves its own checkpoints, and the same command resumes it after Ctrl-C. With other
+    A torchrun script needs no manifest, and runs in DDP mode: `backupsync run --standalone --workers 7
+    --backup-workers 1 train.py --lr 3e-4`. Ctrl-C sends it SIGINT, or SIGTERM with --script-saves-on-sigterm
+    or without --standalone. The same command then resumes the job only with --script-resumes. With other
     arguments, or after the script has ended, it starts a new run.
     """
     if job_options.module or is_script(job_options.file):
@@ -266,9 +264,9 @@ def _read(source: JobSource, dry_run: bool, standalone: bool) -> BackupSyncJob:
     text = source.text()
     job = read_job(source.manifest, source.changes, text)
     if standalone and not job.spec.is_ddp:
-        remedy = "put --ddp before it" if source.is_script else "set spec.program.ddp to true"
         raise BackupSyncError(
-            f"--standalone: applies only to a torchrun script; {remedy}, or omit the option"
+            "--standalone: applies only to a torchrun script; set spec.program.ddp to true, or omit the "
+            "option"
         )
     if dry_run:
         parsed = parse_manifest_file(text, str(source.manifest), source.changes)

@@ -73,7 +73,7 @@ def submit(
     """Submit a job and its training code to a Kubernetes cluster.
 
     `backupsync submit job.yaml --follow` submits a manifest and watches the job. A torchrun script needs no
-    manifest: `backupsync submit --ddp --workers 7 --backup-workers 1 train.py --lr 3e-4`.
+    manifest, and runs in DDP mode: `backupsync submit --workers 7 --backup-workers 1 train.py --lr 3e-4`.
 
     The job is validated locally and by the API server before anything is created. With --dry-run, the output
     includes the uploaded code, so that `kubectl apply` can create the job.
@@ -177,13 +177,7 @@ def _print_notes(notes: Iterable[str]) -> None:
 
 
 def _logs_command(submission: Submission, target: ClusterBackend, job: Job) -> str:
-    program = submission.job["spec"]["program"]
-    if program.get("chief"):
-        source = "--chief"
-    elif program.get("ddp"):
-        source = "--rank 0"
-    else:
-        source = "--all"
+    source = "--rank 0" if submission.job["spec"]["program"].get("ddp") else "--all"
     return f"backupsync logs {job.name} {source} -f {_flags(target, job)}"
 
 
