@@ -25,17 +25,13 @@ nav:
           - advanced/bring-your-own-image.md
           - advanced/data-recipes.md
           - advanced/data-checks.md
+          - advanced/trainer-and-lightning.md
           - advanced/coming-from-ddp.md
           - advanced/fine-tune.md
           - advanced/samplers.md
           - advanced/debug-a-program.md
           - repository/examples/README.md
           - repository/examples/reinforcement-learning.md
-      - Scripts with a chief:
-          - advanced/own-optimizer.md
-          - advanced/transformers.md
-          - advanced/lightning.md
-          - advanced/chief-on-a-cluster.md
       - Jobs:
           - advanced/start-and-resume.md
           - advanced/loss-spikes.md

@@ -5,7 +5,6 @@ from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
 
-import pytest
 import yaml
 from kubernetes_fakes.pod_rendering import context_of, render
 
@@ -27,14 +26,11 @@ def test_the_manifest_is_valid_and_redistributes():
     assert job.has_auto_shards
 
 
-@pytest.mark.parametrize("stable", ["aggregator", "chief"])
-def test_only_workers_and_shards_are_drawn_to_spot_machines(stable):
+def test_only_workers_and_shards_are_drawn_to_spot_machines():
     written = yaml.safe_load(MANIFEST)["spec"]
-    spec = {"worker": written["worker"], stable: written["aggregator"]}
+    spec = {"worker": written["worker"], "aggregator": written["aggregator"]}
     spec["aggregation"] = {"workers": 2, "shards": 2}
-    if stable == "chief":
-        spec |= {"program": {"script": "train.py", "chief": True}, "training": {}}
-    for role, pool in {"worker": "spot", "shard": "spot", "aggregator": "stable", stable: "stable"}.items():
+    for role, pool in {"worker": "spot", "shard": "spot", "aggregator": "stable"}.items():
         pod = render(ReplicaId(role, 0, 1), spec)["spec"]
         placement = str([pod.get("nodeSelector"), pod.get("affinity")])
         assert set(re.findall("spot|stable", placement)) == {pool}, role
