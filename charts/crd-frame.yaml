@@ -75,9 +75,25 @@ spec:
             - rule: self.metadata.name.matches('^[a-z]') || has(self.status)
               message: metadata.name must begin with a letter, because the job's Service is named after it
               fieldPath: .metadata.name
+            # A stored job with a chief must stay valid, or its status and finalizers could not be written. That is also
+            # why the rules of `spec` and `program` exempt it.
+            - rule: "!has(self.spec.program.chief) || !self.spec.program.chief || has(self.status)"
+              message: $UPGRADE_STEP
+              fieldPath: .spec.program.chief
+            - rule: "!has(self.spec.chief) || has(self.status)"
+              message: $UPGRADE_STEP
+              fieldPath: .spec.chief
+            - rule: >-
+                !has(self.spec.program.chief) || !self.spec.program.chief ||
+                (has(oldSelf.spec.program.chief) && oldSelf.spec.program.chief)
+              message: $UPGRADE_STEP
+              fieldPath: .spec.program.chief
+            - rule: "!has(self.spec.chief) || has(oldSelf.spec.chief)"
+              message: $UPGRADE_STEP
+              fieldPath: .spec.chief
             # crd_rules.py adds the rules for a stragglers.mode that can never act.
             # Mutable fields: aggregation.workers, aggregation.backupWorkers, stragglers, runPolicy, the checkpoint
-            # intervals and a larger checkpoint.storage at any time; templates, shards, mirrors and a chief's N while
+            # intervals and a larger checkpoint.storage at any time; templates, shards and mirrors while
             # suspended; everything in a job that was not accepted and has never started.
             - rule: >-
                 self.spec.program == oldSelf.spec.program || $NEVER_ACCEPTED
@@ -217,14 +233,6 @@ spec:
                 shard.template can be changed only while the job is suspended: set runPolicy.suspend to true
                 first
               fieldPath: .spec.shard
-            - rule: >-
-                (has(self.spec.chief) == has(oldSelf.spec.chief) && (!has(self.spec.chief) || self.spec.chief ==
-                oldSelf.spec.chief)) || self.spec.runPolicy.suspend || oldSelf.spec.runPolicy.suspend ||
-                $NEVER_ACCEPTED
-              message: >-
-                chief.template can be changed only while the job is suspended: set runPolicy.suspend to true
-                first
-              fieldPath: .spec.chief
             # Unlike a template, S must wait until the suspension is complete: the last checkpoint is read from the
             # shards, and a suspension can be refused or withdrawn.
             - rule: >-
@@ -261,14 +269,6 @@ spec:
                 aggregation.overlapForward can be changed only while the job is suspended: set runPolicy.suspend
                 to true, and wait until the job's state is Suspended
               fieldPath: .spec.aggregation.overlapForward
-            - rule: >-
-                !has(self.spec.program.chief) || !self.spec.program.chief || self.spec.aggregation.workers ==
-                oldSelf.spec.aggregation.workers || $FULLY_SUSPENDED || $NEVER_ACCEPTED
-              message: >-
-                with program.chief, aggregation.workers can be changed only while the job is suspended, because
-                the script's epochs and schedule depend on it: set runPolicy.suspend to true, and wait until the
-                job's state is Suspended
-              fieldPath: .spec.aggregation.workers
             - rule: >-
                 !has(self.spec.program.ddp) || !self.spec.program.ddp ||
                 self.spec.aggregation.workers + self.spec.aggregation.backupWorkers ==
@@ -432,9 +432,8 @@ spec:
                         !has(self.ddp) || !self.ddp || (!has(self.entrypoint) && has(self.script) != has(self.module))
                       message: with ddp, set exactly one of script (path) and module, and no entrypoint
                     - rule: >-
-                        !has(self.module) || (has(self.ddp) && self.ddp)
-                        || (has(self.chief) && self.chief && !has(self.script))
-                      message: "module requires chief or ddp, and no script: set one of them to true, or set only script"
+                        !has(self.module) || (has(self.ddp) && self.ddp) || (has(self.chief) && self.chief)
+                      message: "module requires ddp: set ddp to true, or set script instead"
                     - rule: >-
                         (has(self.ddp) && self.ddp) || has(self.module) || has(self.entrypoint) != has(self.script)
                       message: set exactly one of entrypoint (module:Class) and script (path)
@@ -667,7 +666,7 @@ spec:
                   type: object
                   properties:
                     worker:
-                      description: Image of the worker container, and the default image of the chief.
+                      description: Image of the worker container.
                       type: string
                       maxLength: 4096
                     aggregator:
@@ -678,7 +677,11 @@ spec:
                       description: Image of the init container that brings BackupSync, if the job has one.
                       type: string
                       maxLength: 4096
-                # The next eight get their fields from backupsync/status_fields.py. Listed here are only the deviations
+                chief:
+                  description: What a job with a chief has stored about it. The operator no longer writes it.
+                  type: object
+                  x-kubernetes-preserve-unknown-fields: true
+                # The next seven get their fields from backupsync/status_fields.py. Listed here are only the deviations
                 # from the defaults in crd.py (null removes a key), and the fields that only kubectl shows.
                 workers:
                   properties:
@@ -693,10 +696,6 @@ spec:
                       type: string
                       maxLength: 32
                 aggregator:
-                  properties:
-                    pod: {maxLength: 253}
-                    node: {maxLength: 253}
-                chief:
                   properties:
                     pod: {maxLength: 253}
                     node: {maxLength: 253}

@@ -15,7 +15,7 @@ import yaml
 from msgspec import inspect as types
 
 from backupsync.spec import BackupSyncJob
-from backupsync.status_fields import Aggregator, AppliedRule, Chief, JobTime, Member, Progress, Shard, Workers
+from backupsync.status_fields import Aggregator, AppliedRule, JobTime, Member, Progress, Shard, Workers
 from charts import crd_rules
 
 HERE: Final = Path(__file__).parent
@@ -55,7 +55,6 @@ def text() -> str:
     objects = {
         "workers": Workers,
         "aggregator": Aggregator,
-        "chief": Chief,
         "progress": Progress,
         "jobTime": JobTime,
         "stragglerRule": AppliedRule,

@@ -10,7 +10,8 @@ from string import Template
 from typing import Any, Final
 
 from backupsync.spec import ddp, features, worker_minimum
-from backupsync.spec.features import Feature, On, Rule, ScriptJob
+from backupsync.spec.features import Feature, On, Rule
+from backupsync.spec.retired import UPGRADE_STEP
 
 Schema = dict[str, Any]
 
@@ -40,16 +41,16 @@ def complete(root: Schema) -> None:
     clauses = _CLAUSES | {
         "SAME_FIXED_CHECKPOINT_FIELDS": _same_fixed_fields(spec["properties"]["checkpoint"])
     }
+    messages = {"NEW_JOB": NEW_JOB, "UPGRADE_STEP": UPGRADE_STEP}
     for handwritten in root[_RULES]:
         handwritten["rule"] = Template(handwritten["rule"]).safe_substitute(clauses)
-        handwritten["message"] = Template(handwritten["message"]).safe_substitute(NEW_JOB=NEW_JOB)
+        handwritten["message"] = Template(handwritten["message"]).safe_substitute(messages)
     for rule in features.RULES:
         # The API server would check the rules of a deeper section against that section's empty default.
         holder = _Holder(spec, rule.section.partition(".")[0])
         holder.schema[_RULES].append(_feature_rule(rule, holder))
     training = [f"training.{name}" for name in spec["properties"]["training"]["properties"]]
-    spec[_RULES] += _script_job_rules(features.CHIEF_JOB, training, _Holder(spec))
-    spec[_RULES] += _script_job_rules(features.DDP_JOB, [*ddp.UNUSED_FIELDS, *training], _Holder(spec))
+    spec[_RULES] += _ddp_rules([*ddp.UNUSED_FIELDS, *training], _Holder(spec))
     root[_RULES] += _worker_minimum_rules(spec["properties"]["stragglers"])
 
 
@@ -184,17 +185,17 @@ def _message_expression(message: str, holder: _Holder) -> str:
     return f"{text!r}.format([{values}])"  # CEL quotes a string as Python does
 
 
-def _script_job_rules(kind: ScriptJob, paths: list[str], holder: _Holder) -> Iterator[Schema]:
-    """Yield a rule for each of these fields that this kind of job must leave at its default."""
+def _ddp_rules(paths: list[str], holder: _Holder) -> Iterator[Schema]:
+    """Yield a rule for each of these fields that a DDP job must leave at its default."""
     for path in paths:
-        message = kind.error(path)
+        message = features.error_with_ddp(path)
         if message is None:
             continue
-        terms = _off_terms(kind.feature, holder)
+        terms = _off_terms(features.DDP, holder)
         if path.startswith("training."):
             terms.append("!has(self.training)")
         terms.append(f"({_is_default(f'self.{path}', holder.field(path))})")
-        terms += (f"self.{path} == {json.dumps(value)}" for value in kind.allowed_values(path))
+        terms += (f"self.{path} == {json.dumps(value)}" for value in features.allowed_with_ddp(path))
         yield {"rule": " || ".join(terms), "message": message, "fieldPath": f".{path}"}
 
 

@@ -24,7 +24,6 @@ class MainFeature(NamedTuple):
 
 
 MAIN_FEATURES: Final = (
-    MainFeature("Chief", features.CHIEF, True, "advanced/own-optimizer.md"),
     MainFeature("DDP mode", features.DDP, True, "guide/ddp.md"),
     MainFeature("Async", features.ASYNC, "Async", "reference/manifest.md#specaggregation"),
     MainFeature("Local steps", features.LOCAL_STEPS, 8, "advanced/slow-networks.md#local-steps"),
@@ -72,8 +71,7 @@ _MATRIX_END: Final = "<!-- End of the matrix. -->"
 def page() -> str:
     """Return the Markdown of docs/reference/features.md, which lists all rules for combining features."""
     blocks = [_HEAD, "## All rules", _rule_table(), "## Fields that a script replaces"]
-    for kind in features.SCRIPT_JOBS:
-        blocks += _script_job(kind)
+    blocks += _fields_left_to_script()
     return "\n\n".join(blocks) + "\n"
 
 
@@ -129,14 +127,11 @@ def _rule_table() -> str:
     return markdown_table(("feature", "requires", "excludes"), rows)
 
 
-def _script_job(kind: features.ScriptJob) -> Iterator[str]:
-    yield (
-        f"With `{kind.feature.path}`, the script decides everything in `training` except "
-        f"{_code_list(sorted(kind.training_fields))}."
-    )
-    if kind.unused:
-        rows = [(_code_list(list(paths)), cause) for cause, paths in kind.unused.items()]
-        yield markdown_table((f"also refused with `{kind.feature.path}`", "because"), rows)
+def _fields_left_to_script() -> Iterator[str]:
+    settable = _code_list(list(features.DDP_TRAINING_FIELDS))
+    yield f"With `program.ddp`, the script decides everything in `training` except {settable}."
+    rows = [(_code_list(list(paths)), cause) for cause, paths in features.UNUSED_WITH_DDP.items()]
+    yield markdown_table(("also refused with `program.ddp`", "because"), rows)
 
 
 def _code_list(names: list[str]) -> str:

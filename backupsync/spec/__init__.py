@@ -23,6 +23,7 @@ from backupsync.spec.manifest import (
 )
 from backupsync.spec.program import ProgramSpec
 from backupsync.spec.storage import CheckpointSpec
+from backupsync.spec.stored import stored_job
 from backupsync.spec.stragglers import StragglerMode, StragglerRule, StragglerSpec
 from backupsync.spec.training import OptimizerSpec, Scaling, ScheduleSpec, TrainingSpec, WarmupSpec
 
@@ -57,4 +58,5 @@ __all__ = [
     "load_manifest",
     "parse_manifest",
     "parse_manifest_file",
+    "stored_job",
 ]

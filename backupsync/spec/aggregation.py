@@ -169,8 +169,8 @@ class AggregationSpec(SpecModel):
     mirror_shards: bool | None = None
     """Whether each shard's parameters and optimizer state are also kept on a second shard, on another node,
     which takes over if the first is lost or slow. The job then loses no iteration. Each shard holds twice the
-    state, or three times while a lost shard is replaced. A job with a chief needs no mirrors, and ignores
-    this field. Defaults to false. `shards: Auto` includes mirrors, unless this field is false."""
+    state, or three times while a lost shard is replaced. Defaults to false. `shards: Auto` includes mirrors,
+    unless this field is false."""
     adaptive_wait: bool | None = None
     """Whether an update may average up to N + b gradients. After the N-th, the aggregator waits for others
     while that lowers the time per trained example, and for mini-batches that are late because they are

@@ -1,37 +1,45 @@
-"""Refuses the fields that have no meaning in a DDP job. `features.DDP_JOB` lists them."""
+"""Refuses the fields that have no meaning in a DDP job. `features.py` lists them."""
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, Self
 
-from pydantic import BaseModel, ValidationError, ValidationInfo, field_validator
-from pydantic.alias_generators import to_snake
+from pydantic import BaseModel, ValidationError, ValidationInfo, field_validator, model_validator
+from pydantic.alias_generators import to_camel, to_snake
 from pydantic_core import InitErrorDetails, to_jsonable_python
 
-from backupsync.spec.features import DDP_JOB
-from backupsync.spec.training import ChiefTrainingSpec, TrainingSpec, training_errors
+from backupsync.spec.features import DDP_TRAINING_FIELDS, UNUSED_WITH_DDP, allowed_with_ddp, error_with_ddp
+from backupsync.spec.training import OptimizerSpec, TrainingSpec
 
-TRAINING_ERRORS: Final = training_errors(DDP_JOB)
-TRAINING_FIELDS: Final = frozenset(TRAINING_ERRORS)
+LEFT_TO_SCRIPT: Final = frozenset(TrainingSpec.model_fields) - set(DDP_TRAINING_FIELDS)
 """The fields of `training` that a DDP job's manifest must not set, because its script decides them."""
 FIXED_SIZE: Final = (
     "with program.ddp, workers + backupWorkers is the size of the script's process group, and cannot change "
     "while the job runs"
 )
-UNUSED_FIELDS: Final = {path: DDP_JOB.error(path) for paths in DDP_JOB.unused.values() for path in paths}
-"""By path, the error message for each manifest field outside `training` that has no meaning in a DDP job, and
-so must keep its default."""
-ALSO_ALLOWED: Final = DDP_JOB.also_allowed
+UNUSED_FIELDS: Final = tuple(path for paths in UNUSED_WITH_DDP.values() for path in paths)
 SECTIONS: Final = frozenset(to_snake(path.partition(".")[0]) for path in UNUSED_FIELDS)
 
 
-class DdpTrainingSpec(ChiefTrainingSpec):
+class ScriptTrainingSpec(TrainingSpec):
+    """The manifest's `training` if the script runs its own optimizer. The required fields are never used."""
+
+    batch_size: int = 1
+    optimizer: OptimizerSpec = OptimizerSpec(lr=1.0)
+
+    @model_validator(mode="after")
+    def _one_end(self) -> Self:
+        return self
+
+
+class DdpTrainingSpec(ScriptTrainingSpec):
     """The manifest's `training` in a DDP job, where only `threads` (intra-op threads) applies."""
 
-    @field_validator(*TRAINING_FIELDS)
+    @field_validator(*LEFT_TO_SCRIPT)
     @classmethod
     def _left_to_the_script(cls, given: Any, info: ValidationInfo) -> Any:
-        if given != TrainingSpec.model_fields[info.field_name or ""].default:
-            raise ValueError(TRAINING_ERRORS[info.field_name or ""])
+        name = info.field_name or ""
+        if given != TrainingSpec.model_fields[name].default:  # the API server fills in the defaults
+            raise ValueError(error_with_ddp(f"training.{to_camel(name)}"))
         return given
 
 
@@ -43,12 +51,12 @@ def refuse_unused_fields(name: str, section: BaseModel | None) -> None:
 
 def _errors(path: str, value: Any, default: Any) -> Iterator[InitErrorDetails]:
     if path in UNUSED_FIELDS:
-        if value not in (default, *DDP_JOB.allowed_values(path)):
+        if value not in (default, *allowed_with_ddp(path)):
             yield InitErrorDetails(
                 type="value_error",
                 loc=tuple(path.split(".")[1:]),
                 input=to_jsonable_python(value, exclude_none=True),
-                ctx={"error": ValueError(UNUSED_FIELDS[path])},
+                ctx={"error": ValueError(error_with_ddp(path))},
             )
     elif isinstance(value, BaseModel):
         for name, field in type(value).model_fields.items():

@@ -4,7 +4,7 @@ It has three parts:
 
 1. The features. Each is one field of the manifest, with the values that turn it on.
 2. `RULES`, each of which says that a feature excludes others, or requires another.
-3. `SCRIPT_JOBS`, the fields that a job with a chief and a DDP job leave to their script.
+3. The fields that a DDP job leaves to its script.
 
 The manifest's models refuse what the table refuses. `charts/crd_rules.py` generates the CRD's rules from it,
 `backupsync/reference/features.py` the manual's matrix, and `suggestions.py` asks it before a field is
@@ -130,53 +130,6 @@ class Rule(NamedTuple):
         return PLACEHOLDER.sub(value_text, self.message)
 
 
-class ScriptJob(NamedTuple):
-    """The manifest fields that a job leaves to its script, if the script runs its own optimizer.
-
-    That is so with `program.chief` or `program.ddp`. Those fields must keep their defaults.
-    """
-
-    feature: Feature
-    training_fields: frozenset[str]
-    """The fields of `training` that a manifest may still set if its script runs its own optimizer
-    (`program.chief` or `program.ddp`). The script decides all others."""
-    training_error: str
-    """The error message for setting a field of `training` that the job's script decides."""
-    min_batch_size_error: str
-    """The error message for setting `training.minBatchSize` with `program.chief` or `program.ddp`. The usual
-    advice, to set the value in the script instead, does not apply to this field."""
-    unused: Mapping[str, tuple[str, ...]] = {}
-    """The manifest fields outside `training` that have no meaning if `feature` (`program.chief` or
-    `program.ddp`) is on, keyed by the explanation that their error gives."""
-    also_allowed: Mapping[str, Any] = {}
-    """By path, a non-default value that an otherwise forbidden manifest field may have, because it describes
-    what the job does anyway, such as `aggregation.mode: Sync` with DDP."""
-
-    def allowed_values(self, path: str) -> tuple[Any, ...]:
-        """Return the non-default values allowed for the manifest field `path`, despite a ban on setting it.
-
-        `program.chief` and `program.ddp` forbid many fields, but `aggregation.mode` may be Sync with DDP.
-        """
-        values = (self.also_allowed[path],) if path in self.also_allowed else ()
-        return (*values, AUTO_SHARDS.operand) if path == AUTO_SHARDS.path else values
-
-    def error(self, path: str) -> str | None:
-        """Return the error for setting the manifest field `path` in this kind of job; None if it may be set.
-
-        The script of such a job runs its own optimizer (`program.chief` or `program.ddp`), so many fields do
-        not apply.
-        """
-        section, _, inside = path.partition(".")
-        if path == MIN_BATCH_SIZE.path:
-            return self.min_batch_size_error
-        if section == "training":
-            return None if inside.partition(".")[0] in self.training_fields else self.training_error
-        for cause, unused_paths in self.unused.items():
-            if any(path == unused or path.startswith(f"{unused}.") for unused in unused_paths):
-                return f"with {self.feature.path}, {cause}: remove the field"
-        return None
-
-
 # 1. The features
 
 CHIEF: Final = Feature("program.chief", On.IF_TRUE)
@@ -226,7 +179,7 @@ CHECKPOINT_SETTINGS: Final = (
     Feature("checkpoint.keep", On.UNLESS_EQUAL, CheckpointSpec().keep),
 )
 
-WITHOUT_MEAN_GRADIENT: Final = (CHIEF, DDP, ASYNC, LOCAL_STEPS)
+WITHOUT_MEAN_GRADIENT: Final = (DDP, ASYNC, LOCAL_STEPS)
 """The features with which the aggregator does not step the manifest's optimizer with the mean of each
 iteration's gradients: the script runs the optimizer, or updates are made in another way."""
 
@@ -239,16 +192,6 @@ RULES: Final = (
         SAVES_ON_SIGTERM,
         requires=RESUMES,
         message="savesOnSigterm requires ddp and resumes: set both to true, or remove savesOnSigterm",
-    ),
-    Rule(
-        CHIEF,
-        excludes=(ENTRYPOINT,),
-        message="a chief runs a script: set script instead of entrypoint, or remove chief",
-    ),
-    Rule(
-        CHIEF,
-        excludes=(ARGS,),
-        message="a script with a chief cannot read args: pass its command line in argv instead",
     ),
     Rule(
         CONFIG_MAP,
@@ -342,20 +285,20 @@ RULES: Final = (
     Rule(
         ADAPTIVE_WAIT,
         excludes=WITHOUT_MEAN_GRADIENT,
-        message="aggregation.adaptiveWait cannot be true with program.chief, program.ddp, mode Async or "
-        "localSteps: remove adaptiveWait, or whichever of these the job sets",
+        message="aggregation.adaptiveWait cannot be true with program.ddp, mode Async or localSteps: "
+        "remove adaptiveWait, or whichever of these the job sets",
     ),
     Rule(
         OVERLAP_FORWARD,
         excludes=WITHOUT_MEAN_GRADIENT,
-        message="aggregation.overlapForward cannot be true with program.chief, program.ddp, mode Async or "
-        "localSteps: remove overlapForward, or whichever of these the job sets",
+        message="aggregation.overlapForward cannot be true with program.ddp, mode Async or localSteps: "
+        "remove overlapForward, or whichever of these the job sets",
     ),
     Rule(
         REDISTRIBUTE,
         excludes=WITHOUT_MEAN_GRADIENT,
-        message="aggregation.belowQuorum.policy cannot be Redistribute with program.chief, program.ddp, mode "
-        "Async or localSteps: remove belowQuorum.policy, or whichever of these the job sets",
+        message="aggregation.belowQuorum.policy cannot be Redistribute with program.ddp, mode Async or "
+        "localSteps: remove belowQuorum.policy, or whichever of these the job sets",
     ),
     Rule(
         MIN_BATCH_SIZE,
@@ -368,42 +311,6 @@ RULES: Final = (
         excludes=(DISCARD,),
         message="training.loader.groupByLength cannot be true with aggregation.droppedBatches: Discard, "
         "because the longest examples would never be trained on: remove droppedBatches",
-    ),
-    Rule(
-        CHIEF,
-        excludes=(ASYNC,),
-        message="program.chief cannot be used with mode Async, because the script steps once per mean "
-        "gradient: set aggregation.mode to BackupSync or Sync",
-    ),
-    Rule(
-        CHIEF,
-        excludes=(LOCAL_STEPS,),
-        message="program.chief cannot be used with local steps, because only the chief has an optimizer: "
-        "remove aggregation.localSteps (it is {aggregation.localSteps})",
-    ),
-    Rule(
-        CHIEF,
-        excludes=(CHOOSE_ADAPT,),
-        message="program.chief cannot be used with `choose: Adapt`, because the script's epochs and schedule "
-        "depend on the number of workers: set aggregation.choose to Recommend",
-    ),
-    Rule(
-        CHIEF,
-        excludes=CHECKPOINT_SETTINGS,
-        message="with program.chief, the script loads and saves its own checkpoints: remove checkpoint.from, "
-        "checkpoint.best, checkpoint.everyIterations, checkpoint.everySeconds and checkpoint.keep",
-    ),
-    Rule(
-        CHIEF,
-        excludes=(KEEP_EVERY_SECONDS,),
-        message="with program.chief, the script decides which of its checkpoints to keep: remove "
-        "checkpoint.keepEverySeconds",
-    ),
-    Rule(
-        CHIEF,
-        excludes=(RESUME_ITERATION,),
-        message="with program.chief, the script decides which of its checkpoints to load: remove "
-        "checkpoint.resumeIteration, and pass the checkpoint to the script",
     ),
     Rule(
         LOCAL_STEPS,
@@ -420,77 +327,78 @@ RULES: Final = (
 )
 
 
-# 3. The fields that are left to a script
+# 3. The fields that a DDP job leaves to its script. They must keep their defaults.
 
-LEFT_TO_SCRIPT: Final = (
-    "with program.chief, the script decides this: remove the field, and set it in the script"
-)
-SET_IN_SCRIPT: Final = "with program.ddp, the script decides this: remove the field, and set it in the script"
+DDP_TRAINING_FIELDS: Final = ("threads",)
+"""The fields of `training` that a DDP job may set. Its script decides all others."""
+UNUSED_WITH_DDP: Final[Mapping[str, tuple[str, ...]]] = {
+    "the script reads only its command line, which is program.argv": ("program.args",),
+    "there is no parameter server to shard": ("aggregation.shards", "aggregation.mirrorShards", "shard"),
+    "every update is synchronous": ("aggregation.mode",),
+    "a worker skips a backward pass only if it is late, so there is no split to choose": (
+        "aggregation.choose",
+    ),
+    "the script decides when gradients are averaged": ("aggregation.localSteps",),
+    "training needs all workers": ("aggregation.belowQuorum",),
+    "the script's own sampler assigns the mini-batches": (
+        "aggregation.droppedBatches",
+        "aggregation.maxRequeues",
+    ),
+    "a backward pass that has started always finishes": ("aggregation.abandonLate",),
+    "gradients go through the script's process group, not through BackupSync": (
+        "aggregation.nonFiniteLimit",
+        "aggregation.wire.dtype",
+        "aggregation.wire.compression",
+        "aggregation.wire.chunkBytes",
+        "security.encryption",
+    ),
+    "runPolicy.hangTimeoutSeconds limits how long a rank may be stuck": ("aggregation.wire.stallSeconds",),
+    "the script loads and saves its own checkpoints": (
+        "checkpoint.from",
+        "checkpoint.best",
+        "checkpoint.everyIterations",
+        "checkpoint.everySeconds",
+        "checkpoint.keep",
+        "checkpoint.keepEverySeconds",
+        "checkpoint.resumeIteration",
+    ),
+    "the job runs until the script exits or runPolicy.activeDeadlineSeconds has passed": (
+        "runPolicy.afterLoopSeconds",
+    ),
+}
+"""The fields outside `training` that have no meaning in a DDP job, by the explanation in their error."""
+_ALLOWED_WITH_DDP: Final[Mapping[str, Any]] = {
+    "aggregation.mode": "Sync",
+    "aggregation.shards": 1,
+    "aggregation.mirrorShards": False,
+    "aggregation.choose": "Never",
+    "aggregation.localSteps": 1,
+    "aggregation.droppedBatches": "Discard",
+    "aggregation.wire.compression": "None",
+    "checkpoint.everyIterations": DEFAULT_EVERY_ITERATIONS,
+}
 
-CHIEF_JOB: Final = ScriptJob(
-    CHIEF,
-    training_fields=frozenset({"seed", "threads", "clipNorm", "deterministic", "frozenParameters"}),
-    training_error=LEFT_TO_SCRIPT,
-    min_batch_size_error="with program.chief, all workers have the script's batch size: remove the field, or "
-    "use program.ddp and call backupsync.ddp.balance(loader, max_batch_size=...) in the script",
-)
-DDP_JOB: Final = ScriptJob(
-    DDP,
-    training_fields=frozenset({"threads"}),
-    training_error=SET_IN_SCRIPT,
-    min_batch_size_error="with program.ddp, the script's loader makes the batches: remove the field, and "
-    "call backupsync.ddp.balance(loader, max_batch_size=...) in the script",
-    unused={
-        "every worker runs the script's optimizer, so there is no chief": ("program.chief", "chief"),
-        "the script reads only its command line, which is program.argv": ("program.args",),
-        "there is no parameter server to shard": ("aggregation.shards", "aggregation.mirrorShards", "shard"),
-        "every update is synchronous": ("aggregation.mode",),
-        "a worker skips a backward pass only if it is late, so there is no split to choose": (
-            "aggregation.choose",
-        ),
-        "the script decides when gradients are averaged": ("aggregation.localSteps",),
-        "training needs all workers": ("aggregation.belowQuorum",),
-        "the script's own sampler assigns the mini-batches": (
-            "aggregation.droppedBatches",
-            "aggregation.maxRequeues",
-        ),
-        "a backward pass that has started always finishes": ("aggregation.abandonLate",),
-        "gradients go through the script's process group, not through BackupSync": (
-            "aggregation.nonFiniteLimit",
-            "aggregation.wire.dtype",
-            "aggregation.wire.compression",
-            "aggregation.wire.chunkBytes",
-            "security.encryption",
-        ),
-        "runPolicy.hangTimeoutSeconds limits how long a rank may be stuck": (
-            "aggregation.wire.stallSeconds",
-        ),
-        "the script loads and saves its own checkpoints": (
-            "checkpoint.from",
-            "checkpoint.best",
-            "checkpoint.everyIterations",
-            "checkpoint.everySeconds",
-            "checkpoint.keep",
-            "checkpoint.keepEverySeconds",
-            "checkpoint.resumeIteration",
-        ),
-        "the job runs until the script exits or runPolicy.activeDeadlineSeconds has passed": (
-            "runPolicy.afterLoopSeconds",
-        ),
-    },
-    also_allowed={
-        "program.chief": False,
-        "aggregation.mode": "Sync",
-        "aggregation.shards": 1,
-        "aggregation.mirrorShards": False,
-        "aggregation.choose": "Never",
-        "aggregation.localSteps": 1,
-        "aggregation.droppedBatches": "Discard",
-        "aggregation.wire.compression": "None",
-        "checkpoint.everyIterations": DEFAULT_EVERY_ITERATIONS,
-    },
-)
-SCRIPT_JOBS: Final = (CHIEF_JOB, DDP_JOB)
+
+def error_with_ddp(path: str) -> str | None:
+    """Return the error for setting the manifest field `path` in a DDP job; None if it may be set."""
+    section, _, inside = path.partition(".")
+    if path == MIN_BATCH_SIZE.path:
+        return (
+            "with program.ddp, the script's loader makes the batches: remove the field, and call "
+            "backupsync.ddp.balance(loader, max_batch_size=...) in the script"
+        )
+    if section == "training" and inside.partition(".")[0] not in DDP_TRAINING_FIELDS:
+        return "with program.ddp, the script decides this: remove the field, and set it in the script"
+    for cause, unused_paths in UNUSED_WITH_DDP.items():
+        if any(path == unused or path.startswith(f"{unused}.") for unused in unused_paths):
+            return f"with program.ddp, {cause}: remove the field"
+    return None
+
+
+def allowed_with_ddp(path: str) -> tuple[Any, ...]:
+    """Return the values that an unused field may still have, as they describe what a DDP job does anyway."""
+    values = (_ALLOWED_WITH_DDP[path],) if path in _ALLOWED_WITH_DDP else ()
+    return (*values, AUTO_SHARDS.operand) if path == AUTO_SHARDS.path else values
 
 
 # Questions to the table
@@ -502,9 +410,8 @@ def accepts(spec: Spec, changes: Changes) -> bool:
     def read(path: str) -> Any:
         return changes[path] if path in changes else value_of(spec, path)
 
-    for kind in SCRIPT_JOBS:
-        if kind.feature.is_on(read(kind.feature.path)) and _sets_unused_field(kind, changes):
-            return False
+    if DDP.is_on(read(DDP.path)) and _sets_field_unused_with_ddp(changes):
+        return False
     return not any(rule.is_broken(read) for path in changes for rule in _rules_that_read(path))
 
 
@@ -540,9 +447,9 @@ def value_of(spec: Spec, path: str) -> Any:
     return value
 
 
-def _sets_unused_field(kind: ScriptJob, changes: Changes) -> bool:
+def _sets_field_unused_with_ddp(changes: Changes) -> bool:
     return any(
-        kind.error(path) and value not in (None, *kind.allowed_values(path))
+        error_with_ddp(path) and value not in (None, *allowed_with_ddp(path))
         for path, value in changes.items()
     )
 

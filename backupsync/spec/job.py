@@ -18,7 +18,13 @@ from pydantic.alias_generators import to_camel, to_snake
 from backupsync.batch_ranges import BatchRange
 from backupsync.spec import features
 from backupsync.spec.aggregation import DEFAULT_OUTER_OPTIMIZER, AggregationSpec, Transport
-from backupsync.spec.ddp import SECTIONS, DdpTrainingSpec, refuse_unused_fields
+from backupsync.spec.ddp import (
+    LEFT_TO_SCRIPT,
+    SECTIONS,
+    DdpTrainingSpec,
+    ScriptTrainingSpec,
+    refuse_unused_fields,
+)
 from backupsync.spec.pods import (
     PROGRAM_VOLUME,
     RoleSpec,
@@ -32,7 +38,7 @@ from backupsync.spec.program import ProgramSpec
 from backupsync.spec.storage import CheckpointSpec, JobName, TraceSpec
 from backupsync.spec.store_urls import is_store_url, store_url_problem
 from backupsync.spec.stragglers import StragglerMode, StragglerSpec
-from backupsync.spec.training import OWNED_BY_SCRIPT, ChiefTrainingSpec, OptimizerSpec, TrainingSpec
+from backupsync.spec.training import OptimizerSpec, TrainingSpec
 from backupsync.spec.validation import SpecModel
 from backupsync.spec.worker_minimum import minimum_workers, threshold_cause, too_few_for_threshold
 
@@ -97,26 +103,18 @@ class SecuritySpec(SpecModel):
     """Curve encrypts and authenticates every message (CurveZMQ)."""
 
 
-class _Optional(dict[str, Any]):
-    """The raw `training` section of a manifest, tagged with the model class that must validate it.
+class _DdpTraining(dict[str, Any]):
+    """The raw `training` section of a DDP job.
 
-    It is used if the script runs its own optimizer (`program.chief` or `program.ddp`), which makes the
-    section optional. The tag is needed because the field's validator cannot see `program` if that is invalid.
+    Its type tells the field's validator so, which cannot see `program` if that is invalid.
     """
 
-    model: type[TrainingSpec]
 
-
-def _training_model(document: Any) -> type[TrainingSpec] | None:
-    """Return the model class that validates `training` if the script runs its own optimizer; else None.
-
-    That is so if the spec `document` sets `program.chief` or `program.ddp`.
-    """
+def _is_ddp(document: Any) -> bool:
+    """Whether the spec `document`, which may be partly validated, sets `program.ddp`."""
     program = value_at(document, "program")
     fields = vars(program) if isinstance(program, ProgramSpec) else program
-    if value_at(fields, "ddp") is True:
-        return DdpTrainingSpec
-    return ChiefTrainingSpec if value_at(fields, "chief") is True else None
+    return value_at(fields, "ddp") is True
 
 
 class JobSpec(SpecModel):
@@ -128,8 +126,7 @@ class JobSpec(SpecModel):
     """How many workers run, and how their gradients are combined into updates."""
     training: TrainingSpec
     """Training length, batch size, optimizer, schedule and evaluation.
-    It is optional with program.chief, where only seed, threads, clipNorm, deterministic and frozenParameters
-    may be set, and with program.ddp, where only threads may."""
+    It is optional with program.ddp, where only threads may be set."""
     checkpoint: CheckpointSpec = CheckpointSpec()
     """Where and how often checkpoints are written."""
     trace: TraceSpec = TraceSpec()
@@ -147,7 +144,7 @@ class JobSpec(SpecModel):
     shard: RoleSpec | None = None
     """Pod template of the shards, if aggregation.shards is Auto or above 1."""
     chief: RoleSpec | None = None
-    """Pod template of the chief, if program.chief is true. It is merged over the workers' template."""
+    """No longer supported: a new job that sets it is refused, with the upgrade step."""
 
     @property
     def has_chief(self) -> bool:
@@ -157,7 +154,7 @@ class JobSpec(SpecModel):
     @property
     def has_mirrors(self) -> bool:
         """Whether each shard's parameters and optimizer state have a second copy on another shard."""
-        return bool(self.aggregation.mirror_shards) and not self.has_chief
+        return bool(self.aggregation.mirror_shards)
 
     @property
     def shards_fail_over(self) -> bool:
@@ -177,8 +174,7 @@ class JobSpec(SpecModel):
     def averages_gradients(self) -> bool:
         """Whether the optimizer that the manifest declares steps with the mean gradient of each iteration.
 
-        That is not so if the script runs its own optimizer (`program.chief` or `program.ddp`), in mode Async
-        or with local steps.
+        That is not so in DDP mode, in mode Async or with local steps.
         """
         return not any(features.is_on(self, feature) for feature in features.WITHOUT_MEAN_GRADIENT)
 
@@ -280,24 +276,16 @@ class JobSpec(SpecModel):
 
     @classmethod
     def optional_sections(cls, document: Any) -> tuple[str, ...]:
-        """Return the sections, otherwise required, that the spec `document` may omit.
-
-        That is `("training",)` if its script runs its own optimizer (`program.chief` or `program.ddp`).
-        """
-        return ("training",) if _training_model(document) else ()
+        """Return the sections, otherwise required, that the spec `document` may omit."""
+        return ("training",) if _is_ddp(document) else ()
 
     @model_validator(mode="before")
     @classmethod
     def _add_optional_sections(cls, given: Any) -> Any:
-        model = _training_model(given)
-        if model is None:
+        if not _is_ddp(given):
             return given
         fields = given.get("training", {})
-        if not isinstance(fields, dict):
-            return given
-        training = _Optional(fields)
-        training.model = model
-        return given | {"training": training}
+        return given | {"training": _DdpTraining(fields)} if isinstance(fields, dict) else given
 
     @field_validator(*SECTIONS)
     @classmethod
@@ -312,18 +300,20 @@ class JobSpec(SpecModel):
     def _training_of_script(
         cls, given: Any, validate: ValidatorFunctionWrapHandler, info: ValidationInfo
     ) -> Any:
-        model = given.model if isinstance(given, _Optional) else _training_model(info.data)
-        if model is None or isinstance(given, model):
+        is_ddp = isinstance(given, _DdpTraining) or _is_ddp(info.data)
+        if not is_ddp or isinstance(given, DdpTrainingSpec):
             return validate(given)
         fields = given.model_dump(mode="json") if isinstance(given, TrainingSpec) else given
-        return model.model_validate_json(json.dumps(fields), strict=True)
+        return DdpTrainingSpec.model_validate_json(json.dumps(fields), strict=True)
 
     @field_serializer("training", mode="wrap")
     def _dump_training(self, training: TrainingSpec, dump: SerializerFunctionWrapHandler) -> Any:
         fields = dump(training)
-        if not self.script_owns_state:
+        if not isinstance(training, ScriptTrainingSpec):
             return fields
-        return {name: value for name, value in fields.items() if to_snake(name) not in OWNED_BY_SCRIPT}
+        defaults = ScriptTrainingSpec()
+        unused = {name for name in LEFT_TO_SCRIPT if getattr(training, name) == getattr(defaults, name)}
+        return {name: value for name, value in fields.items() if to_snake(name) not in unused}
 
     @property
     def requeues(self) -> bool:
@@ -364,7 +354,7 @@ class JobSpec(SpecModel):
     def _batch_divides_evenly(self) -> Self:
         processes = self.worker.process_count
         training = self.training
-        splits = processes > 1 and not self.script_owns_state
+        splits = processes > 1 and not isinstance(training, ScriptTrainingSpec)
         if splits and training.batch_size % (processes * training.accumulate):
             raise ValueError(
                 f"worker.processes ({processes}) times training.accumulate ({training.accumulate}) must "

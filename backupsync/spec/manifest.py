@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from backupsync.spec.job import BackupSyncJob, NewJob
 from backupsync.spec.overrides import Overrides
+from backupsync.spec.retired import retired_field
 from backupsync.spec.validation import DocumentError, Problem, check, read_text
 from backupsync.spec.yaml_loader import YamlProblem, kubectl_warnings, load_documents
 
@@ -105,6 +106,8 @@ def parse_manifest_file(
     if len(documents) > 1:
         written = _only_job(documents, source)
     document = changes.applied(written)
+    if problem := retired_field(document):
+        raise ManifestError(source, [problem])  # any other error would only follow from this one
     check(document, source, NewJob, ManifestError)
     job = check_manifest(document, source)
     return ManifestFile(job, document, tuple(other for other in documents if other is not written))

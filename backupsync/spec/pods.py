@@ -34,9 +34,9 @@ class WorkerSpec(RoleSpec):
     """Number of processes per worker, from 1 to 64. They share its mini-batch and use one GPU each. Auto
     starts one for each GPU that the template requests. Defaults to 1, whatever the number of GPUs."""
     install_backup_sync: bool | None = None
-    """Installs BackupSync when the pod of a worker or chief starts, so that the template can name any image
-    with Python 3.11 to 3.14 and torch 2.6 or newer. An init container brings the packages, so no network is
-    needed. program.requirements implies it."""
+    """Installs BackupSync when a worker's pod starts, so that the template can name any image with Python
+    3.11 to 3.14 and torch 2.6 or newer. An init container brings the packages, so no network is needed.
+    program.requirements implies it."""
 
     @property
     def process_count(self) -> int:

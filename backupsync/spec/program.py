@@ -6,6 +6,7 @@ from typing import Any, Self
 from pydantic import Field, field_validator, model_validator
 
 from backupsync.spec import features
+from backupsync.spec.retired import UPGRADE_STEP
 from backupsync.spec.validation import SpecModel
 
 _VERSION = r"(===?|[<>]=?|[~!]=) *[\w.*+-]+"
@@ -38,9 +39,9 @@ class ProgramSpec(SpecModel):
     """A Program as `module:Class`, importable from the manifest's directory, `configMap` or the image."""
     script: str | None = Field(default=None, min_length=1, max_length=4096)
     """Path of a Python script with its own training loop. It is relative to the manifest or, on a cluster, to
-    the worker's working directory."""
+    the worker's working directory. Without ddp, the script calls `backupsync.join()`."""
     module: str | None = Field(default=None, max_length=512, pattern=r"^\w[\w-]*(\.\w[\w-]*)*$")
-    """With chief or ddp, a module such as `package.train` to run instead of a script, like `python -m`."""
+    """With ddp, a module such as `package.train` to run instead of a script, like `python -m`."""
     ddp: bool | None = None
     """Runs a DistributedDataParallel script unchanged, as torchrun would on N + b nodes. Up to b late workers
     skip their backward pass, and there is no parameter server."""
@@ -51,26 +52,23 @@ class ProgramSpec(SpecModel):
     """With resumes, declares that the script saves a checkpoint when it gets SIGTERM, so that stopping it
     loses nothing. The job then leaves a node that has a termination notice, and Karpenter may evict it."""
     chief: bool | None = None
-    """Runs one more copy of the script, the chief, which receives the mean gradient and runs the script's own
-    optimizer, scheduler, evaluation and saving. Use it with Transformers, Lightning or
-    `backupsync.backward()`. Without it or ddp, the script calls `backupsync.join()` and `training` is
-    required."""
+    """No longer supported: true is refused, with the upgrade step."""
     config_map: str | None = Field(default=None, max_length=253, pattern=_OBJECT_NAME)
     """On a cluster, the name of the ConfigMap with the code, in lower-case letters, digits, dashes and dots.
     Create it with `kubectl create configmap NAME --from-file=train.py`. It is mounted at /program, the
-    working directory of the workers and the chief. Without it, the code must come from `backupsync submit`,
-    the workers' image or a volume of their template. A local run ignores it."""
+    working directory of the workers. Without it, the code must come from `backupsync submit`, the workers'
+    image or a volume of their template. A local run ignores it."""
     args: dict[str, Any] = {}
     """Keyword arguments for the Program class. A script reads them from `session.args`."""
     argv: list[str] | None = None
     """Command-line arguments (`sys.argv[1:]`) for the script or the Program's module, such as `["--lr",
     "0.1"]`. They do not pass through a shell."""
     requirements: list[str] | None = None
-    """On a cluster, packages that pip installs when the pod of a worker or chief starts, such as
+    """On a cluster, packages that pip installs when a worker's pod starts, such as
     `["transformers==4.57.1", "peft"]`. The image's torch is kept. A local run installs nothing."""
     archive: ArchiveSpec | None = None
     """Set by `backupsync submit` for a project that does not fit into a ConfigMap as separate files. It is
-    unpacked at /program in the pods of the workers and the chief. A local run ignores it."""
+    unpacked at /program in the workers' pods. A local run ignores it."""
 
     @property
     def target(self) -> str | None:
@@ -113,11 +111,11 @@ class ProgramSpec(SpecModel):
         return self
 
     @model_validator(mode="after")
-    def _module_needs_chief_or_ddp(self) -> Self:
-        if self.module is not None and not (self.ddp or (self.chief and self.script is None)):
-            raise ValueError(
-                "module requires chief or ddp, and no script: set one of them to true, or set only script"
-            )
+    def _is_supported(self) -> Self:
+        if self.chief:
+            raise ValueError(UPGRADE_STEP)
+        if self.module is not None and not self.ddp:
+            raise ValueError("module requires ddp: set ddp to true, or set script instead")
         return self
 
     @model_validator(mode="after")

@@ -34,19 +34,16 @@ class FixedSettings(Struct, frozen=True, kw_only=True):
 
 
 def check_same_kind(name: str, spec: JobSpec, before: JobSpec) -> None:
-    """Raise BackupSyncError if a resume turns `program.ddp` or `program.chief` on or off.
+    """Raise BackupSyncError if a resume turns `program.ddp` on or off.
 
-    These settings make the script run its own optimizer and write its own checkpoints, so a job of another
-    kind could not read the checkpoints.
+    In DDP mode the script writes its own checkpoints, which a job of the other kind could not read.
     """
-    for field, preposition, what in (("ddp", "in", "DDP mode"), ("chief", "with", "a chief")):
-        is_set = bool(getattr(spec.program, field))
-        if is_set != bool(getattr(before.program, field)):
-            raise BackupSyncError(
-                f"spec.program.{field} = {str(is_set).lower()}: job {name} was started "
-                f"{'without' if is_set else preposition} {what}; restore that setting to resume, or "
-                f"{WITH_REPLACE}"
-            )
+    if spec.is_ddp != before.is_ddp:
+        raise BackupSyncError(
+            f"spec.program.ddp = {str(spec.is_ddp).lower()}: job {name} was started "
+            f"{'without' if spec.is_ddp else 'in'} DDP mode; restore that setting to resume, or "
+            f"{WITH_REPLACE}"
+        )
 
 
 def check_fixed_settings(

@@ -27,13 +27,12 @@ def auto_shard_count(spec: JobSpec) -> int:
 def with_shards(job: BackupSyncJob, count: int) -> BackupSyncJob:
     """Return the job with `count` parameter server shards in the place of `shards: Auto`; 1 means none.
 
-    Each gets a mirror (a standby copy) unless the job has turned mirrors off, or its script runs its own
-    optimizer (`program.chief`). A label tells the aggregator that the user did not choose the number. Unlike
-    a field, it is accepted by images of any age.
+    Each gets a mirror (a standby copy) unless the job has turned mirrors off. A label tells the aggregator
+    that the user did not choose the number. Unlike a field, it is accepted by images of any age.
     """
     if count <= 1:
         return _with_fields(job, "aggregation", shards=None)
-    has_mirrors = job.spec.aggregation.mirror_shards is not False and not job.spec.has_chief
+    has_mirrors = job.spec.aggregation.mirror_shards is not False
     job = _with_fields(job, "aggregation", shards=count, mirror_shards=has_mirrors)
     labels = job.metadata.labels | {AUTO_SHARDS_LABEL: "true"}
     return job.model_copy(update={"metadata": job.metadata.model_copy(update={"labels": labels})})

@@ -114,14 +114,13 @@ class CheckpointSpec(SpecModel):
     local run ignores it."""
     volume_claim_template: dict[str, Any] | None = None
     """On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints. Use it
-    instead of `storage` to choose a StorageClass or access modes. In a job with a chief (the copy of the
-    script that runs the optimizer), the claim holds the chief's working directory. In a DDP job it holds that
-    of worker 0, or with ReadWriteMany of all workers."""
+    instead of `storage` to choose a StorageClass or access modes. In a DDP job, the claim holds the working
+    directory of worker 0, or with ReadWriteMany of all workers."""
     run_directory: str | None = Field(default=None, max_length=63, pattern=r"^[a-z0-9][a-z0-9-]*$")
-    """For a script that runs its own optimizer, with or without DDP, the name of its working directory on the
-    checkpoint volume; by default the job's UID, or `resumeFrom`. `submit --replace` sets it to the earlier
-    job's, and `backupsync checkpoints` lists the other directories. An earlier job's directory provides only
-    its files: to continue a job, use `resumeFrom`."""
+    """In a DDP job, the name of the working directory on the checkpoint volume; by default the job's UID, or
+    `resumeFrom`. `submit --replace` sets it to the earlier job's, and `backupsync checkpoints` lists the
+    other directories. An earlier job's directory provides only its files: to continue a job, use
+    `resumeFrom`."""
 
     @field_validator("every_iterations")
     @classmethod

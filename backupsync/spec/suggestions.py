@@ -116,12 +116,11 @@ def auto_shards(spec: Spec) -> dict[str, Any]:
 def needs_mirrors(spec: Spec) -> bool:
     """Return whether advice to add shards must also recommend `mirrorShards`, a second copy of each.
 
-    Without mirrors, a lost node costs iterations. It is False for a job with a chief, which holds the whole
-    model for the script's optimizer and so restores a lost shard itself. It is also False for a job that
-    already has shards and has turned its mirrors off.
+    Without mirrors, a lost node costs iterations. It is False for a job that already has shards and has
+    turned its mirrors off.
     """
     has_declined = is_on(spec, features.SHARDS_OR_AUTO) and value_of(spec, features.MIRRORS.path) is False
-    return not has_declined and not is_on(spec, features.CHIEF)
+    return not has_declined
 
 
 def adaptive_wait(spec: Spec) -> dict[str, Any]:
@@ -207,7 +206,7 @@ def process_per_gpu(spec: Spec) -> dict[str, Any]:
     They also round the batch sizes if needed, so that the processes can share a mini-batch evenly.
     """
     changes: dict[str, Any] = {features.SEVERAL_PROCESSES.path: "Auto"}
-    if is_on(spec, features.CHIEF) or is_on(spec, features.DDP):
+    if is_on(spec, features.DDP):
         return if_accepted(spec, changes)  # the script chooses its device and its batch size
     if ":" in (value_of(spec, "training.device") or ""):
         changes["training.device"] = "auto"

@@ -3,12 +3,10 @@
 from enum import StrEnum
 from typing import Annotated, Any, Final, Literal, Self
 
-from pydantic import ConfigDict, Field, ValidationInfo, field_validator, model_validator
-from pydantic.alias_generators import to_camel
+from pydantic import ConfigDict, Field, model_validator
 
 from backupsync.batch_ranges import MAX_BATCH_SIZE
 from backupsync.best_and_mean_metrics import Direction
-from backupsync.spec.features import CHIEF_JOB, ScriptJob
 from backupsync.spec.validation import SpecModel
 
 ELEMENTWISE: Final = frozenset(
@@ -209,9 +207,7 @@ class TrainingSpec(SpecModel):
     accumulate: int = Field(default=1, ge=1)
     """Number of micro-batches per mini-batch (gradient accumulation). It must divide batchSize."""
     seed: int = Field(default=0, ge=0, lt=2**63)
-    """Random seed. Together with the mini-batch's index, it determines every random number in the job. If a
-    job with `program.chief` omits it, `run` and `submit` add the label `backupsync.dev/random-seed: "true"`,
-    with which a script that sets no seed gets a new one in each job."""
+    """Random seed. Together with the mini-batch's index, it determines every random number in the job."""
     optimizer: OptimizerSpec
     """The optimizer. It runs in the aggregator or, with `aggregation.localSteps`, in each worker."""
     schedule: ScheduleSpec | None = None
@@ -273,43 +269,5 @@ class TrainingSpec(SpecModel):
         return self
 
 
-def training_errors(kind: ScriptJob) -> dict[str, str]:
-    """Return, by field of `TrainingSpec`, the error for setting one that the user's script decides.
-
-    `kind` is a kind of job whose script runs its own optimizer: with `program.chief`, or with `program.ddp`.
-    """
-    errors = {name: kind.error(f"training.{to_camel(name)}") for name in TrainingSpec.model_fields}
-    return {name: error for name, error in errors.items() if error}
-
-
-CHIEF_ERRORS: Final = training_errors(CHIEF_JOB)
-OWNED_BY_SCRIPT: Final = frozenset(CHIEF_ERRORS)
-"""The fields of `training` that a manifest may not set with `program.chief`, because the user's script then
-runs its own optimizer and decides them."""
-
-
 class ChiefTrainingSpec(TrainingSpec):
-    """The `training` section of a job whose script runs its own optimizer (`program.chief`).
-
-    The script sets the optimizer, batch size etc., so those fields hold placeholder values that are never
-    used.
-    """
-
-    batch_size: int = 1
-    optimizer: OptimizerSpec = OptimizerSpec(lr=1.0)
-
-    @field_validator(*OWNED_BY_SCRIPT)
-    @classmethod
-    def _left_to_the_script(cls, given: Any, info: ValidationInfo) -> Any:
-        """Reject a value for a field that the script decides.
-
-        Its default is accepted, because the API server may have filled it in.
-        """
-        field = TrainingSpec.model_fields[info.field_name or ""]
-        if field.is_required() or given != field.default:
-            raise ValueError(CHIEF_ERRORS[info.field_name or ""])
-        return given
-
-    @model_validator(mode="after")
-    def _one_end(self) -> Self:
-        return self
+    """Unused."""

@@ -25,7 +25,7 @@ OPEN = {"program.args", "training.optimizer", "training.optimizer.groups[]", "tr
 OPEN |= {"aggregation.outerOptimizer", "aggregation.outerOptimizer.groups[]"}
 """Fields that hold user-defined keywords or those of torch classes."""
 REQUIRED_BY_RULE = {"": ["training"], "training": ["batchSize", "optimizer"]}
-"""Fields that only a job without a chief needs."""
+"""Fields that a DDP job does not need."""
 SMALLEST = """
 apiVersion: backupsync.dev/v1alpha1
 kind: BackupSyncJob

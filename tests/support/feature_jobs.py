@@ -37,7 +37,7 @@ VALUES: dict[str, list[Any]] = {
 def document_with(settings: dict[str, Any]) -> dict[str, Any]:
     """Return a manifest with these fields, which is valid unless they conflict."""
     spec: dict[str, Any] = {"program": {"script": "train.py"}, "aggregation": {"workers": 4}, "training": {}}
-    if not {"program.chief", "program.ddp"} & settings.keys():
+    if "program.ddp" not in settings:
         spec["training"] = {"iterations": 100, "batchSize": 48, "optimizer": {"lr": 0.1}}
     return changed(job_document({}, spec), settings)
 
@@ -58,7 +58,7 @@ def is_valid(document: dict[str, Any]) -> bool:
 @st.composite
 def valid_documents(draw: st.DrawFn) -> dict[str, Any]:
     """Draw a kind of job, and add random fields to it, except those that validation refuses."""
-    document = document_with(draw(st.sampled_from([{}, {}, {"program.chief": True}, {"program.ddp": True}])))
+    document = document_with(draw(st.sampled_from([{}, {}, {"program.ddp": True}])))
     for path in draw(st.permutations(list(VALUES))):
         value = draw(st.none() | st.sampled_from(VALUES[path]))
         if value is not None and is_valid(candidate := changed(document, {path: value})):

@@ -76,6 +76,33 @@ spec:
             metadata.name must begin with a letter, because the job's Service is named after it
           fieldPath: .metadata.name
         - rule: >-
+            !has(self.spec.program.chief) || !self.spec.program.chief || has(self.status)
+          message: >-
+            jobs with a chief are no longer supported: remove program.chief and spec.chief. A script that
+            ran with a chief must become a torchrun script, with program.ddp: true, or call backupsync.join(),
+            with its optimizer in spec.training. CHANGELOG.md has the steps for each kind of script
+          fieldPath: .spec.program.chief
+        - rule: '!has(self.spec.chief) || has(self.status)'
+          message: >-
+            jobs with a chief are no longer supported: remove program.chief and spec.chief. A script that
+            ran with a chief must become a torchrun script, with program.ddp: true, or call backupsync.join(),
+            with its optimizer in spec.training. CHANGELOG.md has the steps for each kind of script
+          fieldPath: .spec.chief
+        - rule: >-
+            !has(self.spec.program.chief) || !self.spec.program.chief || (has(oldSelf.spec.program.chief)
+            && oldSelf.spec.program.chief)
+          message: >-
+            jobs with a chief are no longer supported: remove program.chief and spec.chief. A script that
+            ran with a chief must become a torchrun script, with program.ddp: true, or call backupsync.join(),
+            with its optimizer in spec.training. CHANGELOG.md has the steps for each kind of script
+          fieldPath: .spec.program.chief
+        - rule: '!has(self.spec.chief) || has(oldSelf.spec.chief)'
+          message: >-
+            jobs with a chief are no longer supported: remove program.chief and spec.chief. A script that
+            ran with a chief must become a torchrun script, with program.ddp: true, or call backupsync.join(),
+            with its optimizer in spec.training. CHANGELOG.md has the steps for each kind of script
+          fieldPath: .spec.chief
+        - rule: >-
             self.spec.program == oldSelf.spec.program || (has(self.status) && !has(self.status.startTime)
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
             c.status == 'False' && c.reason != 'ManagedBy'))
@@ -317,15 +344,6 @@ spec:
             first
           fieldPath: .spec.shard
         - rule: >-
-            (has(self.spec.chief) == has(oldSelf.spec.chief) && (!has(self.spec.chief) || self.spec.chief
-            == oldSelf.spec.chief)) || self.spec.runPolicy.suspend || oldSelf.spec.runPolicy.suspend ||
-            (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
-            c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
-          message: >-
-            chief.template can be changed only while the job is suspended: set runPolicy.suspend to true
-            first
-          fieldPath: .spec.chief
-        - rule: >-
             (has(self.spec.aggregation.shards) ? self.spec.aggregation.shards : 1) == (has(oldSelf.spec.aggregation.shards)
             ? oldSelf.spec.aggregation.shards : 1) || (oldSelf.spec.runPolicy.suspend && (!has(self.status)
             || !has(self.status.startTime) || (has(self.status.state) && self.status.state == 'Suspended')))
@@ -367,17 +385,6 @@ spec:
             aggregation.overlapForward can be changed only while the job is suspended: set runPolicy.suspend
             to true, and wait until the job's state is Suspended
           fieldPath: .spec.aggregation.overlapForward
-        - rule: >-
-            !has(self.spec.program.chief) || !self.spec.program.chief || self.spec.aggregation.workers
-            == oldSelf.spec.aggregation.workers || (oldSelf.spec.runPolicy.suspend && (!has(self.status)
-            || !has(self.status.startTime) || (has(self.status.state) && self.status.state == 'Suspended')))
-            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
-            c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
-          message: >-
-            with program.chief, aggregation.workers can be changed only while the job is suspended, because
-            the script's epochs and schedule depend on it: set runPolicy.suspend to true, and wait until
-            the job's state is Suspended
-          fieldPath: .spec.aggregation.workers
         - rule: >-
             !has(self.spec.program.ddp) || !self.spec.program.ddp || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
             == oldSelf.spec.aggregation.workers + oldSelf.spec.aggregation.backupWorkers || !has(self.status)
@@ -713,26 +720,26 @@ spec:
                 'runPolicy.hangTimeoutSeconds requires program.ddp: in other jobs, set aggregation.wire.stallSeconds
                 instead, and remove hangTimeoutSeconds (it is %s)'.format([self.runPolicy.hangTimeoutSeconds])
             - rule: >-
-                !has(self.aggregation.adaptiveWait) || !self.aggregation.adaptiveWait || !((has(self.program.chief)
-                && self.program.chief) || (has(self.program.ddp) && self.program.ddp) || self.aggregation.mode
-                == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
+                !has(self.aggregation.adaptiveWait) || !self.aggregation.adaptiveWait || !((has(self.program.ddp)
+                && self.program.ddp) || self.aggregation.mode == 'Async' || (has(self.aggregation.localSteps)
+                && self.aggregation.localSteps > 1))
               message: >-
-                aggregation.adaptiveWait cannot be true with program.chief, program.ddp, mode Async or
-                localSteps: remove adaptiveWait, or whichever of these the job sets
+                aggregation.adaptiveWait cannot be true with program.ddp, mode Async or localSteps: remove
+                adaptiveWait, or whichever of these the job sets
             - rule: >-
-                !has(self.aggregation.overlapForward) || !self.aggregation.overlapForward || !((has(self.program.chief)
-                && self.program.chief) || (has(self.program.ddp) && self.program.ddp) || self.aggregation.mode
-                == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
+                !has(self.aggregation.overlapForward) || !self.aggregation.overlapForward || !((has(self.program.ddp)
+                && self.program.ddp) || self.aggregation.mode == 'Async' || (has(self.aggregation.localSteps)
+                && self.aggregation.localSteps > 1))
               message: >-
-                aggregation.overlapForward cannot be true with program.chief, program.ddp, mode Async
-                or localSteps: remove overlapForward, or whichever of these the job sets
+                aggregation.overlapForward cannot be true with program.ddp, mode Async or localSteps:
+                remove overlapForward, or whichever of these the job sets
             - rule: >-
-                self.aggregation.belowQuorum.policy != 'Redistribute' || !((has(self.program.chief) &&
-                self.program.chief) || (has(self.program.ddp) && self.program.ddp) || self.aggregation.mode
-                == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
+                self.aggregation.belowQuorum.policy != 'Redistribute' || !((has(self.program.ddp) && self.program.ddp)
+                || self.aggregation.mode == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps
+                > 1))
               message: >-
-                aggregation.belowQuorum.policy cannot be Redistribute with program.chief, program.ddp,
-                mode Async or localSteps: remove belowQuorum.policy, or whichever of these the job sets
+                aggregation.belowQuorum.policy cannot be Redistribute with program.ddp, mode Async or
+                localSteps: remove belowQuorum.policy, or whichever of these the job sets
             - rule: >-
                 !has(self.training) || !has(self.training.minBatchSize) || !(self.aggregation.mode ==
                 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
@@ -745,42 +752,6 @@ spec:
               message: >-
                 training.loader.groupByLength cannot be true with aggregation.droppedBatches: Discard,
                 because the longest examples would never be trained on: remove droppedBatches
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || self.aggregation.mode != 'Async'
-              message: >-
-                program.chief cannot be used with mode Async, because the script steps once per mean gradient:
-                set aggregation.mode to BackupSync or Sync
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.aggregation.localSteps) ||
-                self.aggregation.localSteps == 1
-              message: >-
-                program.chief cannot be used with local steps, because only the chief has an optimizer:
-                remove aggregation.localSteps
-              messageExpression: >-
-                'program.chief cannot be used with local steps, because only the chief has an optimizer:
-                remove aggregation.localSteps (it is %d)'.format([self.aggregation.localSteps])
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.aggregation.choose) || self.aggregation.choose
-                != 'Adapt'
-              message: >-
-                program.chief cannot be used with `choose: Adapt`, because the script's epochs and schedule
-                depend on the number of workers: set aggregation.choose to Recommend
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !(has(self.checkpoint.from) || has(self.checkpoint.best)
-                || (has(self.checkpoint.everyIterations) && self.checkpoint.everyIterations != 100) ||
-                has(self.checkpoint.everySeconds) || self.checkpoint.keep != 3)
-              message: >-
-                with program.chief, the script loads and saves its own checkpoints: remove checkpoint.from,
-                checkpoint.best, checkpoint.everyIterations, checkpoint.everySeconds and checkpoint.keep
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.checkpoint.keepEverySeconds)
-              message: >-
-                with program.chief, the script decides which of its checkpoints to keep: remove checkpoint.keepEverySeconds
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.checkpoint.resumeIteration)
-              message: >-
-                with program.chief, the script decides which of its checkpoints to load: remove checkpoint.resumeIteration,
-                and pass the checkpoint to the script
             - rule: >-
                 !has(self.aggregation.localSteps) || self.aggregation.localSteps == 1 || !has(self.training)
                 || self.training.scaling == 'None'
@@ -797,127 +768,6 @@ spec:
               messageExpression: >-
                 'checkpoint.storage is short for checkpoint.volumeClaimTemplate: remove one of them (storage
                 is %s)'.format([self.checkpoint.storage])
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.iterations))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.iterations
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.examples))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.examples
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.epochs))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.epochs
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.stopWhen))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.stopWhen
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.initFrom))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.initFrom
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.batchSize))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.batchSize
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.minBatchSize))
-              message: >-
-                with program.chief, all workers have the script's batch size: remove the field, or use
-                program.ddp and call backupsync.ddp.balance(loader, max_batch_size=...) in the script
-              fieldPath: .training.minBatchSize
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (self.training.accumulate
-                == 1)
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.accumulate
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.optimizer))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.optimizer
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.schedule))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.schedule
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.warmup))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.warmup
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (self.training.scaling
-                == "None")
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.scaling
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.referenceWorkers))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.referenceWorkers
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.clipMeanNorm))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.clipMeanNorm
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.clipMeanValue))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.clipMeanValue
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.emaDecay))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.emaDecay
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (self.training.evaluation.everyIterations
-                == 0 && !has(self.training.evaluation.everyEpochs) && self.training.evaluation.deadlineSeconds
-                == 300.0)
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.evaluation
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (self.training.device
-                == "auto")
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.device
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (self.training.autocast
-                == "None")
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.autocast
-            - rule: >-
-                !has(self.program.chief) || !self.program.chief || !has(self.training) || (self.training.loader.workers
-                == 0 && self.training.loader.pinMemory == true && self.training.loader.dropLast == false
-                && !has(self.training.loader.groupByLength))
-              message: >-
-                with program.chief, the script decides this: remove the field, and set it in the script
-              fieldPath: .training.loader
-            - rule: >-
-                !has(self.program.ddp) || !self.program.ddp || (!has(self.program.chief)) || self.program.chief
-                == false
-              message: >-
-                with program.ddp, every worker runs the script's optimizer, so there is no chief: remove
-                the field
-              fieldPath: .program.chief
-            - rule: '!has(self.program.ddp) || !self.program.ddp || (!has(self.chief))'
-              message: >-
-                with program.ddp, every worker runs the script's optimizer, so there is no chief: remove
-                the field
-              fieldPath: .chief
             - rule: >-
                 !has(self.program.ddp) || !self.program.ddp || (size(dyn(self.program.args)) == 0)
               message: >-
@@ -1202,11 +1052,8 @@ spec:
                   message: >-
                     with ddp, set exactly one of script (path) and module, and no entrypoint
                 - rule: >-
-                    !has(self.module) || (has(self.ddp) && self.ddp) || (has(self.chief) && self.chief
-                    && !has(self.script))
-                  message: >-
-                    module requires chief or ddp, and no script: set one of them to true, or set only
-                    script
+                    !has(self.module) || (has(self.ddp) && self.ddp) || (has(self.chief) && self.chief)
+                  message: 'module requires ddp: set ddp to true, or set script instead'
                 - rule: >-
                     (has(self.ddp) && self.ddp) || has(self.module) || has(self.entrypoint) != has(self.script)
                   message: set exactly one of entrypoint (module:Class) and script (path)
@@ -1216,12 +1063,6 @@ spec:
                     !has(self.savesOnSigterm) || !self.savesOnSigterm || (has(self.resumes) && self.resumes)
                   message: >-
                     savesOnSigterm requires ddp and resumes: set both to true, or remove savesOnSigterm
-                - rule: '!has(self.chief) || !self.chief || !has(self.entrypoint)'
-                  message: >-
-                    a chief runs a script: set script instead of entrypoint, or remove chief
-                - rule: '!has(self.chief) || !self.chief || size(dyn(self.args)) == 0'
-                  message: >-
-                    a script with a chief cannot read args: pass its command line in argv instead
                 - rule: '!has(self.configMap) || !has(self.archive)'
                   message: >-
                     configMap and archive both provide the code at /program: remove one of them
@@ -1239,14 +1080,15 @@ spec:
                   script:
                     description: >-
                       Path of a Python script with its own training loop. It is relative to the manifest
-                      or, on a cluster, to the worker's working directory.
+                      or, on a cluster, to the worker's working directory. Without ddp, the script calls
+                      `backupsync.join()`.
                     type: string
                     minLength: 1
                     maxLength: 4096
                   module:
                     description: >-
-                      With chief or ddp, a module such as `package.train` to run instead of a script,
-                      like `python -m`.
+                      With ddp, a module such as `package.train` to run instead of a script, like `python
+                      -m`.
                     type: string
                     pattern: ^\w[\w-]*(\.\w[\w-]*)*$
                     maxLength: 512
@@ -1268,19 +1110,15 @@ spec:
                       notice, and Karpenter may evict it.
                     type: boolean
                   chief:
-                    description: >-
-                      Runs one more copy of the script, the chief, which receives the mean gradient and
-                      runs the script's own optimizer, scheduler, evaluation and saving. Use it with Transformers,
-                      Lightning or `backupsync.backward()`. Without it or ddp, the script calls `backupsync.join()`
-                      and `training` is required.
+                    description: 'No longer supported: true is refused, with the upgrade step.'
                     type: boolean
                   configMap:
                     description: >-
                       On a cluster, the name of the ConfigMap with the code, in lower-case letters, digits,
                       dashes and dots. Create it with `kubectl create configmap NAME --from-file=train.py`.
-                      It is mounted at /program, the working directory of the workers and the chief. Without
-                      it, the code must come from `backupsync submit`, the workers' image or a volume
-                      of their template. A local run ignores it.
+                      It is mounted at /program, the working directory of the workers. Without it, the
+                      code must come from `backupsync submit`, the workers' image or a volume of their
+                      template. A local run ignores it.
                     type: string
                     pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*$
                     maxLength: 253
@@ -1299,17 +1137,15 @@ spec:
                       type: string
                   requirements:
                     description: >-
-                      On a cluster, packages that pip installs when the pod of a worker or chief starts,
-                      such as `["transformers==4.57.1", "peft"]`. The image's torch is kept. A local run
-                      installs nothing.
+                      On a cluster, packages that pip installs when a worker's pod starts, such as `["transformers==4.57.1",
+                      "peft"]`. The image's torch is kept. A local run installs nothing.
                     type: array
                     items:
                       type: string
                   archive:
                     description: >-
                       Set by `backupsync submit` for a project that does not fit into a ConfigMap as separate
-                      files. It is unpacked at /program in the pods of the workers and the chief. A local
-                      run ignores it.
+                      files. It is unpacked at /program in the workers' pods. A local run ignores it.
                     type: object
                     required:
                     - sha256
@@ -1466,8 +1302,8 @@ spec:
                       Whether each shard's parameters and optimizer state are also kept on a second shard,
                       on another node, which takes over if the first is lost or slow. The job then loses
                       no iteration. Each shard holds twice the state, or three times while a lost shard
-                      is replaced. A job with a chief needs no mirrors, and ignores this field. Defaults
-                      to false. `shards: Auto` includes mirrors, unless this field is false.
+                      is replaced. Defaults to false. `shards: Auto` includes mirrors, unless this field
+                      is false.
                     type: boolean
                   adaptiveWait:
                     description: >-
@@ -1725,8 +1561,7 @@ spec:
               training:
                 description: >-
                   Training length, batch size, optimizer, schedule and evaluation. It is optional with
-                  program.chief, where only seed, threads, clipNorm, deterministic and frozenParameters
-                  may be set, and with program.ddp, where only threads may.
+                  program.ddp, where only threads may be set.
                 type: object
                 required: []
                 x-kubernetes-validations:
@@ -1862,9 +1697,7 @@ spec:
                   seed:
                     description: >-
                       Random seed. Together with the mini-batch's index, it determines every random number
-                      in the job. If a job with `program.chief` omits it, `run` and `submit` add the label
-                      `backupsync.dev/random-seed: "true"`, with which a script that sets no seed gets
-                      a new one in each job.
+                      in the job.
                     type: integer
                     minimum: 0
                     format: int64
@@ -2227,10 +2060,9 @@ spec:
                   volumeClaimTemplate:
                     description: >-
                       On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints.
-                      Use it instead of `storage` to choose a StorageClass or access modes. In a job with
-                      a chief (the copy of the script that runs the optimizer), the claim holds the chief's
-                      working directory. In a DDP job it holds that of worker 0, or with ReadWriteMany
-                      of all workers.
+                      Use it instead of `storage` to choose a StorageClass or access modes. In a DDP job,
+                      the claim holds the working directory of worker 0, or with ReadWriteMany of all
+                      workers.
                     type: object
                     properties:
                       metadata:
@@ -2243,11 +2075,10 @@ spec:
                         x-kubernetes-preserve-unknown-fields: true
                   runDirectory:
                     description: >-
-                      For a script that runs its own optimizer, with or without DDP, the name of its working
-                      directory on the checkpoint volume; by default the job's UID, or `resumeFrom`. `submit
-                      --replace` sets it to the earlier job's, and `backupsync checkpoints` lists the
-                      other directories. An earlier job's directory provides only its files: to continue
-                      a job, use `resumeFrom`.
+                      In a DDP job, the name of the working directory on the checkpoint volume; by default
+                      the job's UID, or `resumeFrom`. `submit --replace` sets it to the earlier job's,
+                      and `backupsync checkpoints` lists the other directories. An earlier job's directory
+                      provides only its files: to continue a job, use `resumeFrom`.
                     type: string
                     pattern: ^[a-z0-9][a-z0-9-]*$
                     maxLength: 63
@@ -2721,9 +2552,9 @@ spec:
                       message: must be Auto, or a number from 1 to 64
                   installBackupSync:
                     description: >-
-                      Installs BackupSync when the pod of a worker or chief starts, so that the template
-                      can name any image with Python 3.11 to 3.14 and torch 2.6 or newer. An init container
-                      brings the packages, so no network is needed. program.requirements implies it.
+                      Installs BackupSync when a worker's pod starts, so that the template can name any
+                      image with Python 3.11 to 3.14 and torch 2.6 or newer. An init container brings
+                      the packages, so no network is needed. program.requirements implies it.
                     type: boolean
               aggregator:
                 description: Pod template of the aggregator.
@@ -2764,8 +2595,7 @@ spec:
                         x-kubernetes-preserve-unknown-fields: true
               chief:
                 description: >-
-                  Pod template of the chief, if program.chief is true. It is merged over the workers'
-                  template.
+                  No longer supported: a new job that sets it is refused, with the upgrade step.
                 type: object
                 properties:
                   template:
@@ -2885,7 +2715,7 @@ spec:
                 type: object
                 properties:
                   worker:
-                    description: Image of the worker container, and the default image of the chief.
+                    description: Image of the worker container.
                     type: string
                     maxLength: 4096
                   aggregator:
@@ -2898,6 +2728,11 @@ spec:
                       Image of the init container that brings BackupSync, if the job has one.
                     type: string
                     maxLength: 4096
+              chief:
+                description: >-
+                  What a job with a chief has stored about it. The operator no longer writes it.
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
               workers:
                 description: Worker counts by state.
                 type: object
@@ -2953,68 +2788,6 @@ spec:
                     description: >-
                       Total number of disruptions (pod deleted or evicted, node lost), which do not count
                       as crashes.
-                    type: integer
-                    format: int64
-              chief:
-                description: >-
-                  The pod that runs the script's optimizer, if program.chief is true: its timing and failure
-                  history.
-                type: object
-                properties:
-                  stepSeconds:
-                    description: >-
-                      Median time between sending a mean gradient to the chief, which runs the script's
-                      optimizer, and receiving its new parameters.
-                    type: number
-                  busySeconds:
-                    description: >-
-                      How long the workers have been waiting for the current step, evaluation or checkpoint
-                      of the chief, which runs the script's optimizer.
-                    type: number
-                  busyAt:
-                    description: >-
-                      The line of the script that the chief, which runs the optimizer, is at. Set only
-                      while the workers have waited long for it.
-                    type: string
-                    maxLength: 1024
-                  attempt:
-                    description: >-
-                      Number of pods created so far to run the script's optimizer. The current one is
-                      named JOB-chief-ATTEMPT.
-                    type: integer
-                    format: int64
-                  pod:
-                    description: Name of the pod that runs the script's optimizer.
-                    type: string
-                    maxLength: 253
-                  node:
-                    description: The node of the pod that runs the script's optimizer.
-                    type: string
-                    maxLength: 253
-                  phase:
-                    description: 'State of the pod: Pending, Running, Exited or Absent.'
-                    type: string
-                    maxLength: 1024
-                  state:
-                    description: >-
-                      State of the process that runs the script's optimizer, as the running aggregator
-                      reports it: Live or Lost. Not set before the script's first step.
-                    type: string
-                    maxLength: 1024
-                  crashesTotal:
-                    description: >-
-                      Total number of crashes of the chief, which runs the script's optimizer.
-                    type: integer
-                    format: int64
-                  losses:
-                    description: >-
-                      Total number of disruptions (pod deleted, node lost), which do not count as crashes.
-                    type: integer
-                    format: int64
-                  evictions:
-                    description: >-
-                      How often the pod that runs the script's optimizer was evicted, preempted or shut
-                      down with its node.
                     type: integer
                     format: int64
               ranks:

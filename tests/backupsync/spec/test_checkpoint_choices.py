@@ -7,12 +7,11 @@ from pydantic import ValidationError
 from backupsync.spec import JobSpec
 
 
-@pytest.mark.parametrize("kind", ["chief", "ddp"])
 @pytest.mark.parametrize(("field", "value"), [("keepEverySeconds", 3600), ("resumeIteration", 0)])
-def test_a_job_with_a_script_of_its_own_refuses_the_field(kind, field, value):
-    spec = {"program": {"script": "train.py", kind: True}, "aggregation": {"workers": 2}}
+def test_a_ddp_job_refuses_the_field(field, value):
+    spec = {"program": {"script": "train.py", "ddp": True}, "aggregation": {"workers": 2}}
     JobSpec.model_validate(spec)
     with pytest.raises(ValidationError) as refusal:
         JobSpec.model_validate(spec | {"checkpoint": {field: value}})
     assert mentions(str(refusal.value), f"checkpoint.{field}")
-    assert mentions(str(refusal.value), f"program.{kind}", "the script", "remove")
+    assert mentions(str(refusal.value), "program.ddp", "the script", "remove")

@@ -43,7 +43,7 @@ def test_the_matrix_says_which_pairs_validation_accepts():
 def test_every_path_in_the_table_is_a_field():
     """`check_section` takes a missing attribute for an invalid field, and would skip a misspelled rule."""
     spec = check_manifest(document_with({})).spec
-    paths = [path for paths in features.DDP_JOB.unused.values() for path in paths]
+    paths = [path for paths in features.UNUSED_WITH_DDP.values() for path in paths]
     for rule in features.RULES:
         paths += [*rule.paths, *features.PLACEHOLDER.findall(rule.message)]
     for path in paths:

@@ -209,7 +209,7 @@ def test_keywords_of_optimizer_groups_and_schedule_pass_through(valid):
 
 
 @pytest.mark.parametrize("field", ["adaptiveWait", "overlapForward"])
-@pytest.mark.parametrize("kind", ["chief", "ddp", "Async", "localSteps"])
+@pytest.mark.parametrize("kind", ["ddp", "Async", "localSteps"])
 def test_the_fields_for_mean_gradients_are_refused_in_other_jobs(field, kind, problems, absent):
     script = {"spec.program": {"script": "train.py", kind: True}, "spec.training": absent}
     others = {"Async": {f"{A}.mode": "Async", f"{A}.backupWorkers": 0}, "localSteps": {f"{A}.localSteps": 2}}
@@ -225,12 +225,9 @@ def test_the_fields_for_mean_gradients_are_refused_in_other_jobs(field, kind, pr
         ({"spec.training.accumulate": 4, "spec.worker": {"processes": 2}}, ["multiple", "(8)"]),
         ({f"{A}.localSteps": 2}, ["localSteps", "remove minBatchSize"]),
         ({f"{A}.mode": "Async", f"{A}.backupWorkers": 0}, ["Async", "remove minBatchSize"]),
-        *(
-            (
-                {"spec.program": {"script": "train.py", kind: True}, "spec.training": {"minBatchSize": 4}},
-                ["minBatchSize", f"program.{kind}", "backupsync.ddp.balance"],
-            )
-            for kind in ("chief", "ddp")
+        (
+            {"spec.program": {"script": "train.py", "ddp": True}, "spec.training": {"minBatchSize": 4}},
+            ["minBatchSize", "program.ddp", "backupsync.ddp.balance"],
         ),
     ],
 )

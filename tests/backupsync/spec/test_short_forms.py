@@ -84,7 +84,6 @@ AUTO = {"aggregation.shards": "Auto"}
         ({"aggregation.workers": 500}, 128, True),
         ({"aggregation.localSteps": 8}, 4, True),
         ({"aggregation.mirrorShards": False}, 4, False),
-        ({"program.chief": True}, 4, False),
         ({"aggregation.workers": 1}, 0, False),
         ({"aggregation.mode": "Async"}, 0, False),
         ({"program.ddp": True}, 0, False),

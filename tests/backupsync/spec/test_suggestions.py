@@ -97,7 +97,6 @@ def test_a_job_declines_a_speedup_by_setting_it_to_false_unless_balancing_needs_
     ("settings", "also_changed"),
     [
         ({}, {}),
-        ({"program.chief": True}, {}),
         ({"program.ddp": True}, {}),
         ({"training.batchSize": 100}, {"training.batchSize": 96}),
         ({"training.batchSize": 2}, {"training.batchSize": 8}),
@@ -132,7 +131,6 @@ def test_an_instruction_names_the_fields_to_remove():
         ({"aggregation.overlapForward": False}, "shards adaptiveWait"),
         ({"worker.processes": 2}, "shards adaptiveWait"),
         ({"aggregation.localSteps": 4}, "shards"),
-        ({"program.chief": True}, "shards"),
         ({"program.ddp": True}, ""),
         ({"aggregation.mode": "Async", "aggregation.backupWorkers": 0}, ""),
     ],

@@ -1,0 +1,26 @@
+"""Refuses a job with a chief, an extra copy of the script that ran its optimizer, and says what to do."""
+
+from typing import Any, Final
+
+from backupsync.spec.pods import value_at
+from backupsync.spec.validation import Problem
+
+UPGRADE_STEP: Final = (
+    "jobs with a chief are no longer supported: remove program.chief and spec.chief. A script that ran with "
+    "a chief must become a torchrun script, with program.ddp: true, or call backupsync.join(), with its "
+    "optimizer in spec.training. CHANGELOG.md has the steps for each kind of script"
+)
+
+
+def is_retired(document: Any) -> bool:
+    """Whether a job, given as the plain data of its manifest or its Kubernetes object, has a chief."""
+    return value_at(document, "spec", "program", "chief") is True
+
+
+def retired_field(document: Any) -> Problem | None:
+    """Return the error for a new job's manifest that sets a chief's field, if it does."""
+    if is_retired(document):
+        return Problem("spec.program.chief", "true", UPGRADE_STEP)
+    if value_at(document, "spec", "chief") is not None:
+        return Problem("spec.chief", "", UPGRADE_STEP)
+    return None
