@@ -21,7 +21,6 @@ from figures import (
     aggregator_throughput,
     balanced_batches,
     checkpoint_time,
-    chief_cost,
     ddp_overhead,
     ddp_scale,
     ddp_time_to_loss,
@@ -48,8 +47,6 @@ from figures import (
     straggler_replacement,
     straggler_speedup,
     surviving_machines,
-    trainer_speedup,
-    trainer_steps,
     true_size,
     wire_options,
 )
@@ -108,13 +105,10 @@ BENCHMARKS: Final = {
     "ddp-cpu": Benchmark(ddp_overhead.measure_cpu, 1.5),
     "ddp-memory": Benchmark(ddp_overhead.measure_memory, 1.5),
     "ddp-scale": Benchmark(ddp_scale.measure, 12, always=False),
-    "chief": Benchmark(chief_cost.measure, 4),
     "diagnosis-causes": Benchmark(diagnosis.measure_causes, 10),
     "diagnosis-healthy": Benchmark(diagnosis.measure_healthy, 8),
     "diagnosis-cost": Benchmark(diagnosis.measure_cost, 6),
     "diagnosis-prometheus": Benchmark(diagnosis_prometheus.measure, 7, always=False),
-    "trainer-steps": Benchmark(trainer_steps.measure, 8),
-    "trainer": Benchmark(trainer_speedup.measure, 8),
     "cost": Benchmark(
         iteration_time.measure, 17.5
     ),  # after the others, since it makes the best use of leftover time

@@ -5,12 +5,11 @@ It has the machines and the model of `overlap-loss`, but two of the four machine
 
 from typing import Any, Final
 
-from harness.measurement import Config, Row, row, write
+from harness.measurement import Config, Row, row, steps_to, write
 from harness.pattern_sides import BOTH_FIELDS
 from programs.real_script import CHARACTERS
 
 from figures.overlap import loss_curve, quota_machines
-from figures.trainer_steps import steps_to
 
 CPUS: Final = (0.4, 0.4, 0.2, 0.2)
 SEEDS: Final = 3

@@ -15,12 +15,11 @@ import torch
 from harness.ddp_sides import PEER, Way, local_job, torchrun, training
 from harness.interleaving import POLL_SECONDS, TIMEOUT_SECONDS
 from harness.local_runs import BENCH
-from harness.measurement import Config, Row, row, write
+from harness.measurement import Config, Row, row, steps_to, write
 from programs.ddp_script import Workload, language_model
 
 from backupsync.runtime.import_path import prepend_import_path
 from figures.straggler_speedup import ONE_SLOW
-from figures.trainer_steps import SEEDS, steps_to
 
 CPUS: Final = (0.4, 0.4, 0.4, 0.4 / ONE_SLOW["factor"])
 """Each rank's quota. Together they leave room on two cores, so that ranks hardly compete."""
@@ -29,6 +28,7 @@ CGROUPS: Final = Path("/sys/fs/cgroup")
 WORK: Final = Workload(batch=16, save_every=4)
 STEPS: Final = 60
 """Steps under torchrun, whose lowest held-out loss is each seed's target."""
+SEEDS: Final = 3
 
 
 class Evaluation(NamedTuple):

@@ -17,7 +17,7 @@ import torch
 from baselines.ddp_baseline import peak_bytes
 from harness import network_namespaces as network
 from harness.interleaving import endless
-from harness.measurement import Config, Row, ratio, row, run_trials, write
+from harness.measurement import Config, Row, ratio, row, run_trials, steps_to, write
 from harness.pattern_sides import BOTH_FIELDS, ddp_calls, job_calls
 from programs import real_script
 from programs.ddp_script import ADAMW_LEARNING_RATE, language_model
@@ -30,7 +30,6 @@ from figures import mirrored_shards
 from figures.ddp_time_to_loss import cpu_quotas
 from figures.mirrored_shards import SERIES, TRIALS, series_ratios
 from figures.shard_links import BUCKETS, FAST, MACHINES, MTU
-from figures.trainer_steps import steps_to
 
 CPUS: Final = (0.3,) * 4
 WARM_UP: Final = 4

@@ -2,8 +2,7 @@
 
 The aggregator shares the first machine. Both sides train `Paced` and send four buckets during its backward
 pass. What matters is the time of an all-reduce relative to a step, so the links are slow and the steps long
-enough that this machine's CPUs are not the limit; the result file has their load. A chief and its aggregator
-get a ninth machine.
+enough that this machine's CPUs are not the limit; the result file has their load.
 """
 
 import os
@@ -13,7 +12,6 @@ from typing import Any, Final, Literal, NamedTuple
 
 from harness import network_namespaces as network
 from harness.interleaving import Recording, Start, record_trials, within
-from harness.local_runs import BENCH, chief_program
 from harness.measurement import Config, Row, Trial, ratio, split_budget, write
 
 from backupsync.spec import WireSpec
@@ -54,14 +52,11 @@ class Variant(NamedTuple):
     compression: Literal["None", "BFloat16", "Int8"] = "None"
     slow: bool = False
     """Whether one machine is slow. BackupSync then has one backup worker."""
-    chief: bool = False
-    """Whether a chief runs the optimizer. Its job always has one backup worker."""
 
     def __str__(self) -> str:
         who = {0: "DDP", 1: "one aggregator"}.get(self.shards, f"{self.shards} shards")
         bits = [] if self.compression == "None" else [self.compression]
-        chief = ["a chief"] if self.chief else []
-        return ", ".join([who, *chief, *bits, *(["one slow machine"] if self.slow else [])])
+        return ", ".join([who, *bits, *(["one slow machine"] if self.slow else [])])
 
     @property
     def baseline(self) -> "Variant":
@@ -85,10 +80,6 @@ ROWS: Final = {
     "fast-one": (FAST_ONE, Variant(1), ""),
     "fast-one-straggler": (FAST_ONE, Variant(1, slow=True), ""),
     "slow-one": (SLOW_ONE, Variant(1), ""),
-    "chief": (FAST, Variant(chief=True), ""),
-    "chief-straggler": (FAST, Variant(slow=True, chief=True), ""),
-    "chief-one": (FAST_ONE, Variant(1, chief=True), ""),
-    "chief-one-straggler": (FAST_ONE, Variant(1, slow=True, chief=True), ""),
 }
 """The scale, our side and the goal, by the name that `--rows` takes. Fast and slow refer to the links."""
 
@@ -111,9 +102,7 @@ def side(scale: Scale, variant: Variant, number: int) -> Start:
             port=slow_networks.PORT + number,
             always_steps=True,
         )
-    if variant.chief:
-        program = chief_program(BENCH / "programs/paced_script.py", scale.parameters, scale.step_seconds)
-    backups = int(variant.slow or variant.chief)
+    backups = int(variant.slow)
     aggregation = {
         "mode": "BackupSync",
         "workers": MACHINES - backups,
@@ -130,7 +119,7 @@ def side(scale: Scale, variant: Variant, number: int) -> Start:
         program,
         aggregation,
         port=network.PORT + number,
-        aggregator_machine=MACHINES if variant.chief else 0,
+        aggregator_machine=0,
         slowdowns=slowdowns,
     )
 
@@ -158,7 +147,7 @@ def measure(config: Config) -> list[Row]:
     for (scale, goals), seconds in zip(scales.items(), times, strict=True):
         variants = list(dict.fromkeys(each for ours in goals for each in (ours.baseline, ours)))
         starts = [side(scale, variant, number) for number, variant in enumerate(variants)]
-        with network.machines(MACHINES + 1, scale.gigabits, MTU, config.congestion):
+        with network.machines(MACHINES, scale.gigabits, MTU, config.congestion):
             trials = summarise(record_trials(starts, config, seconds, scale.iterations, WARM_UP), variants)
         for ours, goal in goals.items():
             name = f"iteration / DDP, all-reduce takes {scale.all_reduce:g} steps, {ours}"

@@ -42,7 +42,7 @@ def manifest(
     """Return a manifest with this many measured iterations; `training` overrides the common settings."""
     common: dict[str, Any] = {"threads": 1}
     checkpoint = {}
-    if not (program.get("chief") or program.get("ddp")):  # otherwise the script decides these
+    if not program.get("ddp"):  # otherwise the script decides these
         common |= {"iterations": WARM_UP + iterations, "batchSize": 1, "optimizer": OPTIMIZER}
         checkpoint = {"everyIterations": NEVER}
     return {
@@ -56,11 +56,6 @@ def manifest(
             "checkpoint": checkpoint,
         },
     }
-
-
-def chief_program(script: Path, *arguments: object) -> dict[str, Any]:
-    """Return the `spec.program` of a script that runs its own optimizer."""
-    return {"script": str(script), "chief": True, "argv": [str(argument) for argument in arguments]}
 
 
 class Run:

@@ -11,6 +11,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -122,3 +123,11 @@ def _first(file: str, key: str) -> str:
     except OSError:
         return MISSING
     return next((line.partition(":")[2].strip() for line in lines if line.startswith(key)), MISSING)
+
+
+def steps_to(curve: Sequence[tuple[float, float]], target: float) -> float:
+    """Return when the loss first fell to `target`, between two evaluations. Raises RuntimeError for never."""
+    for (before, above), (after, below) in pairwise(curve):
+        if above > target >= below:
+            return before + (after - before) * (above - target) / (above - below)
+    raise RuntimeError(f"the held-out loss never fell to {target}: {curve}")

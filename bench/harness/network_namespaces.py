@@ -210,8 +210,7 @@ def start_job(
 ) -> Start:
     """Start an endless job with each worker on its own machine, and the shards beside the workers.
 
-    The aggregator has one more machine by default. A chief runs beside it. The side's processes are
-    workers, shards, chief and aggregator.
+    The aggregator has one more machine by default. The side's processes are workers, shards and aggregator.
     """
     placed = place_job(endless(program, aggregation), profile, port, threads, aggregator_machine)
     calls = [on_machine(machine, run_launch, (launch,), slowdowns) for machine, launch in placed]
@@ -247,10 +246,6 @@ def place_job(
         shards=tuple(DesiredShard(index, 1) for index in range(sizes.shard_replicas)),
     )
     workers = [WorkerLaunch(rank=rank, attempt=1, injection=profile, **common) for rank in range(sizes.total)]
-    chiefs = []
-    if model.spec.has_chief:
-        desired = replace(desired, chief=1)
-        chiefs = [WorkerLaunch(rank=0, attempt=1, chief=True, **common)]
     if model.spec.is_ddp:
         rendezvous = f"{address(first_machine)}:{port + RENDEZVOUS_PORT_OFFSET}"
         workers = [replace(worker, rendezvous=rendezvous) for worker in workers]
@@ -275,7 +270,7 @@ def place_job(
     return [
         *enumerate(workers, first_machine),
         *((first_machine + shard.index % sizes.total, shard) for shard in shards),
-        *((home, launch) for launch in (*chiefs, server)),
+        (home, server),
     ]
 
 

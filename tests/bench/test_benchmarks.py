@@ -2,6 +2,7 @@
 
 import json
 import os
+import sys
 
 import psutil
 import pytest
@@ -239,3 +240,26 @@ def test_namespaces_behind_slow_links_are_interleaved(bench, config):
     two_gradients = 2 * 4 * bench("programs.linear_model").PARAMETERS * 8 / 1e9
     assert len(trials) == config.repeats
     assert all(trial["ours"] > 0.9 * two_gradients for trial in trials), "over one link of 1 Gbit"
+
+
+def test_the_step_at_which_a_loss_is_reached_is_interpolated(bench):
+    steps_to = bench("harness.measurement").steps_to
+    curve = [(0, 5.0), (8, 4.2), (16, 3.3), (24, 2.9)]
+    assert steps_to(curve, 3.0) == pytest.approx(22)
+    with pytest.raises(RuntimeError, match="never fell"):
+        steps_to(curve[:-1], 3.0)
+
+
+@pytest.mark.integration
+def test_a_side_ends_with_its_processes_in_other_sessions(bench, tmp_path):
+    code = (
+        "import json, subprocess; child = subprocess.Popen(['sleep', '600'], start_new_session=True); "
+        "print(json.dumps(['', 0, 0]), flush=True); child.wait()"
+    )
+    interleaving = bench("harness.interleaving")
+    command = bench("harness.side_processes").Command([sys.executable, "-c", code], os.environ)
+    start = interleaving.process_group([command], lambda path: interleaving.printed_timings("", path))
+    with start(tmp_path) as side:
+        side.warm_up(1)
+        (child,) = psutil.Process(side.pids[0]).children()
+    assert not psutil.wait_procs([child], timeout=60)[1]
