@@ -3,7 +3,6 @@
 from typing import Final
 
 from backupsync_dashboards.job_actions import NEW_POD_MARKS, REMEDIATION_MARKS
-from backupsync_dashboards.job_chief_panels import CHIEF
 from backupsync_dashboards.job_ddp_panels import DDP
 from backupsync_dashboards.job_overview_panels import OVERVIEW
 from backupsync_dashboards.job_shard_panels import SHARDS
@@ -81,7 +80,7 @@ OPERATOR: Final = PanelRow(
         ),
     ),
 )
-_ROWS: Final = (OVERVIEW, ITERATIONS, WAITING, SLOW, TIME, MEMBERS, DDP, CHIEF, SHARDS, OPERATOR)
+_ROWS: Final = (OVERVIEW, ITERATIONS, WAITING, SLOW, TIME, MEMBERS, DDP, SHARDS, OPERATOR)
 DASHBOARD: Final = Dashboard(
     uid=JOB_UID,
     title="BackupSync / Job",

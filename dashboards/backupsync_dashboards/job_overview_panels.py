@@ -36,8 +36,8 @@ _NO_AGE: Final = -1
 """The value for an observed job, which the panel replaces with a text."""
 CHECKPOINT_AGE: Final = number(
     "Checkpoint age",
-    "Time since the latest checkpoint. This much training is lost with the aggregator, or with the "
-    "chief if the job has one. An observed job's checkpoints are not measured.",
+    "Time since the latest checkpoint. This much training is lost with the aggregator. "
+    "An observed job's checkpoints are not measured.",
     "s",
     f"time() - ({WRITTEN} > 0) or {IS_OBSERVED} * 0 + {_NO_AGE}",
 )

@@ -53,7 +53,7 @@ SHARDS: Final = PanelRow(
         Panel(
             title="Shards by state",
             description="Missing: not connected. Waiting: connected, but without parameters. Leaving: "
-            "terminating, and about to move. Lost: without mirrors or a chief, the job resumes from a "
+            "terminating, and about to move. Lost: without mirrors, the job resumes from a "
             "checkpoint. Slow: live, but persistently delaying iterations.",
             unit="none",
             queries=(

@@ -81,8 +81,7 @@ ITERATIONS: Final = PanelRow(
         ),
         Panel(
             title="Learning rate",
-            description="The effective learning rate, after the schedule and the scaling by N. With a chief, "
-            "it is what the script reports.",
+            description="The effective learning rate, after the schedule and the scaling by N.",
             unit="none",
             queries=(Query(expr=one("backupsync_learning_rate"), legend="learning rate"),),
             width=8,

@@ -16,7 +16,7 @@ _HEAD: Final = """\
 
 # Metrics
 
-The aggregator and the workers serve `/metrics`. The chief and the shards do not: the aggregator exports their
+The aggregator and the workers serve `/metrics`. The shards do not: the aggregator exports their
 series, with a shard's index as `shard`. `backupsync metrics JOB --local` prints the addresses, and with
 `-o json` prints them as targets for Prometheus' `file_sd`. Names follow the Prometheus conventions: base
 units, and `_total` for counters. No label identifies the job or pod; the Prometheus that scrapes a series

@@ -17,7 +17,6 @@ _NOT_SERVED: Final = tuple(
     f"backupsync_{prefix}"
     for prefix in (
         "checkpoint_",
-        "chief_",
         "discarded_chunks_",
         "gradient_noise_",
         "job_",

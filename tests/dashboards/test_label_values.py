@@ -47,7 +47,6 @@ def exported(label: str) -> set[str]:
     metrics.set_workers({})
     metrics.shards.publish(2, (), ShardTimings())
     metrics.mirrors.publish(())
-    metrics.chief.publish(None)
     metrics.ddp.publish({0: (0, 0)}, 0.0)
     samples: list[Sample] = [s for family in metrics.registry.collect() for s in family.samples]
     return {s.labels[label] for s in samples if label in s.labels}

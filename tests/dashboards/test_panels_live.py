@@ -94,11 +94,10 @@ def test_every_panel_shows_something(live):
     shown = {f.panel.title for f in live.found if f.series and not f.constant}
     blank = {panel.title for panel in DASHBOARDS["job"].panels} - shown
     of_operator = {f.panel.title for f in live.found if f.of_operator}
-    of_chief = {"Current wait for the chief", "State of the chief", "Step time of the chief"}  # it has none
     of_ddp = {panel.title for panel in DDP.panels}
     if_slow = {"Gradients dropped or refused, by worker", "Causes of the waiting"}
     if_slow |= {"Slowdown of each slow worker", "Time lost to each slow worker"}
-    assert blank <= of_operator | of_chief | of_ddp | if_slow | {"Batch size of each worker"}
+    assert blank <= of_operator | of_ddp | if_slow | {"Batch size of each worker"}
 
 
 def test_series_are_named_by_their_workers(live):

@@ -8,8 +8,8 @@ groups:
     rules:
       - alert: BackupSyncJobStalled
         # No update for ten minutes, or for ten times the p99 iteration time if that is longer. A younger pod has no
-        # sample from ten minutes ago and does not fire. Missing workers have their own alert, and so does a chief
-        # that is lost or is busy with an evaluation. A DDP job gets two hours, because its script may be evaluating.
+        # sample from ten minutes ago and does not fire. Missing workers have their own alert. A DDP job gets two
+        # hours, because its script may be evaluating.
         expr: |
           (
             (
@@ -33,10 +33,6 @@ groups:
             unless on (namespace, job_name)
             backupsync_job_condition{type="Ready", status="True"} == 1
           )
-          unless on (namespace, job_name, pod)
-          max_over_time(backupsync_chief_busy_seconds[10m]) > 60
-          unless on (namespace, job_name, pod)
-          backupsync_chief_state{state="Lost"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -67,7 +63,7 @@ groups:
 
       - alert: BackupSyncWorkersMissing
         # More than b of the N + b workers are missing, so fewer than N are live. Workers that wait for cluster capacity
-        # do not count as missing. Training cannot begin without a shard or the chief, which have their own alerts.
+        # do not count as missing. Training cannot begin without a shard, which has its own alert.
         # A job that is Ready with fewer than N workers redistributes their mini-batches.
         expr: |
           sum by (namespace, job_name, pod) (backupsync_workers{state="Live"})
@@ -83,8 +79,6 @@ groups:
             and on (namespace, job_name, pod)
             backupsync_aggregator_phase{phase="Joining"} == 1
           )
-          unless on (namespace, job_name, pod)
-          backupsync_chief_state{state=~"Missing|Lost"} == 1
           unless on (namespace, job_name)
           backupsync_job_condition{type="Ready", status="True"} == 1
           unless on (namespace, job_name)
@@ -149,21 +143,13 @@ groups:
             `backupsync explain`, or rank 0's log in an observed job, names the line.
 
       - alert: BackupSyncShardMissing
-        # The aggregator may be replaced along with a lost shard, so the pod label is dropped. A job with a chief keeps
-        # training without the shard. So does one with mirrors, which BackupSyncShardCopyMissing covers.
+        # The aggregator may be replaced along with a lost shard, so the pod label is dropped. A job with mirrors keeps
+        # training without the shard, which BackupSyncShardCopyMissing covers.
         expr: |
           max by (namespace, job_name, shard) (
             backupsync_shard_state{state=~"Missing|Lost"} > 0
             and on (namespace, job_name, pod)
             backupsync_aggregator_phase{phase="Joining"} == 1
-            or
-            backupsync_shard_state{state=~"Missing|Lost"} > 0
-            and on (namespace, job_name, pod)
-            backupsync_aggregator_phase{phase="Training"} == 1
-            unless on (namespace, job_name, pod, shard)
-            backupsync_shard_state{state=~"Waiting|Live|Leaving"} > 0
-            unless on (namespace, job_name, pod)
-            backupsync_shard_parts
           )
           unless on (namespace, job_name)
           backupsync_job_pending_pods{role="shard", waits_for="room"} > 0
@@ -173,8 +159,7 @@ groups:
           summary: "Shard {{ $labels.shard }} of {{ $labels.namespace }}/{{ $labels.job_name }} is missing"
           description: >-
             For ten minutes the shard has been lost or has not connected to the aggregator, and no shard is waiting for
-            cluster capacity. A job needs all shards to start or resume. One with a chief that is already training
-            continues more slowly.
+            cluster capacity. A job needs all shards to start or resume.
 
       - alert: BackupSyncShardCopyMissing
         # This allows an autoscaler the time to add a node for the replacement of a lost shard.
@@ -191,34 +176,6 @@ groups:
           description: >-
             For 15 minutes some parts of the model have had one copy, or both copies on one node. Training continues,
             but if that node is lost, the job resumes from its latest checkpoint.
-
-      - alert: BackupSyncChiefMissing
-        # A chief connects at its first training step, and a script may load data and evaluate before that.
-        expr: |
-          max by (namespace, job_name) (
-            backupsync_chief_state{state=~"Missing|Lost"} == 1
-            and on (namespace, job_name, pod)
-            backupsync_aggregator_phase{phase=~"Joining|Training"} == 1
-          )
-          unless on (namespace, job_name)
-          backupsync_job_pending_pods{role="chief", waits_for="room"} > 0
-        for: 30m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.namespace }}/{{ $labels.job_name }} is waiting for its chief"
-          description: >-
-            For 30 minutes the chief has been lost or has not begun to train, and it is not waiting for cluster
-            capacity. The job cannot train without it.
-
-      - alert: BackupSyncChiefBusy
-        expr: |
-          max by (namespace, job_name) (backupsync_chief_busy_seconds) > 7200
-        for: 1m
-        labels: {severity: info}
-        annotations:
-          summary: "The chief of {{ $labels.namespace }}/{{ $labels.job_name }} has been busy for two hours"
-          description: >-
-            The workers are waiting for the chief's next step. Its script is running a long evaluation, or it hangs.
 
       - alert: BackupSyncJobQueued
         expr: |
@@ -267,8 +224,7 @@ groups:
         annotations:
           summary: "{{ $labels.namespace }}/{{ $labels.job_name }} is crash looping"
           description: >-
-            The job's workers, chief or aggregator keep crashing. The restart delay grows each time, and the job eventually
-            fails.
+            The job's workers or aggregator keep crashing. The restart delay grows each time, and the job eventually fails.
 
       - alert: BackupSyncIterationSlowdown
         # The baseline is the median of the two hours before the last half hour.
@@ -321,8 +277,7 @@ groups:
           summary: "{{ $labels.namespace }}/{{ $labels.job_name }} has no recent checkpoint"
           description: >-
             The newest checkpoint is older than two hours and than twice checkpoint.everySeconds, or a checkpoint write
-            failed in the last half hour. All training since that checkpoint is lost with the aggregator, or with the
-            chief if the job has one.
+            failed in the last half hour. All training since that checkpoint is lost with the aggregator.
 
   - name: backupsync-stragglers
     rules:
@@ -387,7 +342,7 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} of {{ $labels.namespace }}/{{ $labels.job_name }} is slow"
           description: >-
-            For ten minutes this shard has been slow, which backup workers cannot compensate for. With mirrors or a chief,
+            For ten minutes this shard has been slow, which backup workers cannot compensate for. With mirrors,
             another shard serves its part if that is faster.
             In Enforce mode the operator moves it to another node; in Observe and DryRun mode it only reports it.
 

@@ -81,24 +81,6 @@
       - of: '@aggregator'
         labels: {phase: Training}
         summary: team/digits is not making progress
-- when: the chief evaluates for twenty minutes, and then the workers hang
-  series:
-    'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x80
-    'backupsync_iteration{@aggregator}': 50x80
-    'backupsync_chief_busy_seconds{@aggregator}': 0+30x40 0x40
-  at:
-    19m: []
-    28m: []
-    33m:
-      - of: '@aggregator'
-        labels: {phase: Training}
-        summary: team/digits is not making progress
-- when: the chief is lost
-  series:
-    'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x60
-    'backupsync_iteration{@aggregator}': 50x60
-    'backupsync_chief_state{@aggregator,state="Lost"}': 1x60
-  at: {17m: []}
 - when: the script of a DDP job may evaluate for an hour, but not for two
   interval: 5m
   series:

@@ -26,15 +26,6 @@
     'backupsync_shard_state{@aggregator,shard="1",state="Missing"}': 1x60
     'backupsync_aggregator_phase{@aggregator,phase="Joining"}': '0x60'
   at: {20m: []}
-- when: a job with a chief keeps training, and only one of two lost shards is replaced
-  series:
-    'backupsync_shard_state{@aggregator,shard="0",state="Lost"}': 1x60
-    'backupsync_shard_state{@aggregator,shard="0",state="Live"}': 0x4 1x56
-    'backupsync_shard_state{@aggregator,shard="1",state="Lost"}': 1x60
-    'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x60
-  at:
-    12m:
-      - {of: "@job", labels: {shard: "1"}, summary: Shard 1 of team/digits is missing}
 - when: a mirror has taken over, which has its own alert
   series:
     'backupsync_shard_state{@aggregator,shard="1",state="Lost"}': 1x60

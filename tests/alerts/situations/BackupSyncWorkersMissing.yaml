@@ -46,13 +46,6 @@
     'backupsync_aggregator_phase{@aggregator,phase="Joining"}': 1x60
     'backupsync_shard_state{@aggregator,shard="1",state="Missing"}': 1x60
   at: {20m: []}
-- when: the workers are not members yet, because the chief has not begun its first step
-  series:
-    'backupsync_workers{@aggregator,state="Live"}': '0x60'
-    'backupsync_required_gradients{@aggregator}': 3x60
-    'backupsync_aggregator_phase{@aggregator,phase="Joining"}': 1x60
-    'backupsync_chief_state{@aggregator,state="Missing"}': 1x60
-  at: {20m: []}
 - when: only rank 0 of a DDP job still runs the end of its script
   series:
     'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x60
