@@ -33,7 +33,6 @@ SCRIPT: Object = {
     "aggregation": {"wire": None},
     "checkpoint": {"everyIterations": None},
 }
-CHIEF = merged(SCRIPT, {"program": {"chief": True}})
 DDP = merged(SCRIPT, {"program": {"ddp": True}})
 STORAGE: Object = {"checkpoint": {"everyIterations": None, "storage": "1Gi"}}
 IN_DATA: Object = {"checkpoint": {"everyIterations": None, "path": "/data/run"}}
@@ -44,11 +43,6 @@ def mounting(role: str, **paths: str) -> Object:
     volumes = [{"name": name, **VOLUMES[name]} for name in paths]
     mounts = [{"name": name, "mountPath": path} for name, path in paths.items()]
     return {role: {"template": pod_template(role, {"volumes": volumes}, {"volumeMounts": mounts})}}
-
-
-def chief_with_volume(name: str, source: Object) -> Object:
-    """Return a chief's section that replaces one of the workers' volumes."""
-    return {"chief": {"template": {"spec": {"volumes": [{"name": name, **source}]}}}}
 
 
 SIDECAR = {
@@ -66,12 +60,6 @@ KEPT: dict[str, Object] = {
     "deeper-volume": IN_DATA | mounting("aggregator", empty="/data", kept="/data/run/"),
     "similar-name": IN_DATA | mounting("aggregator", kept="/data", empty="/data/ru"),
     "unrelated-empty": STORAGE | mounting("aggregator", empty="/scratch"),
-    "chief-storage": CHIEF | STORAGE,
-    "chief-inherits": CHIEF | IN_DATA | mounting("worker", kept="/data"),
-    "chief-own-mount": CHIEF | IN_DATA | mounting("worker", empty="/data") | mounting("chief", kept="/data"),
-    "chief-own-volume": (
-        CHIEF | IN_DATA | mounting("worker", empty="/data") | chief_with_volume("empty", VOLUMES["kept"])
-    ),
     "ddp-storage": DDP | STORAGE,
     "ddp-volume": DDP | IN_DATA | mounting("worker", kept="/data"),
 }
@@ -88,9 +76,7 @@ LOST: dict[str, Object] = {
     "unrelated-volume": mounting("aggregator", kept="/data"),
     "workers-volume": mounting("worker", kept=CHECKPOINT_DIRECTORY),
     "sidecars-volume": {"aggregator": {"template": WITH_SIDECAR}},
-    "chief": CHIEF,
-    "chief-inherits-empty": CHIEF | IN_DATA | mounting("worker", empty="/data"),
-    "chief-own-empty": CHIEF | IN_DATA | mounting("worker", kept="/data") | mounting("chief", empty="/data"),
+    "ddp-empty": DDP | IN_DATA | mounting("worker", empty="/data"),
     "ddp": DDP,
     "ddp-aggregators-volume": DDP | mounting("aggregator", kept=CHECKPOINT_DIRECTORY),
 }
@@ -123,9 +109,9 @@ UNCHANGED: dict[str, Object] = {
     "only-the-aggregator": mounting("aggregator", kept="/data"),
     "chosen-group": writes_with(spec={"securityContext": {"fsGroup": 2000}}),
     "annotated": writes_with(metadata=KEEPS),
-    "chief-reads": CHIEF | READS,
-    "chief-inherits-annotation": CHIEF | IN_DATA | writes_with(metadata=KEEPS),
-    "chief-inherits-group": CHIEF | writes_with(spec={"securityContext": {"fsGroup": 2000}}),
+    "ddp-reads": DDP | READS,
+    "ddp-annotated": DDP | IN_DATA | writes_with(metadata=KEEPS),
+    "ddp-chosen-group": DDP | writes_with(spec={"securityContext": {"fsGroup": 2000}}),
 }
 CHANGED: dict[str, Object] = {
     "writes": WRITES,
@@ -135,8 +121,6 @@ CHANGED: dict[str, Object] = {
     "init-container": merged(READS, {"worker": {"template": {"spec": {"initContainers": [SIDECAR]}}}}),
     "checkpoints": READS | IN_DATA | mounting("aggregator", kept="/data"),
     "shard": READS | mounting("shard", kept="/data") | {"aggregation": {"shards": 2}},
-    "chief": CHIEF | READS | mounting("chief", kept="/data"),
-    "chief-overrides": CHIEF | writes_with(metadata=KEEPS) | {"chief": {"template": {"metadata": CHANGES}}},
     "ddp": DDP | IN_DATA | WRITES,
 }
 

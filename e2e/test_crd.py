@@ -15,8 +15,9 @@ import yaml
 from backupsync.kube import names
 from backupsync.spec import parse_manifest
 from backupsync.spec.ddp import FIXED_SIZE
+from backupsync.spec.retired import UPGRADE_STEP
 from support.api import Api, ApiError, Object, path_of
-from support.cross_field_rules import CROSS_FIELD, SMALL, WITH_CHIEF, WITH_DDP, problems
+from support.cross_field_rules import CROSS_FIELD, SMALL, WITH_DDP, problems
 from support.manifest import merged
 from support.waiting import wait
 
@@ -127,12 +128,17 @@ def test_every_immutable_field_is_covered(api: Api) -> None:
     (version,) = found["spec"]["versions"]
     rules = version["schema"]["openAPIV3Schema"]["x-kubernetes-validations"]
     paths = {rule["fieldPath"].removeprefix(".spec.") for rule in rules if "oldSelf" in rule["rule"]}
-    while_suspended = {"worker", "aggregator", "shard", "chief"}
+    while_suspended = {"worker", "aggregator", "shard"}
     while_suspended |= {
         f"aggregation.{name}"
         for name in ("shards", "mirrorShards", "adaptiveWait", "overlapForward", "workers")
     }
-    assert paths == FIXED.keys() | while_suspended | {"stragglers", "checkpoint.storage"}
+    assert paths == FIXED.keys() | while_suspended | {
+        "stragglers",
+        "checkpoint.storage",
+        "program.chief",
+        "chief",
+    }
 
 
 def test_the_checkpoint_intervals_can_be_set_changed_and_removed(api: Api, namespace: str, job: str) -> None:
@@ -147,10 +153,9 @@ def test_the_checkpoint_intervals_can_be_set_changed_and_removed(api: Api, names
         patched(api, namespace, job, {"checkpoint": {"everySeconds": 60, "keep": 1}})
 
 
-@pytest.mark.parametrize("kind", [WITH_CHIEF, WITH_DDP], ids=["chief", "ddp"])
-def test_no_edit_gives_a_script_a_checkpoint_interval(api: Api, namespace: str, kind: Object) -> None:
+def test_no_edit_gives_a_script_a_checkpoint_interval(api: Api, namespace: str) -> None:
     name = f"script-{uuid.uuid4().hex[:6]}"
-    api.create("job", namespace, merged(SMALL, {"metadata": {"name": name}, "spec": kind}))
+    api.create("job", namespace, merged(SMALL, {"metadata": {"name": name}, "spec": WITH_DDP}))
     try:
         for checkpoint in ({"everySeconds": 60}, {"everyIterations": 7}):
             with pytest.raises(ApiError, match="the script loads and saves its own checkpoints"):
@@ -209,7 +214,7 @@ def test_a_small_job_may_tune_its_thresholds_but_not_select_them(api: Api, names
     assert "because stragglers.rule selects it" in caught.value.message
 
 
-@pytest.mark.parametrize("role", ["worker", "aggregator", "shard", "chief"])
+@pytest.mark.parametrize("role", ["worker", "aggregator", "shard"])
 def test_templates_change_only_while_the_job_is_suspended(
     api: Api, namespace: str, job: str, role: str
 ) -> None:
@@ -270,30 +275,11 @@ def test_a_ddp_job_changes_its_size_only_once_it_is_suspended(api: Api, namespac
         api.delete("job", namespace, "ddp")
 
 
-def test_a_job_with_a_chief_changes_n_only_once_it_is_suspended(api: Api, namespace: str) -> None:
-    def error(spec: Object) -> str:
-        with pytest.raises(ApiError) as caught:
-            patched(api, namespace, "small", spec)
-        return caught.value.message
-
-    api.create("job", namespace, merged(SMALL, {"spec": WITH_CHIEF}))
-    try:
-        running = {"state": "Running", "startTime": "2026-01-01T00:00:00Z"}
-        api.patch("job", namespace, "small", {"status": running}, "status")
-        assert "program cannot be changed" in error({"program": {"chief": False}})
-        assert "training cannot be changed" in error({"training": {"seed": 1}})
-        patched(api, namespace, "small", {"aggregation": {"backupWorkers": 0}})
-        refused = "aggregation.workers can be changed only while the job is suspended"
-        assert refused in api.kubectl(
-            "-n", namespace, "scale", "bsj", "small", "--replicas", "7", check=False
-        )
-        change: Object = {"aggregation": {"workers": 7}}
-        api.patch("job", namespace, "small", {"spec": {"runPolicy": {"suspend": True}}})
-        assert refused in error(change), "the chief is still saving"
-        api.patch("job", namespace, "small", {"status": {"state": "Suspended"}}, "status")
-        patched(api, namespace, "small", {**change, "runPolicy": {"suspend": False}})
-    finally:
-        api.delete("job", namespace, "small")
+@pytest.mark.parametrize("change", [{"program": {"chief": True}}, {"chief": {"template": {}}}], ids=str)
+def test_no_edit_gives_a_job_a_chief(api: Api, namespace: str, job: str, change: Object) -> None:
+    with pytest.raises(ApiError) as caught:
+        patched(api, namespace, job, change)
+    assert UPGRADE_STEP in caught.value.message
 
 
 @pytest.mark.parametrize("path", FIXED)

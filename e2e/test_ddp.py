@@ -22,13 +22,23 @@ for step in range(100):
         raise ValueError("a corrupt example")
     model(torch.ones(2)).sum().backward()
 """
+WITHOUT_A_GROUP = """
+import torch
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+while True:
+    model(torch.ones(2)).square().sum().backward()
+    optimizer.step()
+"""
+REFUSED = {WITHOUT_A_GROUP: "process group", "import backupsync; backupsync.join()": "spec.training"}
+"""Scripts that DDP mode refuses, each with a part of its error."""
 
 
 def test_the_submitted_example_succeeds_and_its_files_are_fetched(ns: Namespace, cli: Cli) -> None:
     (cli.folder / EXAMPLE.name).write_text(EXAMPLE.read_text())
     job = ns.job("ddp-digits")
 
-    options = ("--ddp", "--workers", "1", "--backup-workers", "1", "--storage", "1Gi")
+    options = ("--workers", "1", "--backup-workers", "1", "--storage", "1Gi")
     submitted = cli("submit", *options, script=(EXAMPLE.name, "--steps", "100"))
 
     assert submitted.code == 0, submitted.err
@@ -51,6 +61,22 @@ def test_the_examples_manifest_succeeds_and_keeps_its_trace(ns: Namespace, cli: 
         client.get_trace(job.name, cli.folder / "trace.jsonl")
     assert isinstance(list(read_trace(cli.folder / "trace.jsonl"))[-1], Ended)
     assert "get-files" in cli("get-model", job.name).err
+
+
+@pytest.mark.full
+@pytest.mark.allow_warnings("ScriptFailed", "ProgramRefused", "DdpNotUsed")
+@pytest.mark.parametrize("script", REFUSED, ids=["no-process-group", "join"])
+def test_a_script_that_is_not_for_ddp_mode_fails_without_a_restart(
+    ns: Namespace, cli: Cli, script: str
+) -> None:
+    (cli.folder / "train.py").write_text(script)
+    job = ns.job("train")
+
+    submitted = cli("submit", "--workers", "2", "--script-resumes", "--storage", "1Gi", script=("train.py",))
+
+    assert submitted.code == 0, submitted.err
+    assert REFUSED[script] in job.wait_until_failed(timeout=300)["message"]
+    assert not job.has_event("WorkersRestarted")
 
 
 @pytest.mark.full

@@ -8,11 +8,10 @@ from typing import Any
 import pytest
 
 from support.api import ApiError, name_of
-from support.chief import chief_manifest
 from support.ddp import ddp_manifest, message_of, resumed_at
 from support.job import Job, uids
 from support.kueue import GROUP, QUEUE, Kueue, labels
-from support.manifest import LONG, endless, job_manifest, worker_template
+from support.manifest import endless, job_manifest, worker_template
 from support.namespace import Namespace, NodeLabel
 from support.operator import Operator
 from support.waiting import wait
@@ -148,18 +147,6 @@ def test_the_documented_policy_rejects_a_job_without_a_queue(ns: Namespace, kueu
             api.patch("job", ns.name, "queued", {"metadata": {"labels": {f"{GROUP}/queue-name": None}}})
     finally:
         api.kubectl("delete", "-f", "-", text=policy)
-
-
-def test_a_chief_is_admitted_with_its_job(ns: Namespace, kueue: Kueue) -> None:
-    kueue.share(ns.name, ROOM_FOR_ONE)
-    manifest = chief_manifest(ns, "led", LONG, LONG)
-    manifest["metadata"]["labels"] = labels("low")
-    job = ns.start("led", manifest)
-
-    job.wait_for_iteration(20, timeout=300)
-
-    (chief,) = job.pods("chief")
-    assert chief["spec"]["nodeSelector"] == {"kubernetes.io/os": "linux"}, "on the nodes of its flavor"
 
 
 @pytest.mark.allow_warnings("CopiesOnOneNode")

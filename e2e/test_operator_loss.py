@@ -7,7 +7,6 @@ import pytest
 
 from backupsync.trace import Resumed
 from support.api import Object, name_of
-from support.chief import chief_manifest
 from support.cli import Cli
 from support.ddp import resumed_at, training_job
 from support.fault_injection import FaultInjector
@@ -134,19 +133,15 @@ def test_after_a_lost_key_a_ddp_job_resumes_without_using_up_a_restart(
 def test_suspending_and_resuming_repairs_a_job_that_is_not_known_to_resume(
     ns: Namespace, operator: Operator
 ) -> None:
-    manifest = chief_manifest(ns, "plain-loop", steps=LONG, save_every=LONG, aggregation={"workers": 1})
-    job = ns.start("plain-loop", manifest)
-    job.wait_for_iteration(5)
+    job = training_job(ns, "undeclared", program={"resumes": None})
 
     replace_key(operator, None)
 
     job.wait(lambda: job.holds("KeyMismatch", "OperatorLockedOut"))
-    reached = job.wait_for_more()
+    job.wait_for_more()
     job.patch(runPolicy={"suspend": True})
     job.wait(lambda: job.holds("Suspended"))
     job.patch(runPolicy={"suspend": False})
-    job.wait_until_live(1)
-    assert job.iteration() >= reached
-    job.patch(aggregation={"backupWorkers": 1})
-    job.wait_until_live(2)
+    assert resumed_at(job, attempt=2) >= 10
+    assert not job.holds("KeyMismatch")
     job.delete()

@@ -22,19 +22,18 @@ pytestmark = [pytest.mark.exclusive, pytest.mark.needs_own_cluster]
 
 SCRIPT = """
 import json, pathlib, torch
-import backupsync
 
-torch.manual_seed(0)
-x = torch.randn(256, 4)
-model, loader = torch.nn.Linear(4, 1), torch.utils.data.DataLoader(list(zip(x, x.sum(1, True))), batch_size=8)
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-model, loader = backupsync.prepare(model, loader)
-for epoch in range(3):
-    for inputs, targets in loader:
-        optimizer.zero_grad()
-        loss = backupsync.backward(lambda: torch.nn.functional.mse_loss(model(inputs), targets))
-        optimizer.step()
-pathlib.Path("result.json").write_text(json.dumps({"loss": float(loss), "torch": torch.__file__}))
+torch.manual_seed(torch.distributed.get_rank())
+for step in range(100):
+    inputs = torch.randn(8, 4)
+    optimizer.zero_grad()
+    loss = torch.nn.functional.mse_loss(model(inputs), inputs.sum(1, True))
+    loss.backward()
+    optimizer.step()
+pathlib.Path("result.json").write_text(json.dumps({"loss": loss.item(), "torch": torch.__file__}))
 """
 COMPILE = "import torch; print(torch.compile(lambda x: x.sin() * 2 + 1)(torch.zeros(3)).tolist())"
 
@@ -66,7 +65,7 @@ def test_a_script_trains_in_an_image_without_backupsync(ns: Namespace, cli: Cli)
     result = json.loads((cli.folder / job.name / fetched["path"]).read_text())
     assert result["loss"] < 0.01
     assert Path(result["torch"]).is_relative_to("/usr/lib/python3/dist-packages")
-    log = cli("logs", job.name, "--chief").out
+    log = cli("logs", job.name, "--rank", "0").out
     assert "pip's dependency resolver" not in log, "pip must not check the requirements of Debian's torch"
     report = next(line for line in log.splitlines() if "; added " in line)
     assert "pyzmq" in report

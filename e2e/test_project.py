@@ -11,27 +11,24 @@ import pytest
 from support.cli import Cli
 from support.manifest import endless, job_manifest, merged
 from support.namespace import SOURCES, Namespace
-from support.warning_events import LOST_AGGREGATOR, LOST_CHIEF
+from support.warning_events import LOST_AGGREGATOR, LOST_WORKER
 from support.wheels import wheel_of
 
 SCRIPT = """
-import json, os, pathlib, sys, time
+import json, os, pathlib, time
 import torch
-import backupsync
 from lab.inputs import read_inputs
 
-inputs, ddp, model = read_inputs(), "ddp" in sys.argv, torch.nn.Linear(2, 1)
-if ddp:
-    torch.distributed.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(model) if ddp else backupsync.prepare(model)
-saves = os.environ["RANK"] == "0" if ddp else backupsync.is_chief()
+inputs = read_inputs()
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+saves = os.environ["RANK"] == "0"
 optimizer = torch.optim.SGD(model.parameters(), lr=inputs["config"]["lr"])
 checkpoint = pathlib.Path("out/step.txt")
 start = int(checkpoint.read_text())
 for step in range(start, start + 3 if start else 10**9):
     optimizer.zero_grad()
-    loss = lambda: model(torch.ones(2) + (ddp and not saves)).square().sum()
-    loss().backward() if ddp else backupsync.backward(loss, step=step)
+    model(torch.ones(2) + saves).square().sum().backward()
     optimizer.step()
     if saves and step == 2:
         checkpoint.write_text("3")
@@ -54,8 +51,7 @@ def read_inputs():
     }
 """
 OPTIONS = ("--project", ".", "--requirements", "requirements.txt", "--secret", "tokens", "--storage", "1Gi")
-CHIEF = ("--workers", "1", "--backup-workers", "0")
-DDP = ("--ddp", "--script-resumes", "--workers", "1", "--backup-workers", "1")
+DDP = ("--script-resumes", "--workers", "1", "--backup-workers", "1")
 
 
 def write_project(ns: Namespace, folder: Path, data_bytes: int) -> dict[str, object]:
@@ -97,33 +93,32 @@ def lose_pod(ns: Namespace, pod: str) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.allow_warnings(*LOST_CHIEF, "WorkersRestarted")
-@pytest.mark.parametrize(("kind", "lost"), [("chief", "train-chief-1"), ("ddp", "train-worker-0-1")])
-def test_a_project_of_50_mb_survives_a_lost_pod(ns: Namespace, cli: Cli, kind: str, lost: str) -> None:
+@pytest.mark.allow_warnings(*LOST_WORKER, "WorkersRestarted")
+def test_a_project_of_50_mb_survives_a_lost_pod(ns: Namespace, cli: Cli) -> None:
     expected = write_project(ns, cli.folder, 50_000_000)
 
-    submitted = cli("submit", *OPTIONS, *(DDP if kind == "ddp" else CHIEF), script=("train.py", kind))
+    submitted = cli("submit", *OPTIONS, *DDP, script=("train.py",))
 
     assert submitted.code == 0, submitted.err
     assert "50.0 of 50.0 MB" in submitted.err
     assert ns.api.find("configmap", ns.name, "train-program") is None
-    lose_pod(ns, lost)
+    lose_pod(ns, "train-worker-0-1")
     assert result_of(ns, cli) == expected
 
 
 @pytest.mark.full
-@pytest.mark.allow_warnings(*LOST_CHIEF, "StartedFromCheckpoint")
+@pytest.mark.allow_warnings(*LOST_WORKER, "WorkersRestarted")
 def test_a_small_project_is_applied_and_then_replaced_with_edited_code(ns: Namespace, cli: Cli) -> None:
     expected = write_project(ns, cli.folder, 1000)
-    printed = cli("submit", "--dry-run", *OPTIONS, *CHIEF, script=("train.py",))
+    printed = cli("submit", "--dry-run", *OPTIONS, *DDP, script=("train.py",))
     (cli.folder / "job.yaml").write_text(printed.out)
     ns.api.kubectl("apply", "-f", str(cli.folder / "job.yaml"))
-    lose_pod(ns, "train-chief-1")
+    lose_pod(ns, "train-worker-0-1")
     assert result_of(ns, cli) == expected
 
     (cli.folder / "lab" / "inputs.py").write_text(INPUTS.replace("required.VALUE", "8"))
     (cli.folder / "zeros.bin").write_bytes(bytes(2_000_000))  # fits into the ConfigMap only as an archive
-    replaced = cli("submit", "--replace", *OPTIONS, *CHIEF, script=("train.py",))
+    replaced = cli("submit", "--replace", *OPTIONS, *DDP, script=("train.py",))
 
     assert replaced.code == 0, replaced.err
     assert result_of(ns, cli) == expected | {"required": 8}

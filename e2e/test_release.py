@@ -90,7 +90,7 @@ def test_install_yaml_installs_without_helm(
         operator.wait_until_ready()
         assert "app.kubernetes.io/managed-by" not in operator.deployment()["metadata"]["labels"]
 
-        train(ns, tmp_path, "loop", "--set", 'program.argv=["--steps", "20"]')
+        train(ns, tmp_path, "loop", "--set", "training.iterations=20")
     finally:
         remove(ns.api, manifest, crd)
 

@@ -8,7 +8,6 @@ import torch
 from safetensors.torch import load_file
 
 from support.api import Object
-from support.chief import chief_manifest
 from support.cli import Cli
 from support.ddp import ddp_manifest, resumed_at
 from support.manifest import LONG, endless, job_manifest, merged, pod_template
@@ -137,22 +136,18 @@ def test_a_deleted_job_gets_more_iterations_from_its_object_store(
 
 @pytest.mark.full
 @pytest.mark.allow_warnings("StillThere")
-def test_the_script_of_a_chief_continues_after_its_job_was_deleted(ns: Namespace, cli: Cli) -> None:
-    manifest = chief_manifest(ns, "chief", steps=LONG, save_every=LONG)
-    job = ns.start("chief", manifest)
-    job.wait_for_iteration(5, timeout=300)
+def test_a_ddp_script_continues_after_its_job_was_deleted(ns: Namespace, cli: Cli) -> None:
+    manifest = ddp_manifest(ns, "deleted")
+    job = ns.start("deleted", manifest)
+    job.wait(lambda: job.status.get("progress", {}).get("iteration", 0) > 10, timeout=300)
     job.patch(runPolicy={"suspend": True})
     job.wait(lambda: job.state == "Suspended")
-    reached = job.status["progress"]["iteration"]
     assert cli("delete", job.name, "--wait").code == 0
-    shorter = merged(manifest, {"spec": {"program": {"argv": ["--steps", str(reached + 10)]}}})
 
-    submitted = cli("submit", cli.write(shorter), "--resume")
+    submitted = cli("submit", cli.write(manifest), "--resume")
 
     assert submitted.code == 0, submitted.err
-    job.wait_until_succeeded(timeout=300)
-    assert job.status["progress"]["iteration"] == reached + 10
-    assert f"resuming from step {reached}" in cli("logs", job.name, "--chief").out
+    assert resumed_at(job, attempt=1) >= 10
 
 
 @pytest.mark.full

@@ -8,7 +8,6 @@ from backupsync.checkpoints.layout import shard_state_file
 from backupsync.lifecycle.types import Role
 from backupsync.trace import Iteration, Resumed
 from support.api import Object, name_of
-from support.chief import chief_manifest
 from support.fault_injection import FaultInjector
 from support.job import Job, alive, attempt_of, rank_of, uids
 from support.manifest import LONG, endless, job_manifest, on_node, pod_template, spread, worker_template
@@ -87,18 +86,19 @@ def one_per_node(job: str, role: str, nodes: list[str]) -> Object:
     return fields | {"affinity": {"nodeAffinity": required}}
 
 
-def failover_job(ns: Namespace, safe: str, victim: str, *, chief: bool) -> Job:
+def failover_job(ns: Namespace, safe: str, victim: str) -> Job:
     """Start a job without checkpoints that has one of its two workers and two shards on `victim`."""
-    name, nodes = "chief" if chief else "mirrored", [safe, victim]
+    name = "mirrored"
+    nodes = [safe, victim]
     wire = {"heartbeatSeconds": None, "timeoutSeconds": 15}
     sections: Object = {
         "aggregation": {
             "workers": 1,
             "backupWorkers": 1,
             "shards": 2,
-            "mirrorShards": not chief,
-            "adaptiveWait": not chief,
-            "overlapForward": not chief,
+            "mirrorShards": True,
+            "adaptiveWait": True,
+            "overlapForward": True,
             "wire": wire,
         },
         "worker": {"template": worker_template(one_per_node(name, "worker", nodes))},
@@ -106,40 +106,32 @@ def failover_job(ns: Namespace, safe: str, victim: str, *, chief: bool) -> Job:
         "aggregator": {"template": pod_template("aggregator", on_node(safe))},
         "runPolicy": {"nodeLostGraceSeconds": 3, "backoffLimit": 0},
     }
-    if not chief:
-        return ns.start(name, job_manifest(name, **endless(0.2), **sections))
-    sections["chief"] = {"template": pod_template("chief", on_node(safe))}
-    manifest = chief_manifest(ns, name, LONG, LONG, **sections)
-    manifest["spec"]["program"] |= {"script": "paced_loop.py", "argv": []}
-    return ns.start(name, manifest)
+    return ns.start(name, job_manifest(name, **endless(0.2), **sections))
 
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
 @pytest.mark.allow_warnings(*LOST_NODE)
-def test_a_power_cut_costs_no_iteration_with_mirrors_or_a_chief(ns: Namespace, faults: FaultInjector) -> None:
-    safe, victim = faults.safe_node, faults.victim
-    mirrored, chief = jobs = [failover_job(ns, safe, victim, chief=chief) for chief in (False, True)]
-    for job in jobs:
-        job.wait_until_live(2, timeout=300)
-        assert {pod["spec"]["nodeName"] for pod in job.pods("shard")} == {safe, victim}
-    mirrored.wait(lambda: all(job.holds("ShardsRedundant") and job.holds("Ready") for job in jobs))
-    before = [job.wait_for_more(2) for job in jobs]
+def test_a_power_cut_costs_no_iteration_with_mirrors(ns: Namespace, faults: FaultInjector) -> None:
+    safe = faults.safe_node
+    victim = faults.victim
+    job = failover_job(ns, safe, victim)
+    job.wait_until_live(2, timeout=300)
+    assert {pod["spec"]["nodeName"] for pod in job.pods("shard")} == {safe, victim}
+    job.wait(lambda: job.holds("ShardsRedundant") and job.holds("Ready"))
+    before = job.wait_for_more(2)
 
     with faults.tainted(safe, "example.com/full"):  # so that no replacement can start
         faults.crash(victim)
-        mirrored.wait(lambda: all(job.has_event("ShardReplaced") for job in jobs))
-        for job, reason in ((mirrored, "SingleCopy"), (chief, "SingleShard")):
-            job.wait_for_more(5)
-            wait_until_ready_without_redundancy(job, reason)
+        job.wait(lambda: job.has_event("ShardReplaced"))
+        job.wait_for_more(5)
+        wait_until_ready_without_redundancy(job, "SingleCopy")
 
-    mirrored.wait(lambda: mirrored.condition("ShardsRedundant")["reason"] == "CopiesOnOneNode")
-    chief.wait(lambda: chief.holds("ShardsRedundant"))
-    for job, first in zip(jobs, before, strict=True):
-        assert_never_resumed(job)
-        wait_for_takeover_and_restoration(job)
-        seconds = [line.seconds for line in read_traces(job)[1] if isinstance(line, Iteration)]
-        print(f"{job.name}: the longest iteration after the power cut took {max(seconds[first:]):.1f} s")
+    job.wait(lambda: job.condition("ShardsRedundant")["reason"] == "CopiesOnOneNode")
+    assert_never_resumed(job)
+    wait_for_takeover_and_restoration(job)
+    seconds = [line.seconds for line in read_traces(job)[1] if isinstance(line, Iteration)]
+    print(f"the longest iteration after the power cut took {max(seconds[before:]):.1f} s")
 
 
 @pytest.mark.needs_own_cluster
@@ -261,7 +253,7 @@ def wait_until_ready_without_redundancy(job: Job, reason: str) -> None:
 
 
 def wait_for_takeover_and_restoration(job: Job) -> None:
-    """Wait for both events. With a chief, ShardsRedundant already holds before the part has moved back."""
+    """Wait for both events. They are written after the status."""
     job.wait(lambda: job.has_event("ShardTakenOver") and job.has_event("ShardRestored"))
 
 

@@ -9,38 +9,29 @@ from support.cli import Cli
 from support.namespace import Namespace
 
 TEXT = "a 'b' \"c\" $(HUB_TOKEN) $$ $(BACKUPSYNC_NODE)"
-STEPS = {
-    "chief": """
-import backupsync
-model = backupsync.prepare(torch.nn.Linear(2, 1))
-backupsync.backward(lambda: model(torch.ones(2)).sum())
-""",
-    "ddp": """
+SCRIPT = """
+import json, os, pathlib, sys, torch
+from settings import RESULT
 torch.distributed.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
 for _ in range(5):
     model(torch.ones(2)).sum().backward()
-""",
-}
-SCRIPT = """
-import json, os, pathlib, sys, torch
-from settings import RESULT
-{steps}
 seen = [os.environ["TEXT"], os.environ["HUB_TOKEN"], sys.argv[1], os.path.ismount("/data"), os.listdir("out")]
 pathlib.Path("out", RESULT).write_text(json.dumps(seen))
 """
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("kind", STEPS)
-def test_a_job_gets_its_options_and_is_replaced_after_an_edit(ns: Namespace, cli: Cli, kind: str) -> None:
+@pytest.mark.parametrize("data_bytes", [10, 3_000_000], ids=["config-map", "archive"])
+def test_a_job_gets_its_options_and_is_replaced_after_an_edit(
+    ns: Namespace, cli: Cli, data_bytes: int
+) -> None:
     for folder in (".git", "tools", "out"):
         (cli.folder / folder).mkdir()
-    (cli.folder / "tools/fit.py").write_text(SCRIPT.format(steps=STEPS[kind]))
-    if kind == "ddp":  # too large for a ConfigMap
-        (cli.folder / "rows.bin").write_bytes(os.urandom(3_000_000))
+    (cli.folder / "tools/fit.py").write_text(SCRIPT)
+    (cli.folder / "rows.bin").write_bytes(os.urandom(data_bytes))
     options = ["--env", f"TEXT={TEXT}", "--secret", "hub", "--mount", "sets:/data", "--replace"]
-    options += ["--cpus", "0.1", "--memory", "1Gi", "--storage", "1Gi", *["--ddp"] * (kind == "ddp")]
+    options += ["--cpus", "0.1", "--memory", "1Gi", "--storage", "1Gi"]
     refused = cli("submit", *options, script=("tools/fit.py", TEXT))
     assert refused.code == 2
     assert "Secret hub" in refused.err

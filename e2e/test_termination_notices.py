@@ -8,7 +8,6 @@ import pytest
 from backupsync.kube import names
 from backupsync.trace import Iteration, Resumed
 from support.api import Object
-from support.chief import chief_manifest
 from support.ddp import message_of, training_job
 from support.fault_injection import FaultInjector
 from support.job import Job, alive, uids
@@ -100,14 +99,12 @@ def test_an_aggregator_whose_node_is_cordoned_and_switched_off_loses_no_iteratio
 
 
 @pytest.mark.allow_warnings(*LOST_WORKER)
-def test_the_chief_and_the_shards_stay_while_their_aggregator_moves(
-    ns: Namespace, faults: FaultInjector
-) -> None:
+def test_the_shards_stay_while_their_aggregator_moves(ns: Namespace, faults: FaultInjector) -> None:
     safe = on_node(faults.safe_node)
-    templates = {role: {"template": pod_template(role, safe)} for role in ("chief", "shard")}
+    templates = {"shard": {"template": pod_template("shard", safe)}}
     templates["worker"] = {"template": worker_template(safe)}
     templates["aggregator"] = {"template": pod_template("aggregator", prefer_node(faults.victim))}
-    job = ns.start("stays", chief_manifest(ns, "stays", LONG, LONG, aggregation={"shards": 2}, **templates))
+    job = ns.start_durable("stays", **endless(), aggregation={"shards": 2}, **templates)
     before = job.wait_for_iteration(30, timeout=300)
     others = uids(job.pods()) - uids(job.pods("aggregator"))
 

@@ -1,15 +1,28 @@
-"""An operator upgrade while jobs of the first version are running, which keep their images."""
+"""An operator upgrade while jobs of an earlier version are running, which keep their images."""
 
+import json
 from pathlib import Path
 
 import pytest
 
+from backupsync import reasons
+from backupsync.spec.retired import UPGRADE_STEP
 from support.api import Object, name_of
+from support.cli import Cli
 from support.ddp import resumed_at, training_job
 from support.extended_resources import GPU, set_gpus
 from support.fault_injection import FaultInjector
 from support.job import Job, alive, attempt_of, uids
-from support.manifest import endless, merged, on_node, pod_template, worker_template
+from support.manifest import (
+    LONG,
+    PROGRAMS,
+    endless,
+    job_manifest,
+    merged,
+    on_node,
+    pod_template,
+    worker_template,
+)
 from support.namespace import Namespace
 from support.operator import Operator
 from support.previous_version import PreviousVersion
@@ -20,6 +33,7 @@ FIRST = "04bab85"
 WITHOUT_RESTARTS_IN_PLACE = "e352ede8"
 WITH_SEPARATE_MOVES = "e0e37409"
 """The last promised version in which each kind of move had its own time limits."""
+WITH_CHIEF = "f588b6e8"
 
 
 @pytest.mark.full
@@ -137,6 +151,67 @@ def test_moves_that_an_earlier_operator_has_begun_are_completed(
         operator.restore()
         set_gpus(ns, staying, None)
         set_gpus(ns, leaving, None)
+
+
+@pytest.mark.full
+@pytest.mark.needs_own_cluster
+@pytest.mark.timeout(1800)
+@pytest.mark.allow_warnings(reasons.UNSUPPORTED_JOB, "ChiefBottleneck")
+def test_a_job_with_a_chief_keeps_its_pods_and_what_it_has_stored(
+    ns: Namespace, operator: Operator, cli: Cli, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    past = PreviousVersion(WITH_CHIEF, tmp_path_factory.mktemp("past"))
+    values = past.build()
+    script = (past.folder / "examples" / "own_optimizer.py").read_text()
+    ns.api.patch("configmap", ns.name, PROGRAMS, {"data": {"train.py": script}})
+    try:
+        operator.install(*values, chart=past.chart)
+        operator.wait_until_ready()
+        ended = start_with_chief(ns, "ended", steps=40)
+        ended.wait_until_succeeded(timeout=300)
+        runs = start_with_chief(ns, "runs", steps=LONG)
+        runs.wait(lambda: runs.status.get("progress", {}).get("iteration", 0) > 20, timeout=300)
+        pods = uids(runs.pods())
+        last_status = ended.status
+
+        operator.install()
+        operator.wait_until_ready()
+
+        (condition,) = runs.wait(
+            lambda: [c for c in runs.status["conditions"] if c["reason"] == reasons.UNSUPPORTED_JOB]
+        )
+        assert UPGRADE_STEP in condition["message"]
+        runs.patch(runPolicy={"suspend": True})
+        ns.start("other").wait_until_succeeded()
+        runs.wait_for_more(20)
+        assert uids(filter(alive, runs.pods())) == pods
+        assert runs.status["chief"]["pod"] == "runs-chief-1"
+        assert ended.status == last_status
+        for job in (ended, runs):
+            assert cli("status", job.name).code == 0
+            assert "checkpoint.pt" in cli("files", job.name).out
+        (fetched,) = cli("get-files", ended.name, "*.json", "-o", "json").json
+        assert json.loads((cli.folder / ended.name / fetched["path"]).read_text())["steps"] == 40
+
+        ns.api.patch("job", ns.name, runs.name, {"status": {"message": "still writable"}}, "status")
+        for job in (ended, runs):
+            assert cli("delete", job.name, "--wait").code == 0
+        runs.wait(lambda: not runs.pods())
+    finally:
+        operator.restore()
+
+
+def start_with_chief(ns: Namespace, name: str, steps: int) -> Job:
+    """Start the script train.py as a job with a chief, which only an earlier chart accepts."""
+    argv = ["--steps", str(steps), "--save-every", "10"]
+    manifest = job_manifest(
+        name,
+        program={"entrypoint": None, "script": "train.py", "chief": True, "argv": argv},
+        training=None,
+        aggregation={"workers": 1, "wire": {"timeoutSeconds": 15}},
+        checkpoint={"everyIterations": None, "volumeClaimTemplate": ns.volumes.template(name)},
+    )
+    return ns.start(name, manifest)
 
 
 def nodes_of_workers(job: Job) -> list[str | None]:

@@ -29,21 +29,6 @@ class Case(NamedTuple):
     good: Object
 
 
-WITH_CHIEF: Object = {
-    "program": {"entrypoint": None, "args": None, "script": "train.py", "chief": True},
-    "training": None,
-}
-"""The change that gives the small job a chief."""
-
-
-def _with_chief(bad: Object, good: Object) -> Case:
-    return Case(*(WITH_CHIEF | change | _program(change) for change in (bad, good)))
-
-
-def _program(change: Object) -> Object:
-    return {"program": WITH_CHIEF["program"] | change.get("program", {})}
-
-
 def _training(**fields: object) -> Object:
     """Return the change that leaves only these fields in `training`."""
     return {"training": dict.fromkeys(SMALL["spec"]["training"]) | fields}
@@ -98,7 +83,12 @@ CROSS_FIELD = {
         {"aggregation": {"skipPolicy": "Throughput"}},
         WITH_DDP | {"aggregation": {"skipPolicy": "IterationTime"}},
     ),
+    "a chief": Case(
+        WITH_DDP | {"program": WITH_DDP["program"] | {"ddp": None, "chief": True}},
+        {"program": {"chief": False}},
+    ),
     "DDP with a chief": _with_ddp({"program": {"chief": True}}, {"program": {"chief": False}}),
+    "a chief's template": Case({"chief": {"template": {"metadata": {}}}}, {"chief": None}),
     "DDP with a chief's template": _with_ddp({"chief": {}}, {"worker": {"processes": 3}}),
     "DDP with args": _with_ddp({"program": {"args": {}}}, {"program": {"argv": ["-x"], "resumes": True}}),
     "DDP with shards": _with_ddp({"aggregation": {"shards": 2}}, {"aggregation": {"shards": 1}}),
@@ -119,38 +109,14 @@ CROSS_FIELD = {
     "DDP with a warm start": _with_ddp({"checkpoint": {"from": {"job": "a"}}}, {"checkpoint": {"path": "a"}}),
     "DDP with an optimizer": _with_ddp(_training(optimizer={"lr": 1}), _training()),
     "DDP with a seed": _with_ddp(_training(seed=1), _training(threads=2)),
-    "no training": Case({"training": None}, WITH_CHIEF),
-    "no training and no chief": _with_chief({"program": {"chief": False}}, {}),
-    "no batch size": Case({"training": {"batchSize": None}}, WITH_CHIEF | _training(seed=1)),
-    "no optimizer": Case({"training": {"optimizer": None}}, WITH_CHIEF | _training(threads=2, clipNorm=1)),
-    "a chief without a script": _with_chief({"program": {"script": None, "entrypoint": "a:B"}}, {}),
-    "a chief with args": _with_chief({"program": {"args": {}}}, {"program": {"argv": ["--lr", "1"]}}),
-    "a chief in Async": _with_chief(
-        {"aggregation": {"mode": "Async", "backupWorkers": 0}},
-        {"aggregation": {"mode": "Sync", "backupWorkers": 0}},
-    ),
-    "a chief with local steps": _with_chief(
-        {"aggregation": {"localSteps": 2}}, {"aggregation": {"localSteps": 1}, "worker": {"processes": 3}}
-    ),
-    "a chief that adapts N": _with_chief(
-        {"aggregation": {"choose": "Adapt"}}, {"aggregation": {"choose": "Recommend"}}
-    ),
-    "a chief with a checkpoint interval": _with_chief(
-        {"checkpoint": {"everyIterations": 5}}, {"checkpoint": {"everyIterations": 100, "keep": 3}}
-    ),
-    "a chief with checkpoints by time": _with_chief(
-        {"checkpoint": {"everySeconds": 600}}, {"checkpoint": {}}
-    ),
-    "a chief with a warm start": _with_chief(
-        {"checkpoint": {"from": {"job": "a"}}}, {"checkpoint": {"retention": "Delete"}}
-    ),
-    "a chief with an optimizer": _with_chief(_training(optimizer={"lr": 1}), _training()),
-    "a chief with accumulation": _with_chief(
-        _training(accumulate=2), _training(accumulate=1) | {"worker": {"processes": 3}}
-    ),
-    "a chief with evaluations": _with_chief(
+    "DDP with accumulation": _with_ddp(_training(accumulate=2), _training(accumulate=1)),
+    "DDP with evaluations": _with_ddp(
         _training(evaluation={"deadlineSeconds": 5}), _training(evaluation={"deadlineSeconds": 300})
     ),
+    "no training": Case({"training": None}, WITH_DDP),
+    "no training and no DDP": _with_ddp({"program": {"ddp": False}}, {}),
+    "no batch size": Case({"training": {"batchSize": None}}, WITH_DDP | _training(threads=2)),
+    "no optimizer": Case({"training": {"optimizer": None}}, WITH_DDP | _training()),
     "entrypoint and script": Case(
         {"program": {"script": "train.py"}}, {"program": {"entrypoint": None, "script": "train.py"}}
     ),
@@ -280,7 +246,6 @@ CROSS_FIELD = {
         {"training": {"minBatchSize": 4}, "aggregation": {"localSteps": 2}},
         {"training": {"minBatchSize": 4}, "aggregation": {"localSteps": 1}},
     ),
-    "a chief with a minimum batch size": _with_chief(_training(minBatchSize=1), _training()),
     "DDP with a minimum batch size": _with_ddp(_training(minBatchSize=1), {}),
     "more peers than workers": Case(
         {"stragglers": {"mode": "Enforce", "rule": "Threshold", "minimumPeers": 6}},
