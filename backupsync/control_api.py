@@ -329,9 +329,8 @@ class AggregatorTiming(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     iteration_seconds: float
     exchange_seconds: float
-    """The time per iteration that goes to transfers and to the aggregator's own work. In it, neither the
-    slowest worker whose gradient was accepted, nor the chief (which runs a script's optimizer) was
-    working."""
+    """The time per iteration that goes to transfers and to the aggregator's own work. In it, not even the
+    slowest worker whose gradient was accepted was working."""
     usual_exchange_seconds: float
     cause: SlowdownCause | None = None
     """Why the aggregator is slow; None if it is not, or its slowdown is not confirmed yet."""
@@ -399,7 +398,7 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     shards: tuple[ShardStatus, ...] = ()
     parts: tuple[PartStatus, ...] = ()
     """For each portion of the parameters, the shards that hold its copies. Empty until the shards have
-    received the parameters, and in a job whose shards cannot take over from each other."""
+    received the parameters, and in a job without mirrored shards."""
     shard_silence: ShardSilence | None = None
     """The current or latest period in which the aggregator waited for shards that had stopped answering. None
     if there was none, and from an older aggregator, which treats such shards as lost."""

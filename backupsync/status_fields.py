@@ -61,8 +61,7 @@ class TrainingMetrics(Struct, frozen=True, kw_only=True):
     examples: int = 0
     """Number of training examples applied so far."""
     data_epochs: float | None = None
-    """Number of passes over the dataset so far. Unset for a stream, and if the script runs its own optimizer
-    (program.chief or program.ddp)."""
+    """Number of passes over the dataset so far. Unset for a stream, and in a DDP job."""
     checkpoint_iteration: int | None = None
     """Iteration of the latest checkpoint, from which training would resume."""
     evaluation: dict[str, float] = field(default_factory=dict)
@@ -303,8 +302,8 @@ class Shard(ShardMetrics, frozen=True, kw_only=True):
     """The shard's state, as the running aggregator reports it: Waiting (for its parameters), Live, Leaving or
     Lost."""
     served_by: int | None = None
-    """The index of the shard that now serves this shard's parameters to the workers. Set if shards can take
-    over from each other (if they hold copies of each other's parameters, or with program.chief)."""
+    """The index of the shard that now serves this shard's parameters to the workers. Set if the shards hold
+    copies of each other's parameters."""
     mirrored_by: int | None = None
     """The index of the shard that holds a second, up-to-date copy of this shard's parameters, if one does."""
     crashes_total: int = 0

@@ -19,8 +19,6 @@ from backupsync.lifecycle.types import JobCondition, JobStatus, RankHistory, Rep
 from backupsync.spec import BackupSyncJob
 from backupsync.status_fields import (
     Aggregator,
-    Chief,
-    ChiefMetrics,
     JobTime,
     Member,
     Progress,
@@ -94,7 +92,6 @@ def observed_status(memory: JobStatus, view: JobObservation, state_before: str, 
         "completionTime": time_of(memory.completion_time),
         "workers": _workers(memory, view),
         "aggregator": _aggregator(memory, view),
-        "chief": _chief(memory, view),
         "ranks": _ranks(memory, view),
         "shards": _shards(memory, view) or None,
         "progress": _progress(memory, view, now),
@@ -246,20 +243,6 @@ def _aggregator(memory: JobStatus, view: JobObservation) -> dict[str, Any]:
     return _stored(aggregator)
 
 
-def _chief(memory: JobStatus, view: JobObservation) -> dict[str, Any] | None:
-    if (intent := memory.chief) is None:
-        return None
-    reported = memory.progress.chief if memory.progress is not None else None
-    current = reported if reported and reported.attempt == intent.attempt and _is_current(memory) else None
-    last_known = ChiefMetrics(step_seconds=reported.step_seconds if reported else None)
-    chief = Chief(
-        **values_of(ChiefMetrics, current or last_known),
-        **_replica_fields(view, intent.id, intent.history),
-        state=current.state if current is not None else "",
-    )
-    return _stored(chief)
-
-
 def _ranks(memory: JobStatus, view: JobObservation) -> list[dict[str, Any]]:
     total = view.job.spec.aggregation.total
     verdicts = {v.rank: v for v in view.verdicts}
@@ -355,10 +338,10 @@ def live_shards(memory: JobStatus) -> list[ShardStatus]:
 
 
 def _replica_fields(view: JobObservation, id_: ReplicaId, history: RankHistory) -> dict[str, Any]:
-    """Return the fields that describe one worker, shard or chief in a job's `status`.
+    """Return the fields that describe one worker or shard in a job's `status`.
 
     They are the pod, its node and phase, the failure counts, and the attempt number, which rises with each
-    replacement. The chief is the pod that runs the script's optimizer.
+    replacement.
     """
     phase, pod, node = _pod(view, id_)
     return {

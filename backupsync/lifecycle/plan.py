@@ -1,8 +1,8 @@
 """The planner: it compares the replicas that a job should have with those that exist, and returns a plan.
 
-A replica is one process or pod: the aggregator, the chief, a shard or a worker. Both backends, the operator
-and `backupsync run`, repeat the same loop. They observe the replicas, call `plan`, store the plan's status,
-and then execute its actions, such as starting or stopping a replica. The status is all that the planner
+A replica is one process or pod: the aggregator, a shard or a worker. Both backends, the operator and
+`backupsync run`, repeat the same loop. They observe the replicas, call `plan`, store the plan's status, and
+then execute its actions, such as starting or stopping a replica. The status is all that the planner
 remembers, so a backend that restarts continues where the last one stopped.
 
 `plan` is a pure function. Its steps write to one `PlanBuilder`, called `draft`, in three stages:
@@ -211,9 +211,6 @@ def _record_seen_replicas(draft: PlanBuilder) -> None:
         for shard in draft.status.shards
     )
     draft.update(members=members, shards=shards)
-    chief = draft.status.chief
-    if chief is not None and (chief.id in seen or draft.chief_is_live):
-        draft.update(chief=structs.replace(chief, seen=True))
     if draft.has_responded or draft.aggregator_id in draft.replicas:
         draft.update_aggregator(seen=True)
 
@@ -229,14 +226,11 @@ def _status_to_store(draft: PlanBuilder, agg: AggregatorStatus) -> AggregatorSta
     """Return the part of the aggregator's status `agg` to keep in the job's status.
 
     On a cluster it must fit in one API object, so `strip_metrics` removes the warnings and some worker
-    metrics. Stored values fill in for training metrics or a list of workers that `agg` temporarily lacks.
+    metrics. The stored list of workers fills in while `agg` temporarily lacks one.
     """
-    old = draft.status.progress
-    if draft.status.chief is not None and old is not None and old.iteration and not agg.iteration:
-        # A new aggregator learns the iteration from the chief. Until then the job must not seem untrained.
-        agg = structs.replace(agg, **values_of(TrainingMetrics, old))
     if not draft.observed.uses_pods:
         return agg
+    old = draft.status.progress
     if not agg.members and old is not None and old.epoch == agg.epoch:
         agg = structs.replace(agg, members=old.members)
     return strip_metrics(agg)

@@ -1,7 +1,7 @@
 """Job completion: detecting success, failure and deadlines, stopping replicas, and deletion after the TTL."""
 
 from backupsync import reasons
-from backupsync.control_api import SHARD_LOST, TERMINATED, AggregatorStatus
+from backupsync.control_api import AggregatorStatus
 from backupsync.formatting import join_clauses
 from backupsync.lifecycle.roles.aggregator_desired_state import request_shutdown, send_desired
 from backupsync.lifecycle.roles.gpus import describe_missing_gpus
@@ -19,9 +19,12 @@ local processes, because deleting a pod deletes its log."""
 def check_completion(draft: PlanBuilder) -> None:
     """Finish the job when the aggregator reports that training succeeded or failed."""
     agg = draft.last_aggregator_status
-    if agg is not None and agg.phase == "Succeeded" and not draft.finished:
+    if agg is None or draft.finished:
+        return
+    if agg.phase == "Succeeded":
         draft.succeed(agg.reason or reasons.COMPLETED, describe_training(agg))
-    check_training_failed(draft)
+    elif agg.phase == "Failed":
+        draft.fail(agg.reason or reasons.AGGREGATOR_FAILED, _describe_failure(draft, agg))
 
 
 def describe_training(agg: AggregatorStatus) -> str:
@@ -29,15 +32,12 @@ def describe_training(agg: AggregatorStatus) -> str:
     return agg.message or f"trained for {agg.iteration} iterations on {agg.examples} examples"
 
 
-def check_training_failed(draft: PlanBuilder) -> None:
-    """Fail the job when the aggregator reports that training failed."""
-    agg = draft.last_aggregator_status
-    if agg is not None and agg.phase == "Failed" and not draft.finished:
-        pending_pods = describe_pending(list_pending(draft)) if draft.observed.uses_pods else ""
-        parts = [agg.message or "the aggregator reported a failure", pending_pods]
-        if agg.reason == reasons.BELOW_QUORUM:
-            parts += [describe_missing_gpus(draft), describe_start_failure(draft)]
-        draft.fail(agg.reason or reasons.AGGREGATOR_FAILED, join_clauses(*parts))
+def _describe_failure(draft: PlanBuilder, agg: AggregatorStatus) -> str:
+    pending_pods = describe_pending(list_pending(draft)) if draft.observed.uses_pods else ""
+    parts = [agg.message or "the aggregator reported a failure", pending_pods]
+    if agg.reason == reasons.BELOW_QUORUM:
+        parts += [describe_missing_gpus(draft), describe_start_failure(draft)]
+    return join_clauses(*parts)
 
 
 def check_deadline(draft: PlanBuilder) -> None:
@@ -94,8 +94,6 @@ def drain(
     `since` to do so on their own. `reason` goes into the plan's explanation.
     """
     _drain_shards(draft, reason, since + timeout)
-    if draft.finished:  # a suspension has waited for the chief already
-        release_chief(draft, since, reason)
     workers = draft.running_replicas("worker")
     aggregators = draft.running_replicas("aggregator")
     waiting = dismissed and draft.now < since + timeout
@@ -116,34 +114,6 @@ def drain(
             draft.note("waiting for the aggregator to write its final output and exit")
         else:
             draft.stop(replica, reason)
-
-
-def release_chief(draft: PlanBuilder, since: float, reason: str) -> None:
-    """Let the chief, which runs the script's optimizer, save and exit when the job ends or is suspended.
-
-    It is killed once `suspendGraceSeconds` have passed since the Unix time `since`. `reason` goes into the
-    plan's explanation.
-    """
-    until = since + draft.spec.run_policy.suspend_grace_seconds
-    for replica in draft.running_replicas("chief"):
-        saves = replica.phase == "Running" and not replica.node_lost and draft.wait_until(until)
-        if saves and _aggregator_dismisses_chief(draft, replica):
-            draft.note("waiting for the chief to save and exit")
-        else:
-            draft.stop(replica, reason, until - draft.now if saves else 0.0)
-
-
-def _aggregator_dismisses_chief(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether the aggregator will ask the chief, which runs the script's optimizer, to save and exit.
-
-    The chief then need not be stopped. SIGTERM would make it save too, but its pod and its log would be
-    deleted.
-    """
-    progress = draft.status.progress
-    if progress is None or progress.chief is None or progress.chief.attempt != replica.id.attempt:
-        return False
-    relays = draft.chief_is_live and progress.reason not in (TERMINATED, SHARD_LOST)
-    return not replica.frozen and (draft.dismissed or relays)
 
 
 def _drain_shards(draft: PlanBuilder, reason: str, until: float) -> None:

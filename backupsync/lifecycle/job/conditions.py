@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from backupsync import reasons
-from backupsync.control_api import WAITING_FOR_CHIEF, AggregatorStatus, SplitChoice
+from backupsync.control_api import AggregatorStatus, SplitChoice
 from backupsync.formatting import format_count, format_ranks, join_clauses
 from backupsync.lifecycle.job.ineffective_settings import ineffective_settings
 from backupsync.lifecycle.job.suspension import queued, why_refused
@@ -24,7 +24,7 @@ from backupsync.lifecycle.roles.sharding.shard_silence import describe_silence
 from backupsync.lifecycle.state.backoff import RESET_RULE
 from backupsync.lifecycle.state.descriptions import on_node
 from backupsync.lifecycle.state.plan_builder import ConditionValue, PlanBuilder
-from backupsync.lifecycle.types import JobCondition, RankHistory, Rejection, Role
+from backupsync.lifecycle.types import JobCondition, RankHistory, Rejection
 from backupsync.lifecycle.types.status import ConditionStatus
 from backupsync.run_warnings.checks import SUMMED_UP
 
@@ -42,10 +42,6 @@ _BACKOFF_NOTE = f"each restart waits longer than the last, and the crash count r
 _CRASHES_IN_A_LOOP: Final = 2
 """The number of crashes, without a reset of the crash count in between, from which a replica is reported as
 being in a crash loop."""
-_CRASH_REASONS: Final[dict[Role, reasons.Reason]] = {
-    "aggregator": reasons.AGGREGATOR_CRASHES,
-    "chief": reasons.CHIEF_CRASHES,
-}
 _PERSISTENT_REASONS = (reasons.CHECKPOINT_FAILED, reasons.SHRUNK)
 """The long-lived reasons in the aggregator's status that are copied to the condition Ready. Copying a
 short-lived one, such as that of an evaluation, would cause an API write each time it comes and goes."""
@@ -83,8 +79,8 @@ def set_accepted(draft: PlanBuilder) -> None:
 def is_editable(draft: PlanBuilder) -> bool:
     """Whether the whole spec can be edited, as the job's objects were refused before any pod ran."""
     status = draft.status
-    intents = (status.aggregator, status.chief, *status.members, *status.shards)
-    any_seen = any(intent is not None and intent.seen for intent in intents)
+    intents = (status.aggregator, *status.members, *status.shards)
+    any_seen = any(intent.seen for intent in intents)
     if any_seen or status.begun or status.aggregator.attempt > 1 or draft.replicas:
         return False
     return bool(_permanent_rejections(draft)) or _may_still_be_rejected(draft)
@@ -165,10 +161,8 @@ def _update_readiness(draft: PlanBuilder) -> ConditionValue | None:
         return "False", reasons.QUEUED, draft.observed.held
     if not draft.status.active:
         return "False", *_why_inactive(draft)
-    if draft.script_finished:
-        return "True", reasons.SCRIPT_RUNNING, "the job is waiting for the chief to exit"
     ready = draft.kind.readiness(draft)
-    if ready is None or not (draft.kind.cannot_train(draft) or draft.awaits_chief):
+    if ready is None or not draft.kind.cannot_train(draft):
         if all(map(draft.is_running, draft.needed())):  # the aggregator may not have noticed a loss yet
             draft.update(last_failure="")
         return ready
@@ -214,9 +208,6 @@ def readiness_with_aggregator(draft: PlanBuilder) -> ConditionValue | None:
             "the aggregator is not responding yet", describe_shard_wait(draft), pending_text
         )
         return "False", _root_cause(pending, reasons.AGGREGATOR_NOT_READY), message
-    if draft.awaits_chief:
-        message = join_clauses(_describe_missing_chief(agg), pending_text, _describe_crash_loops(draft))
-        return "False", _root_cause(pending, WAITING_FOR_CHIEF), message
     return _assess_training_readiness(draft, agg, pending, pending_text)
 
 
@@ -255,14 +246,6 @@ def readiness_with_ddp(draft: PlanBuilder) -> ConditionValue | None:
         progress = "" if agg is None else ", but have not completed an iteration yet"
         started += f" again{progress}; cause: {cause}"
     return "True", reasons.TRAINING, join_clauses(started, alone, pending_text)
-
-
-def _describe_missing_chief(agg: AggregatorStatus) -> str:
-    if agg.chief is not None and agg.chief.state == "Lost":
-        return "the aggregator has lost its connection to the chief"
-    if agg.reason == WAITING_FOR_CHIEF and agg.message:
-        return agg.message  # it may name the script's line
-    return "waiting for the chief's script to reach its next training step"
 
 
 def _assess_training_readiness(
@@ -345,9 +328,10 @@ def _crash_looping(draft: PlanBuilder) -> ConditionValue:
     """
     if not draft.status.active:
         return "False", *_why_inactive(draft)
-    for role, reason in _CRASH_REASONS.items():
-        if (history := draft.history(0, role)).crashes >= _CRASHES_IN_A_LOOP:
-            return "True", reason, f"{_describe_crashes(draft, f'the {role}', history)}; {_BACKOFF_NOTE}"
+    history = draft.status.aggregator.history
+    if history.crashes >= _CRASHES_IN_A_LOOP:
+        looping = _describe_crashes(draft, "the aggregator", history)
+        return "True", reasons.AGGREGATOR_CRASHES, f"{looping}; {_BACKOFF_NOTE}"
     if looping := _describe_crash_loops(draft):
         crashes = (draft.history(shard.index, "shard").crashes for shard in draft.current_shards)
         shards_crash = max(crashes, default=0) >= _CRASHES_IN_A_LOOP
@@ -406,8 +390,6 @@ def forward_warnings(draft: PlanBuilder, agg: AggregatorStatus) -> None:
     if agg.phase in ("Succeeded", "Failed"):
         return  # the final message already includes them
     for remark in agg.remarks:
-        if remark.reason == reasons.CANNOT_RESUME and draft.status.phase == "Failed":
-            continue  # the chief cannot tell a failure from a suspension
         if remark.reason not in draft.status.remarked:
             draft.update(remarked=(*draft.status.remarked, remark.reason))
             is_normal = remark.reason == SUMMED_UP

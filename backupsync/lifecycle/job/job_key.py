@@ -10,7 +10,6 @@ from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, AggregatorStatus
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.aggregator import allocate_epoch, can_restart, check_resumable
-from backupsync.lifecycle.roles.chief import allocate_chief
 from backupsync.lifecycle.roles.membership import wait_for_backoff
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import JobKey, Role, Start
@@ -115,8 +114,6 @@ def _start_again(draft: PlanBuilder) -> None:
         return
     draft.clear_members()
     allocate_epoch(draft)
-    if draft.status.chief is not None:
-        allocate_chief(draft)
 
 
 def _stop_in_order(draft: PlanBuilder, reason: str) -> None:
@@ -145,14 +142,13 @@ def _why_no_restart(draft: PlanBuilder) -> str:
     """
     if _was_secret_renewed(draft):
         return "its new pods would get the same Secret"
-    owner = draft.kind.checkpoint_owner
-    if owner == "worker":
+    if not draft.kind.needs_aggregator:
         return _why_ddp_may_not_resume(draft)
     if not can_restart(draft):
         return draft.observed.checkpoint_loss_cause or "its checkpoints would be deleted with its pods"
-    replica = draft.chief_replica if owner == "chief" else draft.replicas.get(draft.aggregator_id)
+    replica = draft.replicas.get(draft.aggregator_id)
     if replica is None or replica.phase != "Running" or replica.stopping or replica.node_lost:
-        return _FINISHING if draft.script_finished else ""  # it has to resume anyway
+        return ""  # it has to resume anyway
     if draft.aggregator is None:
         return "its aggregator does not respond"
     return _why_checkpoint_is_unsure(draft, draft.aggregator)
@@ -178,16 +174,9 @@ def _why_ddp_may_not_resume(draft: PlanBuilder) -> str:
 
 
 def _why_checkpoint_is_unsure(draft: PlanBuilder, agg: AggregatorStatus) -> str:
-    if agg.after_loop or draft.script_finished:
+    if agg.after_loop:
         return _FINISHING
-    if not draft.status.begun:
-        return ""
-    chief = draft.status.chief
-    if chief is not None:
-        has_resumed = chief.iteration > 0 and draft.chief_is_live
-        if agg.checkpoint_iteration is None and not has_resumed:
-            return "the chief's script has reported no checkpoint"
-    elif agg.reason == reasons.CHECKPOINT_FAILED:
+    if draft.status.begun and agg.reason == reasons.CHECKPOINT_FAILED:
         return "its latest checkpoint could not be written"
     return ""
 

@@ -58,25 +58,22 @@ def _record_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
         return account
     if latest.epoch == account.trained_epoch:
         return structs.replace(account, reached_iteration=latest.iteration)
-    if agg is None:
+    if agg is None or not (agg.is_training or agg.phase == "Succeeded"):
         return account
-    if not (agg.is_training or agg.phase == "Succeeded") or draft.awaits_chief:
-        return account
-    has_chief = draft.status.chief is not None
-    resumed_at = agg.iteration if has_chief else min(agg.iteration, agg.checkpoint_iteration or 0)
+    resumed_at = min(agg.iteration, agg.checkpoint_iteration or 0)
     lost = max(0, account.reached_iteration - resumed_at)
     computed = account.reached_iteration + account.computed_offset
     lost_seconds = account.running_seconds * lost / max(1, computed, lost)
     is_resumed = account.reached_iteration or (
         draft.spec.checkpoint.resume_from and not account.running_seconds
     )
-    if lost or (is_resumed and not has_chief):
-        origin = f"{'' if has_chief else 'the checkpoint at '}iteration {resumed_at:,}"
+    if is_resumed:
+        origin = f"the checkpoint at iteration {resumed_at:,}" if resumed_at else "the beginning"
         loss = "no iteration is lost"
         if lost:
             duration = format_duration(lost_seconds)
             loss = f"{format_count(lost, 'iteration')} (about {duration} of training) must be repeated"
-        message = f"training continues from {origin if resumed_at else 'the beginning'}; {loss}"
+        message = f"training continues from {origin}; {loss}"
         draft.emit_event("Normal", reasons.TRAINING_RESUMED, message)
     return structs.replace(
         account,
@@ -150,7 +147,7 @@ def _stands_still(draft: PlanBuilder) -> bool:
         return has_new_pods or draft.status.group.downtime is not None
     if draft.aggregator is None:
         return not _runs_without_response(draft) or draft.replicas[draft.aggregator_id].ready is False
-    return not draft.aggregator.is_training or draft.awaits_chief or draft.kind.cannot_train(draft)
+    return not draft.aggregator.is_training or draft.kind.cannot_train(draft)
 
 
 def _runs_without_response(draft: PlanBuilder) -> bool:

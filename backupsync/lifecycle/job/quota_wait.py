@@ -10,14 +10,12 @@ from typing import Any, Final
 
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.aggregator import allocate_epoch
-from backupsync.lifecycle.roles.chief import allocate_chief
 from backupsync.lifecycle.roles.membership import fill_ranks, shards_without_room
 from backupsync.lifecycle.roles.sharding.shard_nodes import shards_await_workers
 from backupsync.lifecycle.roles.sharding.shard_room import is_making_room
 from backupsync.lifecycle.roles.sharding.shards import assign_shards
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica
-from backupsync.lifecycle.types.actions import DRAIN_SECONDS
 from backupsync.lifecycle.types.quota_order import (
     NamespaceJob,
     QuotaWait,
@@ -81,9 +79,9 @@ def _has_enough_pods(draft: PlanBuilder) -> bool:
 def _demand(draft: PlanBuilder) -> str:
     """Return a digest of everything in the spec that decides whether the job fits a ResourceQuota."""
     spec = draft.spec
-    roles = (spec.aggregator, spec.chief, spec.shard, spec.worker)
+    roles = (spec.aggregator, spec.shard, spec.worker)
     pods = [_resources(role.template if role is not None else None) for role in roles]
-    counts = [draft.required_workers, spec.aggregation.shard_replicas, spec.has_chief]
+    counts = [draft.required_workers, spec.aggregation.shard_replicas]
     return hashlib.sha256(json.dumps([counts, pods], sort_keys=True).encode()).hexdigest()[:16]
 
 
@@ -212,16 +210,13 @@ def _give_pods_back(draft: PlanBuilder) -> None:
     if not draft.replicas.keys().isdisjoint(draft.intended()):
         _allocate_successors(draft)
     for replica in _replicas_using_quota(draft):
-        # Only a chief runs the user's script before the job is complete, and may be writing files.
-        grace = DRAIN_SECONDS if replica.id.role == "chief" else 0.0
-        draft.stop(replica, "the job gives its pods back, because the rest exceed the resource quota", grace)
+        reason = "the job gives its pods back, because the rest exceed the resource quota"
+        draft.stop(replica, reason, grace_seconds=0.0)
 
 
 def _allocate_successors(draft: PlanBuilder) -> None:
     group = structs.replace(draft.status.group, exited_at=None)
     draft.update(members=(), shards=(), restarts=(), moves=(), group=group)
     allocate_epoch(draft)
-    if draft.status.chief is not None:
-        allocate_chief(draft)
     assign_shards(draft)
     fill_ranks(draft)

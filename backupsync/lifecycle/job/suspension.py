@@ -8,16 +8,13 @@ from typing import Final
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.job.completion import drain, release_chief, remove_exited
+from backupsync.lifecycle.job.completion import drain, remove_exited
 from backupsync.lifecycle.roles.aggregator import allocate_epoch, can_restart, check_resumable
 from backupsync.lifecycle.roles.aggregator_desired_state import request_shutdown, send_desired
-from backupsync.lifecycle.roles.chief import allocate_chief
 from backupsync.lifecycle.state.backoff import map_histories, reset_backoff
 from backupsync.lifecycle.state.plan_builder import PlanBuilder, SuspensionSteps
 from backupsync.lifecycle.types import JobStatus
 from backupsync.lifecycle.types.status import Halt
-from backupsync.runtime.exit_codes import Exit
-from backupsync.runtime.termination_message import SAVE_FAILED
 
 SUSPEND_REFUSED: Final = (
     "spec.runPolicy.suspend is true, but training continues, because suspending would delete the "
@@ -85,7 +82,7 @@ def why_refused(draft: PlanBuilder) -> str:
     """Return why the job is not suspended although its spec requests it."""
     if losing := draft.observed.checkpoint_loss_cause:
         return f"spec.runPolicy.suspend is true, but training continues: {losing}"
-    return SUSPEND_REFUSED.replace("aggregator", draft.kind.checkpoint_owner)
+    return SUSPEND_REFUSED
 
 
 def resume(draft: PlanBuilder) -> None:
@@ -101,8 +98,6 @@ def resume(draft: PlanBuilder) -> None:
         message = _discard_progress(draft)
     elif not check_resumable(draft):
         return
-    if draft.status.chief is not None:
-        allocate_chief(draft)
     end_suspension(draft)
     if draft.status.start_time is not None:
         draft.emit_event("Normal", reasons.RESUMED, message)
@@ -140,11 +135,8 @@ def _discard_progress(draft: PlanBuilder) -> str:
     as a Kubernetes Job does.
     """
     lost_iterations = draft.iteration
-    chief = draft.status.chief
     draft.update_aggregator(iteration=0)
     draft.update(progress=None)
-    if chief is not None:
-        draft.update(chief=structs.replace(chief, iteration=0))
     why = (
         draft.observed.checkpoint_loss_cause
         or f"the {lost_iterations} iterations completed before the suspension were not kept"
@@ -175,9 +167,7 @@ def _start_suspending(draft: PlanBuilder) -> None:
 
 def _announce_checkpoint(draft: PlanBuilder, why: str) -> None:
     if can_restart(draft):
-        draft.emit_event(
-            "Normal", reasons.SUSPENDING, f"{why}; waiting for the {draft.kind.checkpoint_owner}'s checkpoint"
-        )
+        draft.emit_event("Normal", reasons.SUSPENDING, f"{why}; waiting for the aggregator's checkpoint")
     else:
         message = "its checkpoints are not durable, so training will restart from the beginning"
         draft.emit_event("Warning", reasons.SUSPENDING, f"{why}: {message}")
@@ -215,39 +205,6 @@ def _wait_for_aggregator(draft: PlanBuilder, since: float) -> None:
         send_desired(draft)
 
 
-def _wait_for_chief(draft: PlanBuilder, since: float) -> None:
-    """Finish suspending a job once its chief, the process that runs the optimizer, has saved and exited.
-
-    It also waits for the aggregator to tell the workers to exit. `since` is when the suspension began.
-    """
-    request_suspension(draft)
-    until = since + draft.spec.run_policy.suspend_grace_seconds
-    release_chief(draft, since, "the job is being suspended")
-    saving = draft.running_replicas("chief")
-    replica = draft.chief_replica
-    agg = draft.aggregator
-    aggregator_trains = agg is not None and (agg.is_training or agg.phase == "Joining")
-    if saving or (aggregator_trains and not draft.desired_applied and draft.wait_until(until)):
-        draft.note("waiting for the chief's checkpoint before stopping the other replicas")
-        send_desired(draft)
-    elif not draft.status.begun:
-        finish_suspending(draft, "training had not started")
-    elif replica is not None and (failure := replica.save_failure) is not None:
-        message = f"it had reached iteration {draft.iteration}, but {SAVE_FAILED}: {failure.cause}"
-        finish_suspending(draft, message, lossless=False)
-    elif draft.now >= until and (replica is None or replica.exit_code != Exit.RESTART):
-        message = (
-            "the chief did not save and exit within spec.runPolicy.suspendGraceSeconds; the script's "
-            "previous checkpoint remains valid"
-        )
-        finish_suspending(draft, message, lossless=False)
-    else:
-        message = (
-            f"it had reached iteration {draft.iteration}, and resumes from the script's latest checkpoint"
-        )
-        finish_suspending(draft, message)
-
-
 def _describe_checkpoint(agg: AggregatorStatus, lost_iterations: int) -> str:
     at = agg.checkpoint_iteration
     newest = "no checkpoint was written" if at is None else f"it has a checkpoint at iteration {at}"
@@ -280,10 +237,9 @@ def _stay_suspended(draft: PlanBuilder) -> None:
         remove_exited(draft, "a suspended job keeps no pods")
 
 
-_WAITING: Final = "waiting for the {}'s checkpoint before suspending the job"
 AGGREGATOR_SAVES: Final = SuspensionSteps(
-    _announce_checkpoint, _wait_for_aggregator, _WAITING.format("aggregator"), can_restart
-)
-CHIEF_SAVES: Final = SuspensionSteps(
-    _announce_checkpoint, _wait_for_chief, _WAITING.format("chief"), can_restart
+    _announce_checkpoint,
+    _wait_for_aggregator,
+    "waiting for the aggregator's checkpoint before suspending the job",
+    can_restart,
 )

@@ -1,7 +1,6 @@
-"""The three kinds of job, with the order of their steps. `job_kind` chooses one at the start of each plan."""
+"""The two kinds of job, with the order of their steps. `job_kind` chooses one at the start of each plan."""
 
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from backupsync import reasons
@@ -14,7 +13,7 @@ from backupsync.lifecycle.job.job_key import (
 )
 from backupsync.lifecycle.job.quota_wait import wait_for_quota
 from backupsync.lifecycle.job.script_completion import ends_with_scripts, wait_for_scripts
-from backupsync.lifecycle.job.suspension import AGGREGATOR_SAVES, CHIEF_SAVES, resume, suspend_if_requested
+from backupsync.lifecycle.job.suspension import AGGREGATOR_SAVES, resume, suspend_if_requested
 from backupsync.lifecycle.kinds.ddp import failures as ddp_failures
 from backupsync.lifecycle.kinds.ddp import shutdown as ddp_shutdown
 from backupsync.lifecycle.kinds.ddp.failed_saves import report_failed_saves
@@ -29,7 +28,6 @@ from backupsync.lifecycle.moves.shard_moves import move_shards
 from backupsync.lifecycle.moves.straggler_remediation import handle_stragglers
 from backupsync.lifecycle.roles import aggregator, membership, pending_pods
 from backupsync.lifecycle.roles.aggregator_desired_state import pass_on_progress, send_desired, update_desired
-from backupsync.lifecycle.roles.chief import check_chief, end_with_chief, start_chief, stop_old_chiefs
 from backupsync.lifecycle.roles.ddp import hangs as ddp_hangs
 from backupsync.lifecycle.roles.ddp import workers as ddp_workers
 from backupsync.lifecycle.roles.ddp.supervisors import record_supervisors
@@ -41,7 +39,7 @@ from backupsync.lifecycle.roles.recovery.worker_failures import check_workers, r
 from backupsync.lifecycle.roles.sharding.shard_failures import check_shards
 from backupsync.lifecycle.roles.sharding.shard_room import make_room_for_aggregator, make_room_for_shards
 from backupsync.lifecycle.roles.sharding.shards import assign_shards, start_shards, stop_unwanted_shards
-from backupsync.lifecycle.state.descriptions import SMALLER_SCRIPT_BATCH, describe_size
+from backupsync.lifecycle.state.descriptions import describe_size
 from backupsync.lifecycle.state.plan_builder import JobKind, PlanBuilder
 from backupsync.spec import JobSpec
 
@@ -49,14 +47,8 @@ _Step = Callable[[PlanBuilder], None]
 
 
 def job_kind(spec: JobSpec) -> JobKind:
-    """Return the reconcile steps and messages that are specific to this spec's kind of job.
-
-    The kinds differ in who runs the optimizer: the aggregator, a chief (a copy of the script), or DDP
-    workers.
-    """
-    if spec.is_ddp:
-        return _DDP
-    return _CHIEF if spec.has_chief else _AGGREGATOR
+    """Return the reconcile steps and messages that are specific to this spec's kind of job."""
+    return _DDP if spec.is_ddp else _AGGREGATOR
 
 
 def _reconcile_with_aggregator(draft: PlanBuilder) -> None:
@@ -64,22 +56,11 @@ def _reconcile_with_aggregator(draft: PlanBuilder) -> None:
         wait_for_scripts(draft)
     else:
         completion.check_completion(draft)
-    if _end_or_continue(draft):
-        _run(draft, resume, completion.check_deadline, _set_start_time, *_STEPS)
-    _stop_if_finished(draft)
-
-
-def _reconcile_with_chief(draft: PlanBuilder) -> None:
-    completion.check_training_failed(draft)  # only the chief's exit makes the job succeed
-    # The chief is checked before the aggregator, which is replaced with it.
-    if _end_or_continue(draft) and _run(
-        draft, resume, completion.check_deadline, _set_start_time, check_chief
-    ):
-        if draft.script_finished:  # the other replicas are exiting, as they should
-            draft.note("the script has finished; the job is waiting for the chief to exit")
-        else:
-            _run(draft, *_STEPS)
-    _stop_if_finished(draft)
+    if not draft.finished and draft.status.scripts is None and not _stop_if_requested(draft):
+        _run(draft, _STEPS)
+    if draft.finished:
+        crash_accounting.report_hung_workers(draft)
+        completion.clean_up(draft)
 
 
 def _reconcile_ddp(draft: PlanBuilder) -> None:
@@ -93,17 +74,11 @@ def _reconcile_ddp(draft: PlanBuilder) -> None:
         ddp_stragglers.restart_after_step(draft)
         outcome = ddp_failures.check_failures(draft)
         if outcome is None:
-            _run(draft, *_DDP_STEPS)
+            _run(draft, _DDP_STEPS)
     if outcome is not None:
         ddp_shutdown.finish(draft, outcome)
     if draft.finished:
         ddp_shutdown.stop_finished(draft)
-
-
-def _end_or_continue(draft: PlanBuilder) -> bool:
-    """Add the job's end or suspension to the plan `draft` if due; return True if it should go on training."""
-    ending = end_with_chief(draft) or draft.status.scripts is not None
-    return not draft.finished and not ending and not _stop_if_requested(draft)
 
 
 def _stop_if_requested(draft: PlanBuilder) -> bool:
@@ -114,11 +89,11 @@ def _stop_if_requested(draft: PlanBuilder) -> bool:
     return suspend_if_requested(draft) or restart_with_new_key(draft)
 
 
-def _run(draft: PlanBuilder, *steps: _Step) -> bool:
+def _run(draft: PlanBuilder, steps: Iterable[_Step]) -> None:
     """Run the `steps` of a reconcile in order, each of which adds to the plan `draft`.
 
-    Return False as soon as the job has succeeded or failed, else True. Steps that change the workers or start
-    pods are skipped while the job may not do that.
+    It stops as soon as the job has succeeded or failed. Steps that change the workers or start pods are
+    skipped while the job may not do that.
     """
     for step in steps:
         if step in _MEMBERSHIP_STEPS and membership_is_frozen(draft):
@@ -127,14 +102,7 @@ def _run(draft: PlanBuilder, *steps: _Step) -> bool:
             continue
         step(draft)
         if draft.finished:
-            return False
-    return True
-
-
-def _stop_if_finished(draft: PlanBuilder) -> None:
-    if draft.finished:
-        crash_accounting.report_hung_workers(draft)
-        completion.clean_up(draft)
+            return
 
 
 def _set_start_time(draft: PlanBuilder) -> None:
@@ -170,6 +138,9 @@ def _report_scaling(draft: PlanBuilder) -> None:
 
 
 _STEPS: Final = (
+    resume,
+    completion.check_deadline,
+    _set_start_time,
     check_shards,  # while the aggregator that reports a loss is still the current one
     aggregator.check_aggregator,
     check_shards,  # again, because no shard holds state once the aggregator is replaced
@@ -196,7 +167,6 @@ _STEPS: Final = (
     make_room_for_shards,
     wait_for_quota,
     termination_notices.evacuate_aggregator,
-    termination_notices.report_chief_notice,
     follow_workers,  # after all moves that the job needs, including the aggregator's
     pending_pods.watch_pending,  # before the desired state, which says whether pods are awaited
     pending_pods.free_quota_for_aggregator,
@@ -205,14 +175,12 @@ _STEPS: Final = (
     _report_scaling,
     update_desired,
     aggregator.stop_old_aggregators,
-    stop_old_chiefs,
     membership.stop_unwanted,
     stop_unwanted_shards,
     membership.prune_exited_pods,
     send_desired,
     aggregator.check_checkpoints_exist,
     aggregator.start_aggregator,
-    start_chief,
     start_shards,
     membership.start_missing,
     start_assigned_replicas,
@@ -269,7 +237,6 @@ _DDP_STEPS: Final = (
 _START_STEPS: Final = frozenset(
     (
         aggregator.start_aggregator,
-        start_chief,
         start_shards,
         membership.start_missing,
         ddp_workers.start_workers,
@@ -285,22 +252,8 @@ _AGGREGATOR: Final = JobKind(
     readiness=readiness_with_aggregator,
     suspension=AGGREGATOR_SAVES,
 )
-_CHIEF: Final = replace(
-    _AGGREGATOR,
-    reconcile=_reconcile_with_chief,
-    checkpoint_owner="chief",
-    suspension=CHIEF_SAVES,
-    aggregator_origin="the chief's parameters",
-    why_aggregator_left="was terminated, or handed over because the chief had to reconnect",
-    shutdown_request="tell the chief to save, and all replicas to exit",
-    download_command="get-files",
-    keep_model="set spec.checkpoint.storage to a size such as 10Gi",
-    memory_advice=SMALLER_SCRIPT_BATCH,
-    early_exit_advice="the script must run its training loop on the workers too, not only on the chief",
-)
 _DDP: Final = JobKind(
     reconcile=_reconcile_ddp,
-    checkpoint_owner="worker",
     keeps_checkpoints=lambda draft: bool(draft.spec.program.resumes),
     cannot_train=ddp_workers.lacks_workers,
     readiness=readiness_with_ddp,
@@ -309,5 +262,5 @@ _DDP: Final = JobKind(
     aggregator_origin="the workers' next iteration, and until then they skip no backward pass",
     shutdown_request="complete the trace",
     download_command="get-files",
-    keep_model=_CHIEF.keep_model,
+    keep_model="set spec.checkpoint.storage to a size such as 10Gi",
 )

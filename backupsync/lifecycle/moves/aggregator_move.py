@@ -23,8 +23,7 @@ def why_aggregator_stays(draft: PlanBuilder) -> str:
     """Return why this job's aggregator cannot be moved, or an empty string."""
     if draft.observed.checkpoint_loss_cause:
         return "the job's PVC is being deleted"
-    owns_checkpoints = draft.kind.checkpoint_owner == "aggregator"
-    if owns_checkpoints and not (draft.observed.shared_storage and durable(draft)):
+    if draft.kind.needs_aggregator and not (draft.observed.shared_storage and durable(draft)):
         return "its checkpoints are not known to be on a ReadWriteMany volume or in an object store"
     if not draft.observed.shared_storage:
         return "its trace is not known to be on a ReadWriteMany volume"
@@ -60,7 +59,7 @@ def _check_handover(draft: PlanBuilder) -> None:
     if handover is None or desired is None or agg is None or agg.phase == "Suspended":
         return
     # An aggregator that writes checkpoints acknowledges the request only after it has tried to write one.
-    has_tried = desired.hand_over and draft.desired_applied and draft.kind.checkpoint_owner == "aggregator"
+    has_tried = desired.hand_over and draft.desired_applied and draft.kind.needs_aggregator
     if has_tried:
         cancel_relocation(draft, handover, f"it could not hand over: {agg.message or 'training has ended'}")
     elif problem := placeholder_problem(draft, handover):

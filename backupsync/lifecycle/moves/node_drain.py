@@ -79,7 +79,7 @@ def _move_of(
         # A running one may have taken over unnoticed, and cancelling it would leave the rank empty.
         obstacle="" if leaving or runs else "the old worker's node is no longer being removed",
         yields_to=blocked,
-        is_paused=runs and (draft.kind.cannot_train(draft) or draft.paused_by_chief),
+        is_paused=runs and draft.kind.cannot_train(draft),
     )
 
 

@@ -189,15 +189,14 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
         backups = aggregation.backup_workers
     else:
         workers, backups = aggregation.in_force(agg.required, agg.backups)
-    phase = "Joining" if agg is None else agg.phase
     pulls_beforehand = all(member.supervised for member in draft.status.members)
     return JobView(
         workers=workers,
         backups=backups,
         members=tuple(_worker_view(draft, member) for member in draft.status.members),
         paused=is_paused(draft),
-        progress_phase="Evaluating" if phase == "Training" and draft.paused_by_chief else phase,
-        silent=agg is None or draft.paused_by_chief,
+        progress_phase="Joining" if agg is None else agg.phase,
+        silent=agg is None,
         iterations_left=iterations_left,
         starving=not draft.observed.uses_pods and is_oversubscribed(samples),
         nodes_known=draft.observed.uses_pods,

@@ -1,12 +1,11 @@
-"""What a termination notice means for the aggregator, the chief and the workers of a DDP job.
+"""What a termination notice means for the aggregator, and for the workers of a DDP job.
 
-Each notice is reported once. The chief never moves, because its script may be unable to resume. `node_drain`
-and `shard_moves` handle the replicas that can run beside their successors.
+Each notice is reported once. `node_drain` and `shard_moves` handle the replicas that can run beside their
+successors.
 """
 
 from backupsync import reasons
 from backupsync.formatting import name_workers
-from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.aggregator_move import move_aggregator, why_aggregator_stays
 from backupsync.lifecycle.moves.ddp.leaving_nodes import move_workers, why_workers_stay
 from backupsync.lifecycle.moves.new_pods import notice_text, on_terminating_node
@@ -28,7 +27,7 @@ def evacuate_aggregator(draft: PlanBuilder) -> None:
     replica = on_terminating_node(draft, draft.aggregator_id)
     if replica is not None and draft.status.noticed_epoch != replica.id.attempt:
         if why := why_aggregator_stays(draft):
-            _report_staying(draft, replica, f", because {why}")
+            _report_staying(draft, replica, why)
         else:
             message = f"{name_of(replica.id)} moves once a placeholder pod runs on another node"
             draft.emit_event("Normal", reasons.NODE_LEAVING, f"{notice_text(replica)}, so {message}")
@@ -36,27 +35,14 @@ def evacuate_aggregator(draft: PlanBuilder) -> None:
     move_aggregator(draft, slowness if replica is None else notice_text(replica))
 
 
-def report_chief_notice(draft: PlanBuilder) -> None:
-    """Emit one event if the node of the job's chief is about to be removed.
-
-    The chief, which is the copy of the script that runs the optimizer, is not moved.
-    """
-    if (chief := draft.status.chief) is None:
-        return
-    replica = on_terminating_node(draft, chief.id)
-    draft.update(chief=structs.replace(chief, noticed=replica is not None))
-    if replica is not None and not chief.noticed:
-        _report_staying(draft, replica)
-
-
-def _report_staying(draft: PlanBuilder, replica: Replica, because: str = "") -> None:
-    role = replica.id.role
-    message = f"{notice_text(replica)}, and {name_of(replica.id)} runs there until it is evicted{because}"
-    if role != draft.kind.checkpoint_owner:
+def _report_staying(draft: PlanBuilder, aggregator: Replica, why: str) -> None:
+    name = name_of(aggregator.id)
+    message = f"{notice_text(aggregator)}, and {name} runs there until it is evicted, because {why}"
+    if not draft.kind.needs_aggregator:
         draft.emit_event("Normal", reasons.NODE_LEAVING, f"{message}; replacing it costs no step")
     elif durable(draft):
         draft.emit_event(
-            "Normal", reasons.NODE_LEAVING, f"{message}; a new {role} then resumes from its checkpoint"
+            "Normal", reasons.NODE_LEAVING, f"{message}; a new aggregator then resumes from its checkpoint"
         )
     else:
         lost = f"its checkpoints will be lost; run `{draft.get_model_command}` to save the model"

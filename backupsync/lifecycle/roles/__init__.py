@@ -1,1 +1,1 @@
-"""Starts, watches and replaces the replicas of each role: aggregator, chief, shards and workers."""
+"""Starts, watches and replaces the replicas of each role: aggregator, shards and workers."""

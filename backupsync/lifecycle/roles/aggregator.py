@@ -1,8 +1,7 @@
 """Starting the aggregator, and replacing it with a new epoch when it exits, hangs or loses a shard.
 
 Without durable checkpoints, a job that has made progress fails instead of silently restarting from zero. A
-job with a chief needs no checkpoint for this, because the chief fills the new aggregator. A DDP job
-trains without its aggregator, and therefore never fails because of it.
+DDP job trains without its aggregator, and therefore never fails because of it.
 """
 
 from backupsync import reasons
@@ -15,7 +14,7 @@ from backupsync.lifecycle.roles.server_memory import describe_server_exit
 from backupsync.lifecycle.state.backoff import FailureKind
 from backupsync.lifecycle.state.descriptions import name_of, on_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import NODE_RESTARTED, Replica, ReplicaId, Start
+from backupsync.lifecycle.types import NODE_RESTARTED, Replica, Start
 from backupsync.lifecycle.types.replica_messages import Fact
 from backupsync.runtime.exit_codes import Exit, ExitKind
 from backupsync.spec import WireSpec
@@ -34,10 +33,6 @@ _MIN_OVERDUE_SHARE = 0.5
 """The least time for which the aggregator may leave polls unanswered before it is reported as silent, as a
 fraction of `wire.timeoutSeconds`. The time is normally that timeout minus `_REPORT_SECONDS`, which would
 leave almost nothing of a very short timeout."""
-HANDOVER_SECONDS = 5.0
-"""The termination grace period of a healthy aggregator that is replaced together with the chief, the process
-that runs the script's optimizer. Such an aggregator has no checkpoint to write, and only completes the
-trace."""
 _NO_DURABLE_CHECKPOINT = "there is no durable checkpoint to resume from"
 
 
@@ -89,7 +84,7 @@ def durable(draft: PlanBuilder) -> bool:
 
 
 def has_durable_storage(draft: PlanBuilder) -> bool:
-    """Whether the replica that writes the checkpoints has storage that outlives it.
+    """Whether the aggregator writes its checkpoints to storage that outlives it.
 
     If none has been started yet, the answer is for one that would be started now.
     """
@@ -98,24 +93,11 @@ def has_durable_storage(draft: PlanBuilder) -> bool:
 
 
 def _durable_next(draft: PlanBuilder) -> bool:
-    """Whether a replica that started now would write its checkpoints to storage that outlives it."""
+    """Whether an aggregator that started now would write its checkpoints to storage that outlives it."""
     if draft.observed.durable is not None:
         return draft.observed.durable
     checkpoint = draft.spec.checkpoint
     return checkpoint.path is not None or checkpoint.volume_claim_template is not None
-
-
-def start_replica(draft: PlanBuilder, id_: ReplicaId, reason: str) -> None:
-    """Add the start of an aggregator, or of a chief (which runs a script's optimizer), to this reconcile.
-
-    `reason` says in words why it is started. If that replica writes the job's checkpoints, record whether
-    their storage will outlive it.
-    """
-    if id_.role == draft.kind.checkpoint_owner:
-        draft.update_aggregator(durable=_durable_next(draft))
-    if id_.role == "aggregator":
-        draft.update(intervals_at_launch=CheckpointIntervals.of(draft.spec))
-    draft.add_action(Start(id_, reason))
 
 
 def can_restart(draft: PlanBuilder) -> bool:
@@ -129,10 +111,9 @@ def can_restart(draft: PlanBuilder) -> bool:
 def _can_replace(draft: PlanBuilder) -> bool:
     """Whether the aggregator can be replaced without the job having to train again from the beginning.
 
-    That is so if the user's script holds the training state, the checkpoints are durable, or no iteration has
-    completed.
+    That is so in a DDP job, if the checkpoints are durable, or if no iteration has completed.
     """
-    return draft.kind.checkpoint_owner != "aggregator" or can_restart(draft)
+    return not draft.kind.needs_aggregator or can_restart(draft)
 
 
 def check_resumable(draft: PlanBuilder, why: str = "") -> bool:
@@ -179,7 +160,7 @@ def check_aggregator(draft: PlanBuilder) -> None:
         allocate_epoch(draft)
         return
     failures.record_progress(draft, draft.aggregator_id, draft.status.aggregator.iteration)
-    mark_dismissed(draft)
+    _mark_dismissed(draft)
     replica = draft.replicas.get(draft.aggregator_id)
     handover = draft.status.handover
     if replica is None:
@@ -202,7 +183,7 @@ def check_aggregator(draft: PlanBuilder) -> None:
         _handle_unresponsive(draft, replica)
 
 
-def mark_dismissed(draft: PlanBuilder) -> None:
+def _mark_dismissed(draft: PlanBuilder) -> None:
     """Mark the workers that an aggregator has told to exit, so that their exits are not counted as crashes.
 
     The mark is removed from a worker that joins the current aggregator instead of exiting.
@@ -227,24 +208,24 @@ def start_aggregator(draft: PlanBuilder) -> None:
     else:
         first = draft.status.aggregator.attempt == 1
         replaces = "it replaces the previous aggregator"
-        start_replica(draft, draft.aggregator_id, "the job has no aggregator yet" if first else replaces)
+        draft.add_action(Start(draft.aggregator_id, "the job has no aggregator yet" if first else replaces))
+        draft.update(intervals_at_launch=CheckpointIntervals.of(draft.spec))
+        if draft.kind.needs_aggregator:
+            draft.update_aggregator(durable=_durable_next(draft))
 
 
 def stop_old_aggregators(draft: PlanBuilder) -> None:
     """Stop the aggregators that have been replaced. The workers and the checkpoint directory reject them."""
-    # One that is replaced together with the chief is healthy, and gets time to complete the trace.
-    chief = draft.status.chief
-    grace = HANDOVER_SECONDS if chief is not None and not chief.seen else 0.0
     for replica in draft.running_replicas("aggregator"):
         if replica.id != draft.aggregator_id:
-            draft.stop(replica, f"{name_of(draft.aggregator_id)} replaced it", grace)
+            draft.stop(replica, f"{name_of(draft.aggregator_id)} replaced it", grace_seconds=0.0)
 
 
 def _has_handed_over(draft: PlanBuilder, replica: Replica) -> bool:
     """Whether an aggregator that was asked to move to another node has exited and left nothing unsaved."""
     if replica.exit is not ExitKind.ASKED or replica.exit_code != Exit.RESTART:
         return False
-    if draft.kind.checkpoint_owner != "aggregator":
+    if not draft.kind.needs_aggregator:
         return True
     final = draft.last_aggregator_status
     saved = final is not None and final.reason == TERMINATED and final.checkpoint_iteration == final.iteration
@@ -298,7 +279,7 @@ def _why_handed_over(draft: PlanBuilder) -> str:
     shards = progress.shards if progress is not None and draft.has_responded else ()
     if leaving := [shard.index for shard in shards if shard.state == "Leaving"]:
         return f"exited because shard {leaving[0]} was terminated before a replacement shard could take over"
-    return draft.kind.why_aggregator_left
+    return "was asked to exit by something other than BackupSync"
 
 
 def _keep_on_lost_node(draft: PlanBuilder, replica: Replica) -> bool:
@@ -308,7 +289,7 @@ def _keep_on_lost_node(draft: PlanBuilder, replica: Replica) -> bool:
     evicts it, and then while it tries to save, for at most a grace period.
     """
     agg = draft.aggregator
-    if draft.kind.checkpoint_owner != "aggregator":
+    if not draft.kind.needs_aggregator:
         return False
     if agg is None:
         is_unknown = draft.observed.awaits_first_poll and draft.has_responded

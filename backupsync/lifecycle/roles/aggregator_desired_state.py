@@ -46,7 +46,6 @@ def update_desired(draft: PlanBuilder) -> None:
         current,
         members=members,
         shards=tuple(DesiredShard(shard.index, shard.attempt) for shard in draft.status.shards),
-        chief=0 if draft.status.chief is None else draft.status.chief.attempt,
         workers=aggregation.workers,
         backup_workers=aggregation.backup_workers,
         suspend=False,
@@ -108,13 +107,11 @@ def _taint_of(replica: Replica) -> str:
 def _copies_of_state(draft: PlanBuilder) -> list[list[Replica]]:
     """Return, for each piece of the training state, the replicas that hold a copy of it.
 
-    The first list has only the aggregator, if it exists. If the aggregator writes the job's checkpoints, one
-    more list follows for each part of a sharded model, with the shards that hold that part.
+    The first list has only the aggregator, if it exists. One more list follows for each part of a sharded
+    model, with the shards that hold that part.
     """
     aggregator = draft.replicas.get(draft.aggregator_id)
     copies = [[] if aggregator is None else [aggregator]]
-    if draft.kind.checkpoint_owner != "aggregator":
-        return copies
     shards = [shard for shard in draft.running_replicas("shard") if draft.may_hold_state(shard.id)]
     if not draft.status.parts:
         return copies + [[shard] for shard in shards]
@@ -137,7 +134,7 @@ def is_asked_to_leave(draft: PlanBuilder) -> bool:
     replica = draft.replicas.get(draft.aggregator_id)
     if agg is None or replica is None or agg.speaks < HANDOVER_VERSION:
         return False
-    saves = draft.kind.checkpoint_owner == "aggregator" and draft.kind.keeps_checkpoints(draft)
+    saves = draft.kind.needs_aggregator and draft.kind.keeps_checkpoints(draft)
     return saves and is_removed_without_sigterm(replica)
 
 

@@ -1,4 +1,4 @@
-"""Explains why a new aggregator or chief does not start, if a lost node still has its volume attached."""
+"""Explains why a new aggregator does not start, if a lost node still has its volume attached."""
 
 from datetime import UTC, datetime
 from typing import Final
@@ -7,7 +7,6 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica
 from backupsync.lifecycle.types.status import VolumeHolder
 
-ROLES_WITH_CLAIM: Final = ("aggregator", "chief")
 FAILED_ATTACH: Final = "FailedAttachVolume"
 """The reason of the event that Kubernetes writes for a pod whose volume is attached to another node."""
 DETACH_SECONDS: Final = 360.0
@@ -16,19 +15,17 @@ _OUT_OF_SERVICE: Final = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecu
 
 
 def record_volume_holder(draft: PlanBuilder) -> None:
-    """Record in the status the unreachable node of a replaced pod that mounts the checkpoint volume.
+    """Record in the status the unreachable node of a replaced aggregator.
 
-    That pod ran the aggregator or the script's own optimizer. The volume may still be attached to the node,
-    which would explain why the new pod does not start. The record is cleared once the new pods run. `draft`
-    holds the observed pods and the status that this reconcile is building.
+    The checkpoint volume may still be attached to the node, which would explain why the new aggregator does
+    not start. The record is cleared once that runs.
     """
-    current = [id_ for id_ in draft.intended() if id_.role in ROLES_WITH_CLAIM]
-    pods = (pod for role in ROLES_WITH_CLAIM for pod in draft.running_replicas(role))
-    node = next((pod.node for pod in pods if pod.id not in current and not pod.node_ready), "")
+    replaced = (pod for pod in draft.running_replicas("aggregator") if pod.id != draft.aggregator_id)
+    node = next((pod.node for pod in replaced if not pod.node_ready), "")
     holder = draft.status.volume_holder
     if node and (holder is None or holder.node != node):
         draft.update(volume_holder=VolumeHolder(node, draft.now))
-    elif not node and all(map(draft.is_running, current)):
+    elif not node and draft.is_running(draft.aggregator_id):
         draft.update(volume_holder=None)
 
 
@@ -39,7 +36,7 @@ def describe_held_volume(draft: PlanBuilder, replica: Replica) -> str:
     if no such node holds the volume.
     """
     holder = draft.status.volume_holder
-    if holder is None or replica.id.role not in ROLES_WITH_CLAIM or replica.reason != FAILED_ATTACH:
+    if holder is None or replica.id.role != "aggregator" or replica.reason != FAILED_ATTACH:
         return ""
     until = holder.since + DETACH_SECONDS
     if draft.wait_until(until):

@@ -1,8 +1,8 @@
 """Pods that cannot use their GPU, that use only one of several, or that split the GPUs of a node.
 
 An unusable GPU is usually the fault of one node. It counts as a disruption, and the job's later pods avoid
-that node. The job fails only when the chief, or too many ranks, have found no usable GPU in `backoffLimit`
-retries. A GPU that the pod's user may not open is usually the fault of the template instead.
+that node. The job fails only when too many ranks have found no usable GPU in `backoffLimit` retries. A GPU
+that the pod's user may not open is usually the fault of the template instead.
 """
 
 from collections import Counter
@@ -67,8 +67,13 @@ def fail_if_too_few_gpus(draft: PlanBuilder) -> None:
     needed = draft.required_workers
     lacking = sum(_is_out_of_retries(draft, m) for m in draft.status.members if not m.candidate)
     if aggregation.total - lacking < needed:
-        who = f"the job needs {needed} workers, but {lacking} of its {aggregation.total}"
-        fail_without_gpu(draft, who)
+        limit = draft.spec.run_policy.backoff_limit
+        message = (
+            f"the job needs {needed} workers, but {lacking} of its {aggregation.total} found no usable GPU "
+            f"in {limit + 1} attempts (spec.runPolicy.backoffLimit is {limit}). Most recently, "
+            f"{draft.status.gpu_problem}"
+        )
+        draft.fail(reasons.GPU_UNUSABLE, message)
 
 
 def _is_out_of_retries(draft: PlanBuilder, member: MemberIntent) -> bool:
@@ -80,27 +85,12 @@ def _is_out_of_retries(draft: PlanBuilder, member: MemberIntent) -> bool:
     return failures > draft.spec.run_policy.backoff_limit and not draft.is_running(member.id)
 
 
-def fail_without_gpu(draft: PlanBuilder, who: str) -> None:
-    """Fail the job because no usable GPU was found in all attempts that backoffLimit allows.
-
-    `who` begins the failure message and says who found none, such as "the chief".
-    """
-    limit = draft.spec.run_policy.backoff_limit
-    message = (
-        f"{who} found no usable GPU in {limit + 1} attempts (spec.runPolicy.backoffLimit is {limit}). Most "
-        f"recently, {draft.status.gpu_problem}"
-    )
-    draft.fail(reasons.GPU_UNUSABLE, message)
-
-
 def describe_missing_gpus(draft: PlanBuilder) -> str:
     """Return the job's latest error about an unusable GPU, or an empty string if it is resolved.
 
-    It is resolved once every replica that could not use its GPU, or its successor, has trained since.
+    It is resolved once every worker that could not use its GPU, or its successor, has trained since.
     """
     histories = [draft.history(member.rank) for member in draft.status.members]
-    if draft.status.chief is not None:
-        histories.append(draft.status.chief.history)
     return draft.status.gpu_problem if any(history.gpu_failures for history in histories) else ""
 
 

@@ -7,7 +7,6 @@ from backupsync import reasons
 from backupsync.formatting import join_clauses, list_names
 from backupsync.lifecycle.roles.checkpoint_volume import (
     FAILED_ATTACH,
-    ROLES_WITH_CLAIM,
     describe_held_volume,
     record_volume_holder,
 )
@@ -132,7 +131,7 @@ def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
         fits = "one shard" if replica.id.role == "shard" else "one worker and one aggregator"
         message = f"{message.rstrip('.')}; {_HOST_PORTS} {fits}"
     claim = draft.spec.checkpoint.volume_claim_template
-    mounts_claim = replica.id.role in (*ROLES_WITH_CLAIM, draft.kind.checkpoint_owner)
+    mounts_claim = replica.id.role in ("aggregator", draft.kind.checkpoint_owner)
     if mounts_claim and claim is not None and Fact.CLAIM_UNBOUND in replica.facts:
         storage_class = (claim.get("spec") or {}).get("storageClassName")
         if not storage_class:
@@ -269,12 +268,7 @@ def below_quorum(draft: PlanBuilder) -> bool:
     data.
     """
     agg = draft.aggregator
-    if agg is None or awaits_data_shard(draft):
-        return True
-    live = agg.live_workers
-    if draft.awaits_chief:  # the aggregator lists no workers yet
-        live = sum(draft.is_running(m.id) for m in draft.status.members if not m.candidate)
-    return live < draft.quorum
+    return agg is None or awaits_data_shard(draft) or agg.live_workers < draft.quorum
 
 
 def awaits_data_shard(draft: PlanBuilder) -> bool:
@@ -288,13 +282,8 @@ def awaits_data_shard(draft: PlanBuilder) -> bool:
 
 
 def lacks_replicas(draft: PlanBuilder) -> bool:
-    """Whether the job cannot train, for lack of its aggregator, enough workers, a shard or its chief.
-
-    A shard serves a part of the parameters, and the chief runs the script's optimizer. Not every job has
-    them.
-    """
-    no_chief = draft.status.chief is not None and not draft.is_running(draft.status.chief.id)
-    return below_quorum(draft) or no_chief or bool(draft.missing_shards)
+    """Whether the job cannot train, for lack of its aggregator, enough workers or a shard."""
+    return below_quorum(draft) or bool(draft.missing_shards)
 
 
 def _aggregator_unreachable(draft: PlanBuilder) -> bool:
@@ -323,19 +312,15 @@ def _emit_pending_events(draft: PlanBuilder, pending: list[PendingPod]) -> None:
 
 
 def aggregator_over_quota(rejection: Rejection) -> bool:
-    """Whether a ResourceQuota rejected a pod other than a worker's.
-
-    That is the aggregator, a parameter server shard, or the chief, which runs the script's optimizer.
-    """
+    """Whether a ResourceQuota rejected the pod of the aggregator or of a shard."""
     if rejection.replica is None or rejection.replica.role == "worker":
         return False
     return rejection.quota is not None
 
 
 def free_quota_for_aggregator(draft: PlanBuilder) -> None:
-    """Stop workers to free quota if a ResourceQuota rejects one of the job's other pods.
+    """Stop workers to free quota if a ResourceQuota rejects the pod of the aggregator or of a shard.
 
-    Those are the aggregator, the parameter server shards, and the chief, which runs the script's optimizer.
     Only workers that training can do without are stopped, one at a time.
     """
     since = draft.status.pending_since
@@ -357,5 +342,5 @@ def free_quota_for_aggregator(draft: PlanBuilder) -> None:
         return
     # Prefer a surge replica, then a worker that has not started, then the highest rank.
     spare = max(holding, key=lambda m: (m.candidate, replicas[m.id].phase == "Pending", m.rank))
-    whom = f"shard {needed[0].rank}" if needed[0].role == "shard" else f"the {needed[0].role}"
+    whom = f"shard {needed[0].rank}" if needed[0].role == "shard" else "the aggregator"
     give_way(draft, spare, f"{whom} exceeds the resource quota")

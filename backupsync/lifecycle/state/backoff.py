@@ -1,4 +1,4 @@
-"""Restart backoff, and the failure history of each rank, each shard, the chief and the aggregator."""
+"""Restart backoff, and the failure history of each rank, each shard and the aggregator."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
@@ -60,8 +60,6 @@ def history_of(status: JobStatus, rank: int, role: Role = "worker") -> RankHisto
     """Return the failure history of a role's `rank`, which is empty if it never had a replica."""
     if role == "aggregator":
         return status.aggregator.history
-    if role == "chief":
-        return RankHistory(rank=0) if status.chief is None else status.chief.history
     # Binary search: a job may have hundreds of ranks, and a plan looks up each of them many times.
     histories = status.ranks if role == "worker" else status.shard_histories
     index = bisect_left(histories, rank, key=_RANK)
@@ -82,9 +80,6 @@ def with_rank(status: JobStatus, changed: RankHistory, role: Role = "worker") ->
     match role:
         case "aggregator":
             return structs.replace(status, aggregator=structs.replace(status.aggregator, history=changed))
-        case "chief":
-            assert status.chief is not None
-            return structs.replace(status, chief=structs.replace(status.chief, history=changed))
         case "shard":
             return structs.replace(status, shard_histories=_with_entry(status.shard_histories, changed))
         case "worker":
@@ -99,17 +94,10 @@ def _with_entry(histories: tuple[RankHistory, ...], changed: RankHistory) -> tup
 
 
 def map_histories(status: JobStatus, change: Callable[[RankHistory], RankHistory]) -> JobStatus:
-    """Return `status` with `change` applied to every failure history.
-
-    Those are the histories of all worker ranks, all shards, the aggregator, and the chief, which runs the
-    script's optimizer.
-    """
+    """Return `status` with `change` applied to the failure history of each rank, shard and the aggregator."""
     ranks = tuple(map(change, status.ranks))
     shards = tuple(map(change, status.shard_histories))
-    chief = status.chief
-    if chief is not None:
-        chief = structs.replace(chief, history=change(chief.history))
-    status = structs.replace(status, ranks=ranks, shard_histories=shards, chief=chief)
+    status = structs.replace(status, ranks=ranks, shard_histories=shards)
     return with_rank(status, change(status.aggregator.history), "aggregator")
 
 

@@ -23,7 +23,6 @@ SMALLER_BATCH: Final = "lower spec.training.batchSize, raise spec.training.accum
 SMALLER_SCRIPT_BATCH: Final = "lower the script's batch size"
 _MEMORY_ADVICE: Final = {
     "aggregator": "",
-    "chief": SMALLER_SCRIPT_BATCH,
     "shard": MORE_SHARDS,
 }
 """Advice on how to lower the memory use of each role other than the workers, for out-of-memory messages. The
@@ -33,8 +32,8 @@ SAVE_AND_EXIT: Final = "write a checkpoint and tell the workers to exit"
 
 def name_of(replica: ReplicaId) -> str:
     """Return a replica's display name."""
-    if replica.role in ("aggregator", "chief"):
-        return f"{replica.role} attempt {replica.attempt}"
+    if replica.role == "aggregator":
+        return f"aggregator attempt {replica.attempt}"
     return f"{replica.role} {replica.rank} (attempt {replica.attempt})"
 
 
@@ -174,8 +173,6 @@ def _describe_desired(desired: Desired, shutdown_request: str) -> str:
     parts = [f"train with {describe_size(desired.workers, desired.backup_workers)} (ranks {ranks})"]
     if taking_over := format_ranks(member.rank for member in desired.members if member.candidate):
         parts.append(f"a replacement for worker {taking_over} has been requested")
-    if desired.chief:
-        parts.append(f"send the mean gradient to chief attempt {desired.chief}")
     if desired.shards:
         indexes = [shard.index for shard in desired.shards]
         parts.append(f"use shards {format_ranks(indexes)}")
@@ -187,7 +184,7 @@ def _describe_desired(desired: Desired, shutdown_request: str) -> str:
         parts.append("stop the ranks once their step has ended")
     if desired.waiting:
         parts.append("keep waiting, because the missing workers cannot start yet")
-    if desired.notice and not desired.chief:
+    if desired.notice:
         parts.append(
             f"write checkpoints now, because the aggregator's node is about to be removed ({desired.notice})"
         )

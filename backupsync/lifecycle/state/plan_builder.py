@@ -5,17 +5,10 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, Unpack, get_args
 
 from backupsync import reasons
-from backupsync.control_api import (
-    SHARD_LOST,
-    TERMINATED,
-    WAITING_FOR_CHIEF,
-    AggregatorStatus,
-    ChiefStatus,
-    MemberStatus,
-)
+from backupsync.control_api import SHARD_LOST, TERMINATED, AggregatorStatus, MemberStatus
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.state.backoff import history_of, with_history
-from backupsync.lifecycle.state.descriptions import SAVE_AND_EXIT, SMALLER_BATCH, explain, name_of
+from backupsync.lifecycle.state.descriptions import SAVE_AND_EXIT, explain, name_of
 from backupsync.lifecycle.types import (
     Action,
     AggregatorIntent,
@@ -43,9 +36,6 @@ from backupsync.spec import BackupSyncJob, BelowQuorum, JobSpec
 from backupsync.stragglers import Assessment
 from backupsync.stragglers.surges import abandon
 
-BUSY_CHIEF_SECONDS = 10.0
-"""How long the workers may wait for the chief, the process that runs the script's optimizer, before it is
-assumed to be evaluating or saving."""
 # Action order: the aggregator releases a rank before its replica stops, and stops free capacity for starts.
 _ORDER: tuple[type[Action], ...] = (EmitEvent, SendDesired, Stop, Start, Delete)
 _CONDITIONS = get_args(ConditionType)
@@ -163,58 +153,6 @@ class PlanBuilder:
         return agg is not None and 0 < agg.fewest_workers <= agg.live_workers < agg.required
 
     @property
-    def chief_replica(self) -> Replica | None:
-        """The pod or process of the chief, which runs the script's own optimizer; None if there is none."""
-        return None if self.status.chief is None else self.replicas.get(self.status.chief.id)
-
-    @property
-    def chief_status(self) -> ChiefStatus | None:
-        """What the current aggregator reports about the chief, which runs the script's own optimizer.
-
-        It is None until a chief has connected, and while the aggregator does not respond.
-        """
-        return None if self.aggregator is None else self.aggregator.chief
-
-    @property
-    def chief_is_live(self) -> bool:
-        """Whether the aggregator is connected to the current chief, which runs the script's optimizer."""
-        chief = self.status.chief
-        reported = self.chief_status
-        if chief is None or reported is None:
-            return False
-        return (reported.attempt, reported.state) == (chief.attempt, "Live")
-
-    @property
-    def awaits_chief(self) -> bool:
-        """Whether training waits for the chief to connect or to reach its next training step.
-
-        The chief is the copy of the user's script that runs the optimizer. The aggregator's status may list
-        no workers during this wait.
-        """
-        if self.status.chief is None or self.aggregator is None or self.script_finished:
-            return False
-        return self.aggregator.reason == WAITING_FOR_CHIEF or not self.chief_is_live
-
-    @property
-    def paused_by_chief(self) -> bool:
-        """Whether workers cannot deliver gradients because the chief is missing, evaluating or saving.
-
-        The chief runs the script's optimizer, so no update happens without it.
-        """
-        reported = self.chief_status
-        return self.awaits_chief or (reported is not None and reported.busy_seconds > BUSY_CHIEF_SECONDS)
-
-    @property
-    def script_finished(self) -> bool:
-        """Whether the chief's script has finished, according to the current aggregator.
-
-        The chief is the process that runs the script's optimizer. It is false for a job without one.
-        """
-        progress = self.status.progress
-        reported = progress is not None and progress.phase == "Succeeded"
-        return self.status.chief is not None and reported and self.has_responded
-
-    @property
     def finished(self) -> bool:
         """Whether the job has succeeded or failed, possibly in this plan."""
         return self.status.phase in ("Succeeded", "Failed")
@@ -305,10 +243,9 @@ class PlanBuilder:
 
         With `candidates=False`, replacements that have not taken over yet are left out.
         """
-        chief = () if self.status.chief is None else (self.status.chief.id,)
         shards = (s.id for s in self.status.shards if candidates or not s.candidate)
         workers = (m.id for m in self.status.workers if candidates or not m.candidate)
-        return [self.aggregator_id, *chief, *shards, *workers]
+        return [self.aggregator_id, *shards, *workers]
 
     def needed(self) -> list[ReplicaId]:
         """Return the IDs of the replicas that should exist and whose absence may hold up training.
@@ -592,17 +529,15 @@ class SuspensionSteps(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class JobKind:
-    """The reconcile steps and messages that differ between the three kinds of job.
+    """The reconcile steps and messages that differ between the two kinds of job.
 
-    The kinds differ in who holds the training state: the aggregator, a chief (a copy of the script that runs
-    the optimizer), or the workers of a DDP job. The defaults are for the first kind.
+    The kinds differ in who holds the training state: the aggregator, or the workers of a DDP job. The
+    defaults are for the first kind.
     """
 
     reconcile: Callable[[PlanBuilder], None]
     """Decides, in each reconcile of a job of this kind, which actions finish it, suspend it or keep it
     training."""
-    checkpoint_owner: Role = "aggregator"
-    """The role that holds the training state and writes the checkpoints."""
     keeps_checkpoints: Callable[[PlanBuilder], bool]
     """Returns whether training could resume from the checkpoints if the replica that writes them were
     replaced."""
@@ -613,17 +548,19 @@ class JobKind:
     condition as it is."""
     suspension: SuspensionSteps
     needs_aggregator: bool = True
-    """Whether training needs the aggregator, so that its failures can fail the job. It is False for a DDP
-    job."""
+    """Whether the aggregator holds the training state, so that its failures can fail the job. It is False for
+    a DDP job."""
     # The other fields are parts of messages.
     aggregator_origin: str = ""
-    """The words in the event about a restarted aggregator that say what it resumes from, such as the
-    parameters held by the process that runs the script's optimizer; empty if it resumes from a checkpoint."""
-    why_aggregator_left: str = "was asked to exit by something other than BackupSync"
+    """The words in the event about a restarted aggregator that say what it resumes from; empty if it
+    resumes from a checkpoint."""
     shutdown_request: str = SAVE_AND_EXIT
     download_command: str = "get-model"
     keep_model: str = (
         "set spec.checkpoint.storage to a size such as 10Gi, or spec.checkpoint.path to an s3:// URL"
     )
-    memory_advice: str = SMALLER_BATCH
-    early_exit_advice: str = 'to end the job from the program, call session.finish("reason")'
+
+    @property
+    def checkpoint_owner(self) -> Role:
+        """The role that holds the training state and writes the checkpoints."""
+        return "aggregator" if self.needs_aggregator else "worker"

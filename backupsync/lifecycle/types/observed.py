@@ -216,9 +216,8 @@ class Observed(Struct, frozen=True, kw_only=True):
     """Whether the replicas are pods rather than local processes. With pods, cleanPodPolicy applies, and a new
     aggregator need not wait for the old one to release its address."""
     durable: bool | None = None
-    """Whether the checkpoints survive the loss of the process that writes them. That is the aggregator or,
-    with `program.chief`, the copy of the script that runs the optimizer. None means that this is derived from
-    the spec."""
+    """Whether the checkpoints survive the loss of the process that writes them. None means that this is
+    derived from the spec."""
     shared_storage: bool = False
     """Whether the aggregator writes to storage that is known to be reachable from other nodes."""
     place: str = ""

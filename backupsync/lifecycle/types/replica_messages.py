@@ -11,13 +11,7 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from backupsync.runtime.exit_codes import (
-    CHIEF_STARTS_OVER,
-    GPU_ACCESS_DENIED,
-    NO_CHECKPOINT,
-    NO_DEBUGGER,
-    UNUSABLE_GPU,
-)
+from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED, NO_CHECKPOINT, NO_DEBUGGER, UNUSABLE_GPU
 from backupsync.runtime.termination_message import LOST_PEER, SAVE_FAILED, STOPPED_WITH_OTHERS
 
 _CACHED_MESSAGES: Final = 1024
@@ -54,9 +48,6 @@ class Fact(Enum):
     """The error points to an outage of a file system or a server, rather than to an edit of the program."""
     NO_CHECKPOINT = auto()
     """A restarted aggregator has found no checkpoint to resume from."""
-    CHIEF_STARTS_OVER = auto()
-    """A restarted chief, the process that runs the script's optimizer, has started over instead of resuming
-    from a checkpoint."""
     STOPPED_WITH_OTHERS = auto()
     """A DDP worker has exited only because another worker was told to stop."""
 
@@ -77,7 +68,6 @@ _PATTERNS: Final = {
     Fact.BREAKPOINT: re.escape(NO_DEBUGGER),
     Fact.RESOURCE_UNAVAILABLE: r"\b(OS|IO|URL|\w*(Connection|HTTP|Timeout)\w*)Error\b",
     Fact.NO_CHECKPOINT: re.escape(NO_CHECKPOINT),
-    Fact.CHIEF_STARTS_OVER: re.escape(CHIEF_STARTS_OVER),
     Fact.STOPPED_WITH_OTHERS: re.escape(STOPPED_WITH_OTHERS),
 }
 _CONTAINER_OVER_REQUEST: Final = re.compile(r"Container (\S+) was using")

@@ -181,10 +181,9 @@ class Relocation(Struct, frozen=True, kw_only=True):
 
 
 class RankHistory(Struct, frozen=True, kw_only=True):
-    """The failure counts and timers of a worker rank, a shard, the chief or the aggregator.
+    """The failure counts and timers of a worker rank, a shard or the aggregator.
 
-    They outlast the replacement of its pod or process. The chief is the process that runs the script's own
-    optimizer.
+    They outlast the replacement of its pod or process.
     """
 
     rank: int
@@ -298,9 +297,8 @@ class AggregatorIntent(Struct, frozen=True, kw_only=True):
     """The highest iteration at which one of the job's aggregators has failed or was lost. Only training
     beyond it resets the crash counts of the aggregator and the shards."""
     durable: bool | None = None
-    """Whether the most recently started process that writes checkpoints has storage that outlives it; None if
-    that is unknown. That process is the aggregator or, with `program.chief`, the copy of the script that runs
-    the optimizer."""
+    """Whether the most recently started aggregator writes its checkpoints to storage that outlives it; None
+    if that is unknown, and in a DDP job."""
 
 
 class AggregatorMove(Struct, frozen=True, kw_only=True):
@@ -611,10 +609,7 @@ class JobCondition(Struct, frozen=True, kw_only=True):
 
 
 class VolumeHolder(Struct, frozen=True):
-    """An unreachable node to which the volume of a replaced pod may still be attached.
-
-    That pod is the aggregator, or the chief, which runs the script's optimizer and saves its checkpoints.
-    """
+    """An unreachable node to which the volume of a replaced aggregator may still be attached."""
 
     node: str
     since: Timestamp

@@ -33,7 +33,6 @@ EXIT_GRACE_SECONDS = 2.0
 ended and that the exit was therefore no failure."""
 _OVER_LIMIT: Final = {
     "aggregator": (reasons.AGGREGATOR_BACKOFF_LIMIT_EXCEEDED, "the aggregator"),
-    "chief": (reasons.CHIEF_BACKOFF_LIMIT_EXCEEDED, "the chief"),
     "shard": (reasons.SHARD_BACKOFF_LIMIT_EXCEEDED, "shard {}"),
     "worker": (reasons.BACKOFF_LIMIT_EXCEEDED, "worker {}"),
 }
@@ -147,15 +146,13 @@ def permanent_reason(replica: Replica) -> reasons.Reason:
             return reasons.BAD_INPUT
 
 
-def fail_permanently(
-    draft: PlanBuilder, replica: Replica, reason: reasons.Reason | None = None, hint: str = ""
-) -> None:
+def fail_permanently(draft: PlanBuilder, replica: Replica, reason: reasons.Reason | None = None) -> None:
     """Fail the job because `replica` has exited with a non-retryable error.
 
-    Without a `reason`, the exit code gives it. `hint` is added to the message.
+    Without a `reason`, the exit code gives it.
     """
     who = name_of(replica.id) + on_node(replica.node)
-    message = f"{who} failed with a non-retryable error{hint}: {describe_exit(replica)}"
+    message = f"{who} failed with a non-retryable error: {describe_exit(replica)}"
     draft.fail(reason or permanent_reason(replica), message)
 
 

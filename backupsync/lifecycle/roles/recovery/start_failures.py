@@ -53,7 +53,7 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
     """
     record_crash(draft, member, replica)
     rank = member.rank
-    detail = location_first(describe_exit(replica, draft.kind.memory_advice))
+    detail = location_first(describe_exit(replica))
     hint = describe_likely_cause(draft, replica.facts)
     remedy = f"{hint}; if so, restore or correct it"
     if replica.exit is ExitKind.OUT_OF_MEMORY:  # also the code of a SIGKILL, which says nothing of an edit

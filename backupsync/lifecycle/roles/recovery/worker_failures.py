@@ -18,7 +18,7 @@ from backupsync.lifecycle.roles.recovery.start_failures import (
 from backupsync.lifecycle.state.backoff import FailureKind
 from backupsync.lifecycle.state.descriptions import describe_exit, location_first, name_of, on_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId, RestartIntent
+from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
 _RESTART_FACTOR: Final = 2.0
@@ -198,7 +198,7 @@ def _handle_exit(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> 
             unserved = draft.aggregator is None or bool(draft.missing_shards)
             unreachable = replica.exit_code == Exit.UNAVAILABLE and unserved
             what = "hung" if replica.exit_code == Exit.HUNG else "crashed"
-            detail = describe_exit(replica, draft.kind.memory_advice)
+            detail = describe_exit(replica)
             if draft.observed.uses_pods:
                 detail = location_first(detail)
             _replace(draft, member, what, detail, "loss" if requested or unreachable else "crash")
@@ -230,7 +230,8 @@ def _handle_clean_exit(
     elif failed_to_start:
         retry_start(draft, member, replica)
     else:
-        message = f"it exited with code 0 before the job ended; {draft.kind.early_exit_advice}"
+        advice = 'to end the job from the program, call session.finish("reason")'
+        message = f"it exited with code 0 before the job ended; {advice}"
         _replace(draft, member, "stopped early", message, "crash")
 
 
@@ -263,24 +264,13 @@ def _restart_requested(draft: PlanBuilder, member: MemberIntent) -> bool:
     return any((r.rank, r.attempt) == (member.rank, member.attempt) for r in draft.status.restarts)
 
 
-def _follows_chief(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether a worker is expected to restart its process, because the job has a new chief.
-
-    The chief is the process that runs the script's optimizer.
-    """
-    start = RestartIntent(rank=member.rank, attempt=member.attempt, start=member.starts)
-    return draft.status.chief is not None and start in draft.status.chief.followers
-
-
 def _count_restart(draft: PlanBuilder, member: MemberIntent, replica: Replica, as_crash: str) -> None:
     """Count a worker's in-place restart, and count it as a crash too if it was not expected.
 
     `as_crash` describes what happened, for the messages about such a crash.
     """
     draft.update_history(member.rank, restarts_total=draft.history(member.rank).restarts_total + 1)
-    if _follows_chief(draft, member):
-        draft.note(f"{name_of(replica.id)} restarts to follow the new chief")
-    elif _restart_requested(draft, member):
+    if _restart_requested(draft, member):
         draft.emit_event("Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} restarts as requested")
     elif failures.record(draft, member.id, as_crash, describe_exit(replica), "crash"):
         draft.emit_event(
@@ -290,7 +280,7 @@ def _count_restart(draft: PlanBuilder, member: MemberIntent, replica: Replica, a
 
 def _restart_in_place(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
     if draft.observed.uses_pods:  # a finished pod cannot restart, so start a new attempt
-        requested = _restart_requested(draft, member) or _follows_chief(draft, member)
+        requested = _restart_requested(draft, member)
         message = (
             "it was asked to restart, and signalled that with exit code 75"
             if requested
@@ -308,10 +298,8 @@ def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Repl
         return
     not_joined = is_late_to_join(draft, member)
     lost = not_joined or draft.is_unresponsive(member)
-    # Without the shards and the chief, no worker can join.
-    since = failures.track_silence(
-        draft, replica.id, silent=lost and not (draft.missing_shards or draft.awaits_chief)
-    )
+    # Without the shards, no worker can join.
+    since = failures.track_silence(draft, replica.id, silent=lost and not draft.missing_shards)
     if since is None:
         return
     timeout = join_timeout(draft, member) if not_joined else response_timeout(draft, member)
@@ -335,7 +323,7 @@ def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Repl
 
 
 def _handle_surge_exit(draft: PlanBuilder, candidate: MemberIntent, replica: Replica) -> None:
-    detail = describe_exit(replica, draft.kind.memory_advice)
+    detail = describe_exit(replica)
     if replica.exit is ExitKind.PERMANENT or replica.exit_code == Exit.BROKEN:
         detail = f"{describe_likely_cause(draft, replica.facts)}: {detail}"
     has_crashed = replica.exit in (ExitKind.RETRYABLE, ExitKind.OUT_OF_MEMORY) and not replica.stopping

@@ -1,4 +1,4 @@
-"""Reports where the parts of the model are, in a job whose shards can take over from each other.
+"""Reports where the parts of the model are, in a job with mirrored shards.
 
 No event is a warning, because a busy machine can cause a takeover, and training continues.
 """
@@ -27,14 +27,14 @@ def report_takeovers(draft: PlanBuilder, before: Sequence[PartStatus]) -> None:
     if moved := [new for old, new in pairs if new.primary not in (old.primary, new.index)]:
         message = f"a shard is lost, slow or terminating, so {_servers(moved)}; no iteration was lost"
         draft.emit_event("Normal", reasons.SHARD_TAKEN_OVER, message)
-    restored = [new for old, new in pairs if _is_in_place(draft, new) and not _is_in_place(draft, old)]
+    restored = [new for old, new in pairs if _is_in_place(new) and not _is_in_place(old)]
     if restored and draft.status.begun:
-        copies = ", with a second copy on another shard" if draft.spec.has_mirrors else ""
-        draft.emit_event("Normal", reasons.SHARD_RESTORED, f"restored {_names(restored)}{copies}")
+        message = f"restored {_names(restored)}, with a second copy on another shard"
+        draft.emit_event("Normal", reasons.SHARD_RESTORED, message)
 
 
-def _is_in_place(draft: PlanBuilder, part: PartStatus) -> bool:
-    return part.primary == part.index and (part.mirror is not None or not draft.spec.has_mirrors)
+def _is_in_place(part: PartStatus) -> bool:
+    return part.primary == part.index and part.mirror is not None
 
 
 def set_shards_redundant(draft: PlanBuilder) -> None:
@@ -44,11 +44,11 @@ def set_shards_redundant(draft: PlanBuilder) -> None:
     if not parts:
         draft.remove_condition(_CONDITION)
         return
-    reason, message = _assess_mirrors(draft) if draft.spec.has_mirrors else _assess_with_chief(draft)
+    reason, message = _assess_mirrors(draft)
     is_news = old is None or (old.reason != reason and draft.observed.uses_pods)
     if reason == reasons.COPIES_ON_ONE_NODE and is_news:
         draft.emit_event("Normal", reason, message)
-    if displaced := [part for part in parts if not _is_in_place(draft, part)]:
+    if displaced := [part for part in parts if not _is_in_place(part)]:
         message = f"{message}; {_servers(displaced)}"
     draft.condition(_CONDITION, "True" if reason == reasons.REDUNDANT else "False", reason, message)
 
@@ -70,13 +70,6 @@ def _assess_mirrors(draft: PlanBuilder) -> tuple[reasons.Reason, str]:
             "shard's pod to move it there"
         )
     return reasons.REDUNDANT, "every part of the model has two copies, on different nodes"
-
-
-def _assess_with_chief(draft: PlanBuilder) -> tuple[reasons.Reason, str]:
-    reported = draft.status.progress.shards if draft.status.progress else ()
-    if sum(shard.state == "Live" for shard in reported) < 2:
-        return reasons.SINGLE_SHARD, "no other shard is ready to take over"
-    return reasons.REDUNDANT, "any shard can take over another's part of the model, from the chief's weights"
 
 
 def _names(parts: Sequence[PartStatus]) -> str:
