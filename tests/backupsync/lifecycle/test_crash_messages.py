@@ -4,7 +4,6 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 from simulations.simulated_backend import World
-from simulations.simulated_chief import ChiefWorld
 from simulations.simulated_supervisors import SupervisedWorld
 
 from backupsync.lifecycle.roles.membership import with_candidate
@@ -22,19 +21,17 @@ def crash(world, replica, node, code=SEGFAULT):
 
 
 @pytest.mark.parametrize(
-    ("kind", "shards", "current", "event"),
+    ("shards", "current", "event"),
     [
-        (World, 1, lambda world: world.worker(1), "WorkerReplaced"),
-        (World, 1, lambda world: world.epoch, "AggregatorReplaced"),
-        (World, 2, lambda world: world.shard(1), "ShardReplaced"),
-        (ChiefWorld, 1, lambda world: world.chief, "ChiefReplaced"),
+        (1, lambda world: world.worker(1), "WorkerReplaced"),
+        (1, lambda world: world.epoch, "AggregatorReplaced"),
+        (2, lambda world: world.shard(1), "ShardReplaced"),
     ],
 )
-def test_the_event_the_condition_and_the_failure_name_the_node(kind, shards, current, event):
-    world = kind(2, 1, backoffLimit=2)
+def test_the_event_the_condition_and_the_failure_name_the_node(shards, current, event):
+    world = World(2, 1, backoffLimit=2)
     world.pods = True
     world.aggregation["shards"] = shards
-    world.script_checkpoint = 1  # from which a new chief resumes
     world.settle()
     for node in ("a", "b"):
         crash(world, current(world), node)

@@ -4,7 +4,6 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 from simulations.simulated_backend import World
-from simulations.simulated_chief import ChiefWorld
 
 from backupsync.kube.job_status import job_time
 from backupsync.lifecycle import must_persist, plan
@@ -12,12 +11,12 @@ from backupsync.lifecycle.types import ReplicaId
 from backupsync.status_fields import JobTime
 from backupsync.waiting.totals import TimeBreakdown
 
-KINDS = pytest.mark.parametrize("kind", ["program", "chief", "ddp"])
+KINDS = pytest.mark.parametrize("kind", ["program", "ddp"])
 BACKENDS = pytest.mark.parametrize("pods", [False, True])
 
 
 def new_job(kind: str = "program", backups: int = 0, *, pods: bool = True) -> World:
-    world = ChiefWorld(2, backups) if kind == "chief" else World(2, backups)
+    world = World(2, backups)
     world.pods = pods
     if kind == "ddp":
         world.sections = {"program": {"script": "train.py", "ddp": True, "resumes": True}, "training": {}}
@@ -91,7 +90,6 @@ def test_a_replacement_that_a_backup_worker_covers_costs_nothing():
     ("kind", "expected"),
     [
         ("program", JobTime(training_seconds=100, restart_seconds=30)),
-        ("chief", JobTime(training_seconds=100, restart_seconds=30)),
         ("ddp", JobTime(training_seconds=130)),
     ],
 )
@@ -100,14 +98,6 @@ def test_only_a_ddp_job_trains_without_its_aggregator(kind, expected):
     world.vanish(world.epoch)
     start_replicas(world, 30)
     assert job_time(world.status) == expected
-
-
-def test_a_lost_chief_is_a_restart():
-    world = training("chief")
-    world.save(world.chief)
-    world.vanish(world.chief)
-    start_replicas(world, 30)
-    assert job_time(world.status) == JobTime(training_seconds=100, restart_seconds=30)
 
 
 @KINDS

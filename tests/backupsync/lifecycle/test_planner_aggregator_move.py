@@ -4,7 +4,6 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 from simulations.simulated_backend import World
-from simulations.simulated_chief import ChiefWorld
 from simulations.simulated_failover import MirroredWorld
 
 from backupsync.lifecycle.roles.aggregator_desired_state import HANDOVER_VERSION
@@ -13,7 +12,7 @@ from backupsync.moves import NOTICE_RETRY_SECONDS
 
 
 def new_job(kind: str = "plain") -> World:
-    world = {"chief": ChiefWorld, "mirrors": MirroredWorld}.get(kind, World)(2, 1, backoffLimit=0)
+    world = (MirroredWorld if kind == "mirrors" else World)(2, 1, backoffLimit=0)
     world.pods = True
     world.shared_storage = True
     if kind == "shards":
@@ -46,7 +45,7 @@ def trains_in_place(world: World) -> bool:
     return world.epoch.attempt == 1 and world.aggregator.iteration > before
 
 
-@pytest.mark.parametrize("kind", ["plain", "shards", "mirrors", "chief", "ddp"])
+@pytest.mark.parametrize("kind", ["plain", "shards", "mirrors", "ddp"])
 def test_only_the_aggregator_is_replaced_and_no_failure_is_counted(kind):
     world = new_job(kind)
     world.give_notice(world.epoch)
@@ -177,7 +176,7 @@ def test_a_job_that_stops_training_keeps_no_placeholder(world, end):
     ("kind", "shared", "version", "why"),
     [
         ("plain", False, HANDOVER_VERSION, "ReadWriteMany"),
-        ("chief", False, HANDOVER_VERSION, "its trace"),
+        ("ddp", False, HANDOVER_VERSION, "its trace"),
         ("plain", True, HANDOVER_VERSION - 1, "too old"),
     ],
 )
@@ -192,11 +191,20 @@ def test_the_event_says_why_it_stays(kind, shared, version, why):
     assert (trains_in_place(world), world.status.last_placeholder) == (True, 0)
 
 
-def test_it_waits_for_a_chief_that_is_saving():
-    world = new_job("chief")
+def test_the_aggregator_of_a_ddp_job_that_stays_is_reported_once_and_costs_no_step():
+    world = new_job("ddp")
+    world.shared_storage = False
+    world.give_notice(world.epoch)
+    world.settle()
+    (event,) = world.events("NodeLeaving")
+    assert (event.kind, "costs no step" in event.message) == ("Normal", True)
+
+
+def test_it_waits_for_a_shard_that_is_terminating():
+    world = new_job("mirrors")
     world.give_notice(world.epoch)
     world.reconcile()
     world.boot()
-    world.evict(world.chief)
+    world.evict(world.shard(0))
     world.reconcile()
     assert not world.status.desired.hand_over

@@ -4,7 +4,6 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 from simulations.simulated_backend import World
-from simulations.simulated_chief import ChiefWorld
 
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED, UNUSABLE_GPU, Exit
@@ -13,8 +12,8 @@ ERROR = f"{UNUSABLE_GPU}: the NVIDIA driver is too old; update the driver"
 DENIED = f"{UNUSABLE_GPU}: {GPU_ACCESS_DENIED}; add [109] to securityContext.supplementalGroups"
 
 
-def start(kind=World, backups=1, **aggregation):
-    world = kind(2, backups, backoffLimit=1)
+def start(backups=1, **aggregation):
+    world = World(2, backups, backoffLimit=1)
     world.pods = True
     world.aggregation |= aggregation
     world.reconcile()
@@ -102,25 +101,15 @@ def test_a_deadline_that_passes_first_names_the_gpu_too(reason):
     assert world.condition("Failed").message.endswith(ERROR)
 
 
-def test_a_chief_is_replaced_until_it_has_used_up_its_retries():
-    world = start(ChiefWorld)
-    lack_gpu(world, world.chief)
-    assert (world.chief.attempt, world.status.nodes_without_gpu) == (2, ("old",))
-    lack_gpu(world, world.chief, node="older")
-    failed = world.condition("Failed")
-    assert (failed.reason, failed.message.endswith(f"on node older: {ERROR}")) == ("GpuUnusable", True)
-
-
-@pytest.mark.parametrize("kind", ["program", "ddp", "chief"])
+@pytest.mark.parametrize("kind", ["program", "ddp"])
 def test_a_template_without_the_gpus_group_is_not_blamed_on_one_node_after_another(kind):
-    world = (ChiefWorld if kind == "chief" else World)(2, 0, backoffLimit=3)
+    world = World(2, 0, backoffLimit=3)
     world.pods = True
     if kind == "ddp":
         world.sections = {"program": {"script": "train.py", "ddp": True}, "training": {}}
     world.reconcile()
     for attempt in range(4):
-        replicas = [world.chief] if kind == "chief" else [current(world, 0), current(world, 1)]
-        lack_gpu(world, *replicas, node=f"node-{attempt}", error=DENIED)
+        lack_gpu(world, current(world, 0), current(world, 1), node=f"node-{attempt}", error=DENIED)
         world.now += 300  # the backoff
         world.reconcile()
         assert (world.status.nodes_without_gpu, world.status.crash_nodes) == (("node-0",), ())
@@ -141,10 +130,10 @@ def test_a_job_that_has_trained_avoids_each_node_that_denies_access_to_its_gpu()
 
 
 def test_a_script_may_use_the_same_exit_code():
-    world = start(ChiefWorld)
-    world.exit(world.chief, Exit.NO_GPU, "the program exited with code 72")
+    world = start()
+    world.exit(current(world, 0), Exit.NO_GPU, "the program exited with code 72")
     world.reconcile()
-    assert world.condition("Failed").reason == "ScriptFailed"
+    assert (world.history(0).crashes, world.history(0).gpu_failures) == (1, 0)
 
 
 @pytest.mark.parametrize(("gpus", "processes", "warned"), [(4, None, True), (4, 1, False), (1, None, False)])

@@ -16,8 +16,7 @@ from hypothesis.stateful import (
 )
 from hypothesis_examples import examples
 from msgspec import structs
-from simulations.simulated_chief import ChiefWorld
-from simulations.simulated_failover import MirroredWorld, ShardedChiefWorld
+from simulations.simulated_failover import MirroredWorld
 from simulations.simulated_node_pool import NO_ROOM, PooledWorld
 from simulations.slow_workers import RULE, SECONDS, SlowWorkers
 
@@ -426,52 +425,6 @@ class ShardedMachine(LifecycleMachine):
             assert not any(replica.notice for _, replica in shards), "all have moved"
 
 
-class ChiefMachine(LifecycleMachine):
-    """A job with a chief. `ChiefWorld` asserts that no chief starts beside another one."""
-
-    def check_crashes(self, before, status):
-        super().check_crashes(before, status)
-        assert status.begun or not before.begun, "a job that has trained never starts over"
-        assert status.phase != "Succeeded" or self.world.finished_scripts
-        if before.chief is not None:
-            assert status.chief.attempt >= before.chief.attempt
-            assert status.chief.attempt == before.chief.attempt or must_persist(before, status)
-            limit = self.world.job.spec.run_policy.backoff_limit
-            assert status.phase == "Failed" or status.chief.history.crashes <= limit
-
-    @rule(code=st.sampled_from([69, 71, 75, 76, 137, 137, 139]), saved=st.booleans(), noticed=st.booleans())
-    def chief_exits(self, code, saved, noticed):
-        if (id_ := self.some("chief", 0)) is not None:
-            if saved:
-                self.world.save(id_)
-            self.world.exit(id_, code)
-            for _ in range(2 * noticed):
-                self.reconcile(set(), 1.0)
-
-    @rule(fault=st.sampled_from(["vanish", "freeze", "evict"]))
-    def chief_is_lost(self, fault):
-        if (id_ := self.some("chief", 0)) is not None:
-            self.world.save(id_)
-            getattr(self.world, fault)(id_)
-
-    @precondition(lambda self: self.world.running("chief"))
-    @rule(phase=st.sampled_from(["Succeeded", "Failed"]), often=st.integers(0, 5))
-    def training_ends(self, phase, often):
-        if often == 0 and phase == "Succeeded":
-            self.world.finish_script()
-        elif often == 0:
-            self.world.exit(self.some("chief", 0), 1)
-
-    def teardown(self):
-        world = self.world
-        world.frozen -= {id_ for id_ in world.frozen if id_.role == "chief"}
-        super().teardown()
-        if world.status.active:
-            assert [id_ for id_ in world.alive() if id_.role == "chief"] == [world.chief]
-        elif world.status.phase == "Failed" and world.condition("Failed").reason == "NoCheckpoint":
-            assert not world.steps[world.chief]
-
-
 class FailoverMachine(ShardedMachine):
     """A job whose shards take over from each other."""
 
@@ -479,8 +432,7 @@ class FailoverMachine(ShardedMachine):
         super().check_moves(before, status)
         world, agg = self.world, self.world.aggregator
         if agg is not None and agg.serving and agg.epoch == before.aggregator.attempt and not world.silent:
-            new_chief = before.chief and before.chief.attempt != status.chief.attempt
-            assert status.aggregator.attempt == agg.epoch or not status.active or before.halt or new_chief
+            assert status.aggregator.attempt == agg.epoch or not status.active or before.halt
             assert world.condition("Ready").reason != "WaitingForShards"
 
     @precondition(lambda self: self.world.aggregator is not None)
@@ -498,10 +450,6 @@ class FailoverMachine(ShardedMachine):
         super().teardown()
         if self.world.status.active:
             assert self.world.condition("ShardsRedundant").reason in ("Redundant", "CopiesOnOneNode")
-
-
-class ShardedChiefMachine(FailoverMachine, ChiefMachine):
-    """A job with a chief and shards."""
 
 
 class RedistributingMachine(FailoverMachine):
@@ -551,17 +499,8 @@ def test_redistribution_under_any_fault(kind, pods):
 
 @pytest.mark.hypothesis
 @pytest.mark.parametrize("pods", [False, True])
-@pytest.mark.parametrize(
-    ("kind", "machine"), [(MirroredWorld, FailoverMachine), (ShardedChiefWorld, ShardedChiefMachine)]
-)
-def test_failover_under_any_fault(kind, machine, pods):
-    run(kind, pods=pods, machine=machine, count=10)
-
-
-@pytest.mark.hypothesis
-@pytest.mark.parametrize("pods", [False, True])
-def test_a_chief_under_any_fault(pods):
-    run(ChiefWorld, pods=pods, machine=ChiefMachine, count=15)
+def test_failover_under_any_fault(pods):
+    run(MirroredWorld, pods=pods, machine=FailoverMachine, count=10)
 
 
 @pytest.mark.hypothesis

@@ -4,8 +4,7 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 from simulations.simulated_backend import World
-from simulations.simulated_chief import ChiefWorld
-from simulations.simulated_failover import MirroredWorld, ShardedChiefWorld
+from simulations.simulated_failover import MirroredWorld
 
 from backupsync.lifecycle.types import JobKey, SendDesired, Start, Stop
 
@@ -20,13 +19,9 @@ class Keys:
         self.secrets = {}
         self.keys = {}
         self.answers = {}
-        self.chief_reports_checkpoints = True
 
     def observe(self):
         observed = super().observe()
-        if self.status.chief is not None and observed.aggregator and self.chief_reports_checkpoints:
-            reported = structs.replace(observed.aggregator, checkpoint_iteration=0)
-            observed = structs.replace(observed, aggregator=reported)
         return structs.replace(observed, key_id=self.operator_key, key_accepted=self.answers.get(self.epoch))
 
     def act(self, action):
@@ -64,8 +59,8 @@ class Keys:
 
 
 def new_job(kind="plain", *, resumes=True, **policy):
-    bases = {"chief": ChiefWorld, "shards": MirroredWorld, "chief with shards": ShardedChiefWorld}
-    world = type("KeyedWorld", (Keys, bases.get(kind, World)), {})(**{"backoffLimit": 0} | policy)
+    base = MirroredWorld if kind == "shards" else World
+    world = type("KeyedWorld", (Keys, base), {})(**{"backoffLimit": 0} | policy)
     if kind == "ddp":
         world.sections = {"program": {"script": "train.py", "ddp": True, "resumes": resumes}, "training": {}}
     else:
@@ -93,7 +88,7 @@ def assert_repaired(world, key="new"):
     assert world.aggregator.desired == world.status.desired
 
 
-KINDS = pytest.mark.parametrize("kind", ["plain", "shards", "chief", "chief with shards", "ddp"])
+KINDS = pytest.mark.parametrize("kind", ["plain", "shards", "ddp"])
 VERSIONS = pytest.mark.parametrize("earlier_version", [False, True])
 
 
@@ -118,7 +113,6 @@ def test_a_job_that_resumes_restarts_once_without_a_failure(kind, earlier_versio
     ("kind", "order"),
     [
         ("shards", [{"aggregator"}, {"worker", "shard"}]),
-        ("chief", [{"chief"}, {"aggregator"}, {"worker"}]),
         ("ddp", [{"worker"}, {"aggregator"}]),
     ],
 )
@@ -146,7 +140,7 @@ def test_the_restart_completes_whenever_the_operator_dies_and_whatever_key_it_fi
     assert_repaired(world, next_key)
 
 
-@pytest.mark.parametrize("kind", ["plain", "shards", "chief"])
+@pytest.mark.parametrize("kind", ["plain", "shards"])
 @VERSIONS
 def test_another_job_trains_on_without_new_pods_until_the_key_is_restored(kind, earlier_version):
     world = training(kind, resumes=False, earlier_version=earlier_version)
@@ -174,15 +168,10 @@ def fail_checkpoints(world):
     world.aggregator.reason = "CheckpointFailed"
 
 
-def hide_checkpoints(world):
-    world.chief_reports_checkpoints = False
-
-
 @pytest.mark.parametrize(
     ("kind", "resumes", "prepare", "cause"),
     [
         ("plain", True, fail_checkpoints, "could not be written"),
-        ("chief", True, hide_checkpoints, "reported no checkpoint"),
         ("ddp", False, lambda _: None, "spec.program.resumes"),
     ],
 )
@@ -202,19 +191,8 @@ def test_a_job_that_may_not_resume_is_left_to_the_user_to_suspend(kind, resumes,
     assert_repaired(world)
 
 
-def test_a_chief_that_has_resumed_before_needs_no_reported_checkpoint():
-    world = training("chief")
-    hide_checkpoints(world)
-    world.evict(world.chief)
-    world.run()
-    world.restart_operator("new")
-    world.run()
-    assert_repaired(world)
-
-
-@pytest.mark.parametrize("kind", ["chief with shards", "ddp"])
-def test_a_new_aggregator_of_a_job_that_trains_on_gets_the_old_secret(kind):
-    world = training(kind, resumes=False)
+def test_a_new_aggregator_of_a_job_that_trains_on_gets_the_old_secret():
+    world = training("ddp", resumes=False)
     world.restart_operator("new")
     world.run(2)
     world.vanish(world.epoch)

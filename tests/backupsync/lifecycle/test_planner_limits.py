@@ -3,7 +3,6 @@
 import pytest
 from msgspec import structs
 from simulations.simulated_backend import World
-from simulations.simulated_chief import ChiefWorld
 
 from backupsync.lifecycle.kinds.job_kinds import job_kind
 from backupsync.lifecycle.moves.straggler_rule import time_pod_start
@@ -94,10 +93,3 @@ def test_a_lost_pod_has_longer_to_reconnect_than_a_local_process(world, pods, se
     world.now += seconds
     world.reconcile()
     assert world.worker(0).attempt == attempt
-
-
-@pytest.mark.parametrize(("busy_seconds", "is_paused"), [(2.0, False), (30.0, True)])
-def test_only_a_chief_that_is_busy_for_long_pauses_the_workers(busy_seconds, is_paused):
-    world = ChiefWorld(2, 1).up()
-    world.aggregator.change_chief(busy_seconds=busy_seconds)
-    assert draft_of(world).paused_by_chief == is_paused

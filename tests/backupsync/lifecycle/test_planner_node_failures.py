@@ -3,7 +3,6 @@
 import pytest
 from msgspec import structs
 from simulations.simulated_backend import World
-from simulations.simulated_chief import ChiefWorld
 
 from backupsync.kube.names import pod_name
 from backupsync.lifecycle import plan
@@ -17,7 +16,7 @@ DISCARDED = {"exitCode": 137, "reason": "ContainerStatusUnknown", "message": "co
 
 
 def training(kind: str, *, pods: bool = True) -> World:
-    world = (ChiefWorld if kind == "chief" else World)(2, 1, backoffLimit=int(kind == "ddp"))
+    world = World(2, 1, backoffLimit=int(kind == "ddp"))
     world.pods = pods
     if kind == "ddp":
         world.sections = {"program": {"script": "train.py", "ddp": True, "resumes": True}, "training": {}}
@@ -44,7 +43,6 @@ def failed_pod(id_: ReplicaId, ended: dict, field: str = "containerStatuses") ->
         ("plain", "worker", "WorkerReplaced"),
         ("plain", "aggregator", "AggregatorReplaced"),
         ("shards", "shard", "ShardReplaced"),
-        ("chief", "chief", "ChiefReplaced"),
         ("ddp", "worker", "WorkersRestarted"),
     ],
 )
@@ -76,7 +74,6 @@ def test_a_programs_own_exit_code_and_a_deleted_pod_do_not_blame_the_node():
     ("kind", "pods", "status", "text"),
     [
         ("plain", True, "Unknown", "on node n2 has stopped responding"),
-        ("chief", True, "Unknown", "on node n2 has stopped responding"),
         ("plain", False, "False", "has stopped responding"),
         ("ddp", True, "True", "until the aggregator responds"),
     ],

@@ -18,7 +18,7 @@ from backupsync.lifecycle.types.quota_order import (
 )
 from backupsync_operator.controller.executor import SHORT_BACKOFF_SECONDS
 
-OTHER_PODS = {"plain": 1, "shards": 3, "chief": 2, "ddp": 1}
+OTHER_PODS = {"plain": 1, "shards": 3, "ddp": 1}
 """The pods that a job of each kind has besides its workers."""
 PROMPTLY = 8
 """Seconds of simulated time: each step of ending one job and starting the next takes one."""
@@ -31,7 +31,6 @@ def warnings(job: Job) -> list[str]:
 def failures(job: Job) -> int:
     status = job.status
     histories = [*status.ranks, *status.shard_histories, status.aggregator.history]
-    histories += [status.chief.history] if status.chief else []
     return status.group.restarts + sum(h.crashes_total + h.losses_total + h.evictions for h in histories)
 
 
@@ -215,7 +214,7 @@ def test_pods_that_never_terminate_do_not_block_the_next_try():
     assert job.status.begun
 
 
-@pytest.mark.parametrize("kind", ["plain", "shards", "chief"])
+@pytest.mark.parametrize("kind", ["plain", "shards"])
 def test_missing_backup_workers_are_no_reason_to_give_pods_back(kind):
     namespace = Namespace(2 + OTHER_PODS[kind])
     job = namespace.add("job", 2, backups=2, kind=kind)

@@ -4,17 +4,15 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 from simulations.simulated_backend import World
-from simulations.simulated_failover import MirroredWorld, ShardedChiefWorld
+from simulations.simulated_failover import MirroredWorld
 
 from backupsync.lifecycle.roles.sharding.shard_failures import POD_EXIT_SECONDS
 from backupsync.lifecycle.types import EmitEvent
 
-with_mirrors = pytest.mark.parametrize("world", [MirroredWorld], indirect=True)
 
-
-@pytest.fixture(params=[MirroredWorld, ShardedChiefWorld])
-def world(request) -> World:
-    made = request.param(backoffLimit=0, pendingDeadlineSeconds=60)
+@pytest.fixture
+def world() -> World:
+    made = MirroredWorld(backoffLimit=0, pendingDeadlineSeconds=60)
     made.pods = True
     return made.up()
 
@@ -71,7 +69,6 @@ def test_a_replacement_without_a_node_neither_fails_the_job_nor_blocks_other_rep
     assert mentions(world.condition("Ready").message, "shard 1", "no node")
 
 
-@with_mirrors
 def test_the_condition_names_single_copies_and_copies_on_one_node(world):
     cut_off(world, 1)
     single = world.condition("ShardsRedundant")
@@ -106,7 +103,6 @@ def test_a_terminated_shard_is_no_crash(world, pods):
     assert (world.shard(1).attempt, world.epoch.attempt, warnings(world)) == (2, 1, [])
 
 
-@with_mirrors
 def test_a_candidate_that_is_lost_halfway_does_not_replace_the_old_shard(world):
     world.give_notice(world.shard(1))
     world.reconcile()
@@ -124,7 +120,6 @@ def test_the_aggregator_is_replaced_only_when_no_shard_can_take_over(world):
     assert (world.epoch.attempt, world.condition("ShardsRedundant").status) == (2, "True")
 
 
-@with_mirrors
 def test_a_slow_shard_that_has_handed_over_is_not_said_to_delay_iterations(world):
     world.aggregator.change_shard(1, 1, slow=True)
     world.train(1)

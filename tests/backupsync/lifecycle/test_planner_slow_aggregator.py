@@ -4,7 +4,6 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 from simulations.simulated_backend import World
-from simulations.simulated_chief import ChiefWorld
 
 from backupsync.control_api import AggregatorTiming
 from backupsync.lifecycle.moves import slow_aggregator
@@ -26,8 +25,8 @@ SLOW = AggregatorTiming(
 ALWAYS_SLOW = AggregatorTiming(iteration_seconds=2.4, exchange_seconds=2.2, usual_exchange_seconds=2.2)
 
 
-def new_job(kind: type[World] = World, **stragglers) -> World:
-    world = kind(2, 1, backoffLimit=0)
+def new_job(**stragglers) -> World:
+    world = World(2, 1, backoffLimit=0)
     world.pods = True
     world.shared_storage = True
     world.stragglers = {"mode": "Enforce", **stragglers}
@@ -67,10 +66,9 @@ def test_an_aggregator_that_was_never_slow_has_no_condition(world):
     assert "SlowAggregator" not in [condition.type for condition in world.status.conditions]
 
 
-@pytest.mark.parametrize("kind", [World, ChiefWorld])
 @pytest.mark.parametrize("cause", ["contention", "compute"])
-def test_enforce_moves_it_suspects_its_node_and_reports_the_gain(kind, cause):
-    world = new_job(kind)
+def test_enforce_moves_it_suspects_its_node_and_reports_the_gain(cause):
+    world = new_job()
     report(world, SLOW, cause=cause)
     assert mentions(message(world), "node-a", "2.4 s instead of 0.3 s", "CPU")
     assert mentions(world.events("AggregatorMoving")[0].message, "875 s", "30 s")
@@ -83,7 +81,7 @@ def test_enforce_moves_it_suspects_its_node_and_reports_the_gain(kind, cause):
         ("Warning", "AggregatorSlow"),
         ("Normal", "AggregatorMoving"),
         ("Normal", "AggregatorMoved"),
-        *([("Normal", "TrainingResumed")] if kind is World else []),  # a chief's script loads its own files
+        ("Normal", "TrainingResumed"),
         ("Normal", "AggregatorRecovered"),
     ]
     assert world.condition("SlowAggregator").status == "False"

@@ -3,7 +3,6 @@
 import pytest
 from message_facts import mentions
 from simulations.simulated_backend import World
-from simulations.simulated_chief import ChiefWorld
 from simulations.slow_workers import begin
 
 from backupsync import reasons
@@ -18,8 +17,8 @@ CODES = [Exit.BAD_INPUT, Exit.BROKEN, Exit.CRASHED, Exit.CONFIGURATION, Exit.OUT
 LONGEST_BACKOFF = 300
 
 
-def new_job(backups: int = 1, program: dict = PROGRAM, kind: type[World] = World, **policy) -> World:
-    world = kind(2, backups, **policy)
+def new_job(backups: int = 1, program: dict = PROGRAM, **policy) -> World:
+    world = World(2, backups, **policy)
     world.pods = True
     world.sections = world.sections | {"program": program}
     return world
@@ -94,8 +93,8 @@ def test_that_holds_while_the_aggregator_is_replaced():
     assert (world.status.phase, world.history(1).crashes) == ("Running", 0)
 
 
-def test_that_holds_for_the_workers_of_a_chief():
-    world = new_job(program={"script": "train.py", "chief": True}, kind=ChiefWorld, backoffLimit=0).up()
+def test_that_holds_for_the_workers_of_a_script():
+    world = new_job(program={"script": "train.py"}, backoffLimit=0).up()
     world.vanish(world.worker(1))
     for _ in range(3):
         fail_next_start(world, 1, Exit.BROKEN)
@@ -203,19 +202,6 @@ def test_a_config_map_in_the_template_is_named_if_it_holds_the_program(path, pod
     world.up().vanish(world.worker(1))
     fail_next_start(world, 1)
     assert source in world.events("WorkerCannotStart")[0].message
-
-
-@pytest.mark.parametrize("is_replacement", [False, True])
-def test_a_new_chief_that_cannot_load_the_script_points_to_the_config_map(is_replacement):
-    world = new_job(program={"script": "train.py", "chief": True, "configMap": "code"}, kind=ChiefWorld).up()
-    if is_replacement:
-        world.vanish(world.chief)
-        for _ in range(3):
-            world.reconcile()
-            world.reap()
-    world.exit(world.chief, Exit.BROKEN, TYPO)
-    world.reconcile()
-    assert ("ConfigMap code may have changed" in world.condition("Failed").message) == is_replacement
 
 
 @pytest.mark.parametrize("is_replacement", [False, True])

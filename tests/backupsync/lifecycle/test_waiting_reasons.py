@@ -60,20 +60,6 @@ def test_the_cause_is_kept_if_the_aggregator_notices_the_loss_after_the_planner(
     assert "out of memory" in plan(world.job, observed, world.status, world.now).status.last_failure
 
 
-@pytest.mark.parametrize("pods", [False, True])
-def test_a_crashed_chief_is_the_cause_until_its_successor_trains(pods):
-    world = training("chief", pods=pods)
-    world.save(world.chief)
-    world.preparing = True
-    world.exit(world.chief, 137)
-    start_replicas(world, 10)
-    assert ready(world).reason == "WaitingForChief"
-    assert mentions(ready(world).message, "chief attempt 1", "out of memory")
-    world.preparing = False
-    world.settle()
-    assert (ready(world).status, world.status.last_failure) == ("True", "")
-
-
 def test_the_cause_is_forgotten_once_the_job_trains_again():
     world = training()
     run_out_of_memory(world)

@@ -1,14 +1,12 @@
-"""Simulated jobs whose shards take over from each other, with mirrors or a chief, for planner tests."""
+"""Simulated jobs whose mirrored shards take over from each other, for planner tests."""
 
 from typing import Any
 
 from msgspec import structs
 
 from backupsync.control_api import SHARD_LOST, AggregatorStatus, Desired, PartStatus
-from backupsync.lifecycle.types import ReplicaId
 from simulations.simulated_aggregator import Aggregator
 from simulations.simulated_backend import World
-from simulations.simulated_chief import ChiefAggregator, ChiefWorld
 
 Shard = tuple[int, int]
 """Index and attempt."""
@@ -17,7 +15,6 @@ Shard = tuple[int, int]
 class MirroredAggregator(Aggregator):
     """Fills one copy per iteration, so that a fault can interrupt a move between two of them."""
 
-    mirrors = True
     same_node = False
 
     def __init__(self, *arguments: Any) -> None:
@@ -50,8 +47,7 @@ class MirroredAggregator(Aggregator):
         if not self.serving:
             return
         self.suspected.add(shard)
-        spare = [] if self.mirrors else list(self._available().values())[:1]
-        self.copies = [[one for one in held if one != shard] or list(spare) or held for held in self.copies]
+        self.copies = [[one for one in held if one != shard] or held for held in self.copies]
         self._update_states()
 
     def lose_shard(self, index: int, attempt: int) -> None:
@@ -72,13 +68,13 @@ class MirroredAggregator(Aggregator):
     def _wanted(self, part: int) -> list[Shard]:
         available = self._available()
         indexes = (part, self.mirror_of(part))
-        found = (available[index] for index in indexes[: 1 + self.mirrors] if index in available)
+        found = (available[index] for index in indexes if index in available)
         return sorted(found, key=lambda one: self.shards[one].slow)
 
     def _move_shards(self) -> None:
         for part, held in enumerate(self.copies):
             wanted = self._wanted(part)
-            self.copies[part] = list(dict.fromkeys((*wanted, *held)))[: 1 + self.mirrors]
+            self.copies[part] = list(dict.fromkeys((*wanted, *held)))[:2]
             if set(wanted) - set(held):
                 self.refilling = True
                 break
@@ -117,27 +113,3 @@ class MirroredWorld(World):
 
     def new_aggregator(self, epoch: int, desired: Desired) -> Aggregator:
         return MirroredAggregator(epoch, desired, self.saved)
-
-
-class _ShardedChiefAggregator(MirroredAggregator, ChiefAggregator):
-    mirrors = False
-
-
-class ShardedChiefWorld(ChiefWorld):
-    """A job with a chief and three shards."""
-
-    def __init__(self, *arguments: Any, **policy: Any) -> None:
-        super().__init__(*arguments, **policy)
-        self.aggregation["shards"] = 3
-
-    def new_aggregator(self, epoch: int, desired: Desired) -> Aggregator:
-        return _ShardedChiefAggregator(epoch, desired)
-
-    def terminate(self, id_: ReplicaId) -> None:
-        """A shard passes on its part and exits, without waiting for a replacement."""
-        if self.aggregator is not None:
-            self.aggregator.suspect(id_.rank, id_.attempt)
-        if self.aggregator is not None and self.aggregator.holds(id_.rank, id_.attempt):
-            super().terminate(id_)
-        else:
-            self.exit(id_, 75)

@@ -12,9 +12,8 @@ from backupsync_operator.controller.namespace_jobs import NamespaceTracker
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.status.planner_state import dump_state
 from simulations.simulated_backend import World
-from simulations.simulated_chief import ChiefWorld
 
-KINDS = ("plain", "shards", "chief", "ddp")
+KINDS = ("plain", "shards", "ddp")
 
 
 class Job(World):
@@ -77,12 +76,6 @@ class Job(World):
         self.dismiss()
 
 
-class ChiefJob(Job, ChiefWorld):
-    def end(self) -> None:
-        if self.running("chief"):
-            self.finish_script()
-
-
 class Namespace:
     """The jobs and the quota. It also stands in for the operator's cache."""
 
@@ -112,7 +105,7 @@ class Namespace:
         seconds: float = 40,
         **policy: Any,
     ) -> Job:
-        world = (ChiefJob if kind == "chief" else Job)(self, name, seconds, workers, backups, **policy)
+        world = Job(self, name, seconds, workers, backups, **policy)
         if kind == "shards":
             world.aggregation["shards"] = 2
         if kind == "ddp":
