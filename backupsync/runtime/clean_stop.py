@@ -1,4 +1,4 @@
-"""Lets the pod of a chief or a DDP worker end as `Completed` when its script was stopped without an error.
+"""Lets the pod of a DDP worker end as `Completed` when its script was stopped without an error.
 
 Such a process exits with RESTART, because 0 means that the script has finished. kubectl shows every code but
 0 as `Error`, so the container exits with 0 and a termination message from which the operator restores it.

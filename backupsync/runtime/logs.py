@@ -191,18 +191,3 @@ def configure(log_format: str, role: str, *, level: int = _DEFAULT_LEVEL, **fiel
     root.addHandler(handler)
     root.setLevel(level)
     logging.captureWarnings(True)
-
-
-def release_root_logger() -> None:
-    """Move BackupSync's log handler from the root logger to BackupSync's own loggers.
-
-    The user's script can then configure logging as it does without BackupSync.
-    """
-    root = logging.getLogger()
-    for logger in map(logging.getLogger, ("backupsync", "backupsync_worker")):
-        logger.handlers = list(root.handlers)
-        logger.propagate = False
-        logger.setLevel(root.level)
-    root.handlers.clear()
-    root.setLevel(logging.WARNING)
-    logging.captureWarnings(False)

@@ -30,8 +30,8 @@ STOPPED_WITH_OTHERS: Final = "stopped because another worker was told to stop"
 """The termination message of a DDP worker that got no SIGTERM itself, but stopped its script along with a
 worker that did. It exits with the code RESTART (75)."""
 SAVE_FAILED: Final = "the script may not have saved"
-"""Part of the termination message of a process whose script failed while it was being stopped, and so may not
-have saved a checkpoint. That is a DDP worker, or the chief, which runs the script's optimizer."""
+"""Part of the termination message of a DDP worker whose script failed while it was being stopped, and so may
+not have saved a checkpoint."""
 LOST_PEER: Final = "lost its connection to another rank"
 """Ends the termination message of a script that failed while it was being stopped, if it failed only because
 it lost its connection to another rank."""

@@ -16,7 +16,7 @@ import backupsync
 from backupsync import Iteration, ProgramError, current_iteration
 from backupsync.wire.messages import Commit, Evaluated
 from backupsync_worker.data.batches import Batches
-from backupsync_worker.session import register
+from backupsync_worker.session import _sessions
 
 from .line_training import TRAINING, finish, line_data, square
 from .test_evaluation import ask
@@ -37,7 +37,7 @@ def test_each_micro_batch_has_the_epoch_of_its_ticket(aggregator, start, dataset
 
     training = TRAINING | {"accumulate": 2, "iterations": None, "epochs": 3}
     worker = start({"training": training}, loss=loss, dataset=dataset())
-    register(worker.session)
+    _sessions.append(worker.session)
     aggregator.welcome()
     expected = [(4, 8, 1), (5, 7, 0), (9, 23, 2)]
     for iteration, ticket, _ in expected:
@@ -62,7 +62,7 @@ def test_evaluate_has_an_iteration_and_no_epoch(aggregator, start):
         return {"iteration": current_iteration().iteration}
 
     worker = start(evaluate=evaluate)
-    register(worker.session)
+    _sessions.append(worker.session)
     ask(aggregator, iteration=4)
     assert aggregator.receive(Evaluated).metrics == {"iteration": 4}
     finish(aggregator, worker)
@@ -71,7 +71,7 @@ def test_evaluate_has_an_iteration_and_no_epoch(aggregator, start):
 @pytest.mark.parametrize("attached", [True, False])
 def test_collate_is_refused(aggregator, start, attached):
     def body(session):
-        register(session)
+        _sessions.append(session)
         session.attach(
             nn.Linear(2, 1), line_data() if attached else None, None, lambda _: current_iteration()
         )
@@ -108,7 +108,7 @@ def test_the_guides_loss_unfreezes_a_layer_in_a_worker_that_starts_late(aggregat
     exec(dedent(next(block for block in blocks if "if step >= 5" in block)), names)
     model = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 1))
     worker = start(model=model, loss=partial(names["loss"], None))
-    register(worker.session)
+    _sessions.append(worker.session)
     aggregator.welcome()
     aggregator.parameters(iteration, section="frozen")
     aggregator.parameters(iteration)

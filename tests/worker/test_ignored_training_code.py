@@ -161,7 +161,7 @@ def test_a_program_that_expects_torchrun_is_told_its_options(spawn, tmp_path, li
     worker = spawn({"program": {"script": "group.py"}})
     assert worker.wait() == Exit.BAD_INPUT
     assert "remove init_process_group()" in worker.output
-    assert "--ddp" in worker.output
+    assert "spec.program.ddp: true" in worker.output
     assert "group.py, line 2" in worker.output
 
 

@@ -142,15 +142,14 @@ def test_sigterm_in_the_middle_of_a_restart_is_not_lost():
     assert subprocess.run([sys.executable, "-c", before], check=False).returncode == 0
 
 
-@pytest.mark.parametrize(("chief", "code"), [(False, Exit.SUCCESS), (True, Exit.RESTART)])
-def test_a_chief_that_is_terminated_before_torch_loads_does_not_report_success(chief, code):
+def test_a_worker_that_is_terminated_before_torch_loads_exits_without_an_error():
     common = {"job": "j", "uid": "u", "manifest": {}, "key_file": "", "endpoint": ""}
-    launch = to_environment(WorkerLaunch(**common, rank=0, attempt=1, chief=chief))
+    launch = to_environment(WorkerLaunch(**common, rank=0, attempt=1))
     terminated = (
         "import os, runpy, signal; signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM});"
         "os.kill(os.getpid(), signal.SIGTERM); runpy.run_module('backupsync_worker', run_name='__main__')"
     )
-    assert subprocess.call([sys.executable, "-c", terminated], env=os.environ | launch) == code
+    assert subprocess.call([sys.executable, "-c", terminated], env=os.environ | launch) == Exit.SUCCESS
 
 
 def test_the_sigterm_handler_is_installed_before_torch_loads():

@@ -82,7 +82,7 @@ def _run_worker(launch: WorkerLaunch) -> int:
     try:
         spec = BackupSyncJob.model_validate(launch.manifest).spec
         program = spec.program
-        logs.add_program_packages(user_packages(program.entrypoint or program.module))
+        logs.add_program_packages(user_packages(program.entrypoint))
         local_rank = SINGLE_PROCESS
         if spec.worker.process_count > 1:
             launch, local_rank = _fork(launch, spec)
@@ -91,18 +91,15 @@ def _run_worker(launch: WorkerLaunch) -> int:
         NOTE_SENDER.configure(launch, spec, local_rank.process)
         STARTUP_OUTPUT.record(program)
         if not local_rank.process:
-            PROGRAM_FILES.watch(launch.program_directory, program.entrypoint or program.module)
-        return run_with_manifest_optimizer(launch, spec, local_rank)
+            PROGRAM_FILES.watch(launch.program_directory, program.entrypoint)
+        return run_user_code(launch, spec, local_rank)
     except BaseException as error:
         DEBUGGING.exit_if_breakpoint(error)
         return _exit_code_for_error(error)
 
 
-def run_with_manifest_optimizer(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> int:
-    """Run a worker of a job whose manifest defines the optimizer, and return the exit code.
-
-    The user's code is a Program, or a script that calls `join()`.
-    """
+def run_user_code(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> int:
+    """Run the user's Program, or a script that calls `join()`, and return the exit code."""
     ignored_training_code.install_torch_hooks()
     seed_loaders_per_process(launch, spec, _loader_check, _between_tickets, local_rank)
     if spec.program.script is None:

@@ -93,7 +93,7 @@ def _read_spec(manifest: Path, settings: Mapping[str, Any]) -> JobSpec:
     spec = load_manifest(manifest, Overrides(overrides)).spec
     if spec.program.entrypoint is not None:
         return spec
-    if spec.script_owns_state:
+    if spec.is_ddp:
         remedy = "that script saves its own model, so load it as you would without BackupSync"
     else:
         remedy = (

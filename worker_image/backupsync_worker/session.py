@@ -18,7 +18,7 @@ from backupsync.launch_config import WorkerLaunch, from_environment
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, release_freed_memory
 from backupsync.spec import BackupSyncJob
-from backupsync.wire.messages import SKIPPED_BATCH, TENSOR_BLOCKS, exception_reason
+from backupsync.wire.messages import TENSOR_BLOCKS, exception_reason
 from backupsync.wire.quantization import shared_blocks_warning
 from backupsync_worker.checks.dataloader_seeding_and_checks import LoaderSource
 from backupsync_worker.checks.program_checks import ProgramChecks
@@ -33,7 +33,6 @@ from backupsync_worker.runtime.local_rank import SINGLE_PROCESS
 from backupsync_worker.runtime.signals_and_restart import STOP, Stopped, StopRequest
 from backupsync_worker.telemetry.logged_values import LoggedValues
 from backupsync_worker.telemetry.metrics import MetricsServer, WorkerMetrics
-from backupsync_worker.tensors.accumulation import Skip
 from backupsync_worker.tensors.device_selection import describe_devices, device, move_model, set_up_device
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
@@ -43,7 +42,6 @@ from backupsync_worker.tensors.starting_weights import load_starting_weights, wa
 from backupsync_worker.training.evaluation import Evaluator
 from backupsync_worker.training.iteration import Iteration
 from backupsync_worker.training.step_runner import StepRunner, outside_loop_error
-from backupsync_worker.training.ticket_setup import TicketSetup
 from backupsync_worker.training.worker_loop import WorkerLoop
 
 __all__ = ["Iteration", "Session", "current", "current_iteration", "finish", "join", "log"]
@@ -161,7 +159,7 @@ class Session:
 
     @property
     def steps(self) -> StepRunner:
-        """The interface for running single training steps, for a framework with its own training loop."""
+        """The interface for running single training steps."""
         if self._steps is None:
             raise ProgramError("the training loop began before attach(model); call attach() first")
         return self._steps
@@ -241,16 +239,12 @@ class Session:
         evaluator = None
         if evaluate is not None and self._process == 0:
             evaluator = Evaluator(flat, evaluate, self._spec, self.notice)
-        setup = self._create_setup(flat)
         loop = create_worker_loop(
-            self._group, self.notice, self._launch, self._spec, self._member, flat, evaluator, collate, setup
+            self._group, self.notice, self._launch, self._spec, self._member, flat, evaluator, collate
         )
         self._loop = loop
         self._steps = StepRunner(self._spec, self._member, flat, loop, self._logged)
         return loop
-
-    def _create_setup(self, flat: FlatModel) -> TicketSetup:
-        return TicketSetup(self._spec, flat)
 
     def _join(self) -> None:
         assert self._loop is not None
@@ -325,7 +319,7 @@ class Session:
         task = self._steps.current_task("push")
         if loss is None:
             self.checks.loaders.pushed(handed_out=task.taken)
-            self._steps.backward(Skip(SKIPPED_BATCH))
+            self._steps.backward(None)
         else:
             self._steps.backward(self.checks.on_push(loss, handed_out=task.taken), weight)
 

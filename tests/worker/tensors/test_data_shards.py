@@ -144,7 +144,6 @@ class Worker:
             reading="first",
             send=self.sent.append,
             notice=lambda reason, *_: self.warnings.append(reason),
-            saves_state=True,
             **settings,
         )
 

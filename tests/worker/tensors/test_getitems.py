@@ -23,7 +23,6 @@ class InlinePool:
     def __init__(self, fetch, processes, finish=None):
         self.fetch = fetch
         self.finish = finish
-        self.is_forked = True
         InlinePool.tasks = []
 
     def submit(self, task):
@@ -40,6 +39,11 @@ class InlinePool:
 
     def renew(self, *_):
         return False
+
+
+@pytest.fixture(autouse=True)
+def inline_pool(monkeypatch):
+    monkeypatch.setattr("backupsync_worker.data.batches.LoaderPool", InlinePool)
 
 
 class Rows(Dataset):
@@ -100,9 +104,7 @@ def first_column(batch):
 
 
 def read(dataset, workers=0, collate=None, **settings):
-    batches = Batches(
-        dataset, 32, 1, collate, LoaderSpec(workers=workers), create_pool=InlinePool, **settings
-    )
+    batches = Batches(dataset, 32, 1, collate, LoaderSpec(workers=workers), **settings)
     return batches, [[part.data.tolist() for part in batches.get(ticket)] for ticket in range(7)]
 
 
@@ -139,7 +141,7 @@ def test_the_processes_of_a_worker_read_only_their_own_micro_batches():
     ],
 )
 def test_loader_processes_share_blocks_wherever_they_give_the_same_batch(dataset, kind):
-    Batches(dataset, 32, 1, loader=LoaderSpec(workers=8), create_pool=InlinePool).get(0)
+    Batches(dataset, 32, 1, loader=LoaderSpec(workers=8)).get(0)
     reads = [task for task in InlinePool.tasks if isinstance(task, Task | MicroBatchTask)]
     assert [(type(task), len(task.indices)) for task in reads] == (
         [(Task, BLOCK)] * 4 if kind is Task else [(MicroBatchTask, 32)]

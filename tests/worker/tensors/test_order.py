@@ -103,14 +103,6 @@ def test_the_first_mini_batch_of_each_epoch_needs_no_list(monkeypatch, length):
     assert len({index for first in firsts for index in first}) == 3 * 32
 
 
-@pytest.mark.parametrize("kind", ["list", "keyed", "by-size"])
-def test_a_dataset_that_is_not_shuffled_needs_no_list_in_any_job(kind):
-    batches = Batches(range(10**15), batch_size=4, seed=0, shuffle=False)
-    batches.set_order(kind)
-    assert batches.indices(10**12) == list(range(4 * 10**12, 4 * 10**12 + 4))
-    assert not batches.is_keyed
-
-
 class InlinePool:
     """Stands in for loader processes, and reads at once."""
 
@@ -123,8 +115,9 @@ class InlinePool:
         return future
 
 
-def test_a_mini_batch_that_was_prefetched_in_another_order_is_read_again():
-    batches = Batches(range(100), 4, 0, loader=LoaderSpec(workers=1), create_pool=InlinePool)
+def test_a_mini_batch_that_was_prefetched_in_another_order_is_read_again(monkeypatch):
+    monkeypatch.setattr("backupsync_worker.data.batches.LoaderPool", InlinePool)
+    batches = Batches(range(100), 4, 0, loader=LoaderSpec(workers=1))
     batches.set_order("keyed")
     batches.get(0, next_ticket=1)
     batches.set_order("list")

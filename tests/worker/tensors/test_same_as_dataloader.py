@@ -67,7 +67,6 @@ class Job:
             notice=notice,
             reading=reading,
             send=send,
-            saves_state=True,
             checks=DataChecks(compare, notice),
         )
         batches.begin(job_has_trained=False)

@@ -154,7 +154,6 @@ class Worker:
             seed=1,
             send=self.sent.append,
             notice=lambda *warning: self.warnings.append(warning),
-            saves_state=True,
             **{"passes": 2, **settings},
         )
 
@@ -271,14 +270,6 @@ def test_a_shard_with_a_state_continues_exactly_and_any_other_warns():
     ((reason, fact, remedy),) = rescaled.warnings
     assert reason == "ShareTakenOver"
     assert "the number of workers has changed" in fact
-    assert "state_dict" not in remedy
-
-
-def test_a_job_with_a_chief_does_not_ask_for_the_state_that_a_shard_has():
-    reported = []
-    Batches(Sharded(), 2, seed=1, rank=1, total=4, notice=lambda *warning: reported.append(warning))
-    ((_, _, remedy),) = reported
-    assert "chief" in remedy
     assert "state_dict" not in remedy
 
 

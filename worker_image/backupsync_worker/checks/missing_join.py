@@ -32,7 +32,8 @@ _WARM_UP_SECONDS: Final = 2.0
 only be warming up."""
 _DYNAMIC_IMPORT: Final = re.compile(rb"importlib|__import__|runpy|\bexec\(|hydra|pickle")
 USE_DDP_MODE: Final = (
-    "to run a torchrun script unchanged, pass --ddp before its name (in a manifest, spec.program.ddp: true)"
+    "to run a torchrun script unchanged, use DDP mode: set spec.program.ddp: true, or pass the script to "
+    "`backupsync run` instead of a manifest"
 )
 _REMEDY: Final = (
     "move the training loop into `with join() as session:` and call session.attach(model) and "
@@ -47,7 +48,6 @@ class MissingJoinCheck:
         self._calls = 0
         self._script = Path()
         self._refusal = ""
-        self._remedy = _REMEDY
         self._timer: threading.Timer | None = None
         """The timer after which a script that trains without joining is reported. It is created only when
         needed, as Python 3.13.0 cannot start a thread that was created before a fork."""
@@ -55,14 +55,13 @@ class MissingJoinCheck:
         self._backward: Any = None
         self._patch = ExitStack()
 
-    def watch(self, script: Path, remedy: str = _REMEDY) -> None:
+    def watch(self, script: Path) -> None:
         """Hook `backward()` and `optimizer.step()`, to warn if the script trains before it joins the job.
 
-        If nothing in its source could join, those calls then raise ProgramError, with `remedy` as the advice.
+        If nothing in its source could join, those calls then raise ProgramError.
         """
         original = torch.autograd.backward
         self._script = script
-        self._remedy = remedy
 
         @functools.wraps(original)
         def backward(*arguments: Any, **keywords: Any) -> None:
@@ -99,12 +98,12 @@ class MissingJoinCheck:
             "the script runs backward() or optimizer.step() before it has joined the job, so each worker "
             "trains alone"
         )
-        remedy = f"unless this is a warm-up, stop the job and {self._remedy}; {USE_DDP_MODE}"
+        remedy = f"unless this is a warm-up, stop the job and {_REMEDY}; {USE_DDP_MODE}"
         NOTE_SENDER.send(reasons.TRAINS_WITHOUT_JOINING, fact, remedy, until_joined=True)
         if not may_join(self._script):
             self._refusal = (
                 f"spec.program.script: {self._script.name} trains but has never joined the job, and neither "
-                f"it nor anything that it imports mentions backupsync; {self._remedy}; {USE_DDP_MODE}"
+                f"it nor anything that it imports mentions backupsync; {_REMEDY}; {USE_DDP_MODE}"
             )
 
 

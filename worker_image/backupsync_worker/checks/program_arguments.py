@@ -79,10 +79,6 @@ class UnreadArgumentsCheck:
         else:
             script = resolve_links(self._directory / self._program.script)
             files = [script, *imported_user_files(script.parent)]
-        if self._program.module:
-            main_file = getattr(sys.modules["__main__"], "__file__", None)
-            if main_file:
-                files.append(Path(main_file))  # it may be installed
         for file in files:
             with suppress(OSError):
                 if pattern.search(file.read_bytes()):

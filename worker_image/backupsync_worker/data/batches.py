@@ -25,7 +25,7 @@ from backupsync.batch_ranges import BatchRange, ExampleRanges, LengthGrouping, O
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
 from backupsync.wire.messages import DataShard, DataShardBatch, Mobility
-from backupsync_worker.data.collate import Collate, Collated, Collator, Sizes
+from backupsync_worker.data.collate import Collate, Collated, Collator
 from backupsync_worker.data.data_checks import DataChecks, DataSource
 from backupsync_worker.data.dataset_checks import COMPARED_EXAMPLES
 from backupsync_worker.data.length_groups import Lengths
@@ -125,13 +125,9 @@ class Batches:
         reading: Reading = "again",
         steps: int = 1,
         local_rank: LocalRank = SINGLE_PROCESS,
-        shuffle: bool = True,
-        create_pool: Callable[..., LoaderPool] = LoaderPool,
         pin_for: torch.device | None = None,
-        sizes: Sizes | None = None,
         balanced: bool = False,
         send: Callable[[StreamMessage], None] = lambda _: None,
-        saves_state: bool = False,
         legacy: bool = False,
         checks: DataChecks | None = None,
         is_other_dataset: bool = False,
@@ -143,11 +139,11 @@ class Batches:
         optimizer step, and this process gets `micro_batches` of each.
 
         `balanced` is for a job with `minBatchSize`, whose tickets also encode an offset and a size. `send`
-        tells the job about a stream, and with `saves_state` also sends its `state_dict`. `legacy` is for a
-        job that began before version 15 of the wire protocol, whose tickets must keep their examples and
-        random numbers. `checks` look for mistakes such as repeated batches, and outlive this object; with
-        them, `begin` must come before the first `get`. `is_other_dataset` means that a script has switched to
-        this dataset from another. `lengths` are those of the examples, for `groupByLength`.
+        tells the job about a stream, including its `state_dict`. `legacy` is for a job that began before
+        version 15 of the wire protocol, whose tickets must keep their examples and random numbers. `checks`
+        look for mistakes such as repeated batches, and outlive this object; with them, `begin` must come
+        before the first `get`. `is_other_dataset` means that a script has switched to this dataset from
+        another. `lengths` are those of the examples, for `groupByLength`.
         """
         self._checks = checks
         self._balanced = balanced
@@ -160,11 +156,10 @@ class Batches:
         self._notice = notice
         self._warned: set[str] = set()
         self._dataset = dataset
-        self._create_pool = create_pool
         self._loader = loader or LoaderSpec()
         self._device = device or torch.device("cpu")
         custom = None if collate is default_collate else collate
-        self._collator = Collator(custom, seed, micro_batches, self._step_size, local_rank, sizes)
+        self._collator = Collator(custom, seed, micro_batches, self._step_size, local_rank)
         self._length = None if isinstance(dataset, IterableDataset) else length_of(dataset)
         KEPT_GENERATORS.collect(dataset=dataset, collate=custom)
         self._wrong_split: reasons.Remark | None = None
@@ -174,7 +169,7 @@ class Batches:
         if self._length is None:
             link = JobLink(send, notice, progress, total)
             own = DataShard(rank, total)
-            self._open_stream(link, own, reading, saves_state=saves_state, is_other_dataset=is_other_dataset)
+            self._open_stream(link, own, reading, is_other_dataset=is_other_dataset)
         elif not self.batches_per_epoch:
             raise ProgramError(
                 f"spec.training.batchSize = {self._step_size}: the dataset has only {self._length} "
@@ -195,10 +190,8 @@ class Batches:
         """The latest pass over the dataset for which a mini-batch was requested, counted from 0."""
         self._latest: _Key = 0
         """The mini-batch that was requested last."""
-        self._checks_examples = reading == "first" and not legacy and create_pool is LoaderPool
-        """Whether the one-time check that reads a few examples twice has yet to run. It never runs in a job
-        with a chief (where the user's script runs its own optimizer), which has its own loader processes and
-        checks."""
+        self._checks_examples = reading == "first" and not legacy
+        """Whether the one-time check that reads a few examples twice has yet to run."""
         self._compares_workers = total * local_rank.processes > 1
         self._has_begun = False
         self._has_read = False
@@ -210,12 +203,12 @@ class Batches:
         self._unreadable: set[int] = set()
         """The tickets (mini-batch indices) whose examples could not be read, since the last successful
         read."""
-        self._order = EpochOrder(self._length or 0, seed, shuffle=shuffle and self._length is not None)
+        self._order = EpochOrder(self._length or 0, seed)
         self._lengths = lengths
         self._grouping: LengthGrouping | None = None
 
     def _open_stream(
-        self, link: JobLink, own: DataShard, reading: Reading, *, saves_state: bool, is_other_dataset: bool
+        self, link: JobLink, own: DataShard, reading: Reading, *, is_other_dataset: bool
     ) -> None:
         create_reader = functools.partial(
             StreamReader,
@@ -234,7 +227,6 @@ class Batches:
             link,
             own,
             reading,
-            saves_state=saves_state,
             legacy=self._source.is_legacy,
             is_other_dataset=is_other_dataset,
         )
@@ -273,7 +265,7 @@ class Batches:
     @property
     def is_keyed(self) -> bool:
         """Whether shuffling computes indices on demand (`KeyedPermutation`), without a full list."""
-        return self._order.is_keyed
+        return self._length is not None and self._order.is_keyed
 
     def begin(self, *, job_has_trained: bool, may_have_changed: bool = False) -> None:
         """Start the checks of the dataset before the first mini-batch is read; later calls do nothing.
@@ -287,16 +279,15 @@ class Batches:
         if self._wrong_split is not None:
             self._refuse_or_warn_of_split(self._wrong_split, job_has_trained=job_has_trained)
         self._has_begun = True
-        has_copy_in_loader = self._pool is not None and not self._pool.is_forked
         if may_have_changed and isinstance(self.stream, ShardedStream):
             self.stream.follow_changes()
-        if may_have_changed and has_copy_in_loader:
+        if may_have_changed:
             self._update_loaders()
         if may_have_changed and job_has_trained:  # the other workers have read it before the change
             self._compares_workers = False
         if self._checks is not None:
             self._checks.open(self._source)
-            if self._length is None and has_copy_in_loader:
+            if self._length is None and self._pool is not None:
                 self._checks.check_stream_in_loader()
 
     def _refuse_or_warn_of_split(self, problem: reasons.Remark, *, job_has_trained: bool) -> None:
@@ -460,7 +451,7 @@ class Batches:
         return ShortBatch(
             size,
             self._step_size,
-            parts=[part for part, _, _ in collator.own_parts(examples, number)],
+            parts=[part for part, _, _ in collator.own_parts(examples)],
             full_part_size=self._step_size // (collator.parts * collator.local_rank.processes),
             collate=functools.partial(self._collate_part, number),
             is_whole_epoch=self.batches_per_epoch == 1,
@@ -601,12 +592,12 @@ class Batches:
         if self._collator.local_rank == SINGLE_PROCESS:
             return tasks
         blocks = [place // BLOCK for place in range(len(indices))]
-        needed = {block for part, _, _ in self._collator.own_parts(blocks, number) for block in part}
+        needed = {block for part, _, _ in self._collator.own_parts(blocks) for block in part}
         return [task._replace(needed=task.block in needed) for task in tasks]
 
     def _micro_batch_tasks(self, number: int) -> list[MicroBatchTask]:
         indices = self.indices(number)
-        parts = self._collator.own_parts(list(range(len(indices))), number)
+        parts = self._collator.own_parts(list(range(len(indices))))
         tasks = []
         for places, count, mini_batch_size in parts:
             own = tuple(indices[place] for place in places)
@@ -725,12 +716,12 @@ class Batches:
         processes = self._loader.workers if self._length is not None else 1
         if self._loaders_collate:
             try:
-                return self._create_pool(self._read, processes, self._collator)
+                return LoaderPool(self._read, processes, self._collator)
             except ProgramError as error:
-                pool = self._create_pool(self._read, processes)  # raises again if the dataset is the problem
+                pool = LoaderPool(self._read, processes)  # raises again if the dataset is the problem
                 self._collate_in_worker(str(error.__context__))
                 return pool
-        return self._create_pool(self._read, processes)
+        return LoaderPool(self._read, processes)
 
     def _collate_in_worker(self, why: str) -> None:
         _log.warning(

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,9 +16,6 @@ from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.seeding import seed_everything
 
 Collate = Callable[[list[Any]], Any]
-Sizes = Callable[[int, int], list[int] | None]
-"""A function of a mini-batch's ticket (its index) and its number of examples. It returns the sizes of the
-micro-batches, or None to split evenly."""
 
 
 class Collated(NamedTuple):
@@ -46,7 +43,6 @@ class Collator:
     local_rank: LocalRank = SINGLE_PROCESS
     """This process's index among its worker's processes, and their number. Each of them collates only its own
     micro-batches."""
-    sizes: Sizes | None = None
 
     def __call__(self, ticket: int, blocks: Sequence[Any]) -> list[Collated] | None:
         """Split the examples of the mini-batch with index `ticket` into micro-batches, and collate each.
@@ -65,7 +61,7 @@ class Collator:
         of_stream = next((block for block in blocks if isinstance(block, StreamExamples)), StreamExamples())
         return [
             Collated(collate(part), count, count / mini_batch_size, of_stream.epoch, of_stream.findings)
-            for part, count, mini_batch_size in self.own_parts(examples, ticket)
+            for part, count, mini_batch_size in self.own_parts(examples)
         ]
 
     def seeded(self, ticket: int) -> Collate:
@@ -77,16 +73,12 @@ class Collator:
             seed_everything(self.seed, "collate", ticket, *self.local_rank.stream)
         return self.collate or _default
 
-    def own_parts(self, examples: list[Any], ticket: int) -> list[tuple[list[Any], int, int]]:
-        """Split the examples of mini-batch number `ticket` into micro-batches, and return this process's.
+    def own_parts(self, examples: list[Any]) -> list[tuple[list[Any], int, int]]:
+        """Split the examples of a mini-batch into micro-batches, and return this process's.
 
         Each is a tuple of its examples, how many of them count (0 if it is only padding), and the size of its
         mini-batch.
         """
-        if self.sizes is not None and (sizes := self.sizes(ticket, len(examples))):
-            parts = [examples[start:end] for start, end in pairwise(accumulate(sizes, initial=0))]
-            own = self.local_rank.share_of(parts)
-            return [(part, len(part) if is_real else 0, len(examples)) for part, is_real in own]
         size = self.step_size or len(examples) or 1
         if self.parts == self.local_rank.processes == 1 and 0 < len(examples) <= size:
             return [(examples, len(examples), len(examples))]

@@ -88,18 +88,7 @@ class LoaderPool:
     Raises ProgramError if `fetch`, which holds the dataset, cannot be pickled.
     """
 
-    is_forked = False
-    """Whether the data loading processes are forks of the worker, and thus see all of its state."""
-
     def __init__(self, fetch: Fetch, processes: int, finish: Finish | None = None) -> None:
-        self._idle: SimpleQueue[LoaderProcess] = SimpleQueue()
-        self._children = self._start(fetch, finish, processes)
-        for child in self._children:
-            self._idle.put(child)
-        self._threads = ThreadPoolExecutor(processes, thread_name_prefix="backupsync-loader")
-        self._combining = ThreadPoolExecutor(4, thread_name_prefix="backupsync-joining")
-
-    def _start(self, fetch: Fetch, finish: Finish | None, processes: int) -> "list[LoaderProcess]":
         self._shared_pickle = _pack(fetch, finish)
         context = multiprocessing.get_context("forkserver")
         # If this starts the forkserver, its children need not import torch again.
@@ -107,9 +96,12 @@ class LoaderPool:
         with hide_program_directories():
             forkserver.ensure_running()
         with hide_main_module():
-            return [
-                LoaderProcess(context, _serve_pickled, self._shared_pickle.payload) for _ in range(processes)
-            ]
+            self._children = [LoaderProcess(context, self._shared_pickle.payload) for _ in range(processes)]
+        self._idle: SimpleQueue[LoaderProcess] = SimpleQueue()
+        for child in self._children:
+            self._idle.put(child)
+        self._threads = ThreadPoolExecutor(processes, thread_name_prefix="backupsync-loader")
+        self._combining = ThreadPoolExecutor(4, thread_name_prefix="backupsync-joining")
 
     def submit(self, task: Any) -> "Future[Any]":
         """Start to read the examples for `task` in the next idle loader process, and return their future."""
@@ -180,19 +172,14 @@ class LoaderPool:
 class LoaderProcess:
     """A child process that loads data, like a DataLoader's worker, and the parent's end of its pipe."""
 
-    def __init__(
-        self,
-        context: multiprocessing.context.ForkServerContext | multiprocessing.context.ForkContext,
-        target: Callable[[Connection], None],
-        payload: Payload | None = None,
-    ) -> None:
+    def __init__(self, context: multiprocessing.context.ForkServerContext, payload: Payload) -> None:
         self._pipe, child_end = context.Pipe()
         self._process = context.Process(
-            target=target, args=(child_end,), daemon=True, name=LOADER_PROCESS_NAME
+            target=_serve, args=(child_end,), daemon=True, name=LOADER_PROCESS_NAME
         )
         self._process.start()
         child_end.close()
-        self.payload = payload
+        self.payload: Payload | None = payload
         """The pickled dataset that is sent to the process before its next task; None if there is nothing new
         to send."""
 
@@ -212,8 +199,7 @@ class LoaderProcess:
             self._process.join(timeout=5)
             raise LoaderDied(
                 f"data loader process {self._process.pid} exited with code {self._process.exitcode} while "
-                "reading the dataset; if it ran out of memory, lower spec.training.loader.workers (with a "
-                "chief, the DataLoader's num_workers)"
+                "reading the dataset; if it ran out of memory, lower spec.training.loader.workers"
             ) from pipe_error
         if status == _SUCCEEDED:
             return answer
@@ -236,24 +222,21 @@ class LoaderProcess:
         self._pipe.close()
 
 
-def _serve_pickled(pipe: Connection) -> None:
+def _serve(pipe: Connection) -> None:
+    """Run a data loading process: answer the worker's requests to read or collate until `pipe` closes.
+
+    The worker first sends the read and collate functions through the pipe.
+    """
     prepend_import_path(sys.path[0])
     ASSIGNMENTS.install()
     SHOWN_OUTPUT.install_in_loader()
-    serve(pipe)
-
-
-def serve(pipe: Connection, functions: tuple[Fetch, Finish | None] | None = None) -> None:
-    """Run a data loading process: answer the worker's requests to read or collate until `pipe` closes.
-
-    `functions` are the read and collate functions. If None, the worker first sends them through the pipe.
-    """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     setproctitle("backupsync loader")
     torch.set_num_threads(1)
     threading.Thread(target=_exit_with_parent, name="watch-worker", daemon=True).start()
     try:
         payload: Payload | None = None
+        functions: tuple[Fetch, Finish | None] | None = None
         while True:
             task = pickle.loads(pipe.recv_bytes())  # noqa: S301 -- our own parent
             if isinstance(task, Payload):

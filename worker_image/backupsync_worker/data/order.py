@@ -31,10 +31,9 @@ Numbers = NDArray[np.uint64]
 class EpochOrder:
     """Maps positions in an epoch to indices of a map-style dataset, shuffled by seed and epoch."""
 
-    def __init__(self, length: int, seed: int, *, shuffle: bool = True, kind: OrderKind = "by-size") -> None:
+    def __init__(self, length: int, seed: int, *, kind: OrderKind = "by-size") -> None:
         self._length = length
         self._seed = seed
-        self._shuffle = shuffle
         self.kind = kind
         self._grouped: GroupedOrder | None = None
         # A ticket and the one that is prefetched may belong to two epochs.
@@ -45,8 +44,8 @@ class EpochOrder:
     def is_keyed(self) -> bool:
         """Whether shuffling computes indices on demand (`KeyedPermutation`), without a full list."""
         if self.kind == "by-size":
-            return self._shuffle and self._length > MAX_LISTED_EXAMPLES
-        return self._shuffle and self.kind == "keyed"
+            return self._length > MAX_LISTED_EXAMPLES
+        return self.kind == "keyed"
 
     def group_by(self, lengths: Lengths, grouping: LengthGrouping) -> None:
         """From now on, cut the shuffled order into windows, and sort each by the examples' `lengths`.
@@ -63,8 +62,6 @@ class EpochOrder:
         return self._shuffled(epoch, start, stop)
 
     def _shuffled(self, epoch: int, start: int, stop: int) -> list[int]:
-        if not self._shuffle:
-            return list(range(start, stop))
         if self.is_keyed:
             return self._permutation(epoch).indices(start, stop)
         return self._list(epoch)[start:stop].tolist()

@@ -33,10 +33,6 @@ APPROXIMATE_RESUME: Final = (
     "start; some examples are repeated or skipped if the order differs, or if the position is an estimate",
     _STATE_REMEDY,
 )
-RESUME_WITH_CHIEF: Final = (
-    *APPROXIMATE_RESUME[:2],
-    "a job with a chief uses no such state; if every example matters, remove the dataset's shard() method",
-)
 _NO_SAVED_STATE: Final = (
     reasons.SHARE_TAKEN_OVER,
     "the job has no saved state of a data shard, because the number of workers has changed or none has been "
@@ -60,9 +56,9 @@ class ShardedStream:
     The readers of the data shards may be in a loader process.
 
     The aggregator names the data shard and position for each ticket (mini-batch index). Where it does not,
-    the worker reads its own data shard and counts the mini-batches itself: with an older aggregator, with
-    `program.chief`, in the replay of an older trace, and in a script that has passed its dataset to
-    BackupSync late or has switched to another dataset.
+    the worker reads its own data shard and counts the mini-batches itself: with an older aggregator, in the
+    replay of an older trace, and in a script that has passed its dataset to BackupSync late or has switched
+    to another dataset.
     """
 
     def __init__(
@@ -74,15 +70,12 @@ class ShardedStream:
         mobility: Mobility,
         submit: Callable[[Any], "Future[Any]"],
         link: JobLink,
-        *,
-        reports_reads: bool,
     ) -> None:
         """Start at `position` in `own`, the part of the streamed `dataset` for this worker's rank.
 
         `mobility` is "movable" if the worker can take over other data shards, or else the reason why not.
         `submit` sends a request to `readers`, which may be in a loader process, and `link` sends messages and
-        warnings to the aggregator. With `reports_reads`, a worker that counts its mini-batches itself tells
-        the aggregator how far it has read.
+        warnings to the aggregator.
         """
         self._dataset = dataset
         self._fingerprint = fingerprint(dataset)
@@ -92,7 +85,6 @@ class ShardedStream:
         self._mobility = mobility
         self._submit = submit
         self._link = link
-        self._reports_reads = reports_reads
         self._batching = readers.reader(own).batching
         self._uses_state = readers.reader(own).uses_state
         self._progress: dict[DataShard, StreamProgress] = {}
@@ -253,7 +245,7 @@ class ShardedStream:
         That is the data shard's latest saved state, and its position if the worker counts that itself. It
         never blocks.
         """
-        if self._reads is None and self._reports_reads:
+        if self._reads is None:
             self._link.send(ShardRead(ticket, self._position.next_number))
         progress = self._progress_of(self._current)
         progress.reached(ticket)

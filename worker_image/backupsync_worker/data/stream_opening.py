@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from backupsync.wire.messages import DataShard, Mobility
 from backupsync_worker.data.readers import Reading, ShardPosition, has_shard_method, own_shard
 from backupsync_worker.data.shard_readers import ShardOpener, ShardReaders
-from backupsync_worker.data.sharded_stream import APPROXIMATE_RESUME, RESUME_WITH_CHIEF, ShardedStream
+from backupsync_worker.data.sharded_stream import APPROXIMATE_RESUME, ShardedStream
 from backupsync_worker.data.stream_cache import BatchCache
 from backupsync_worker.data.stream_progress import JobLink, StreamProgress
 from backupsync_worker.data.stream_reader import StreamReader
@@ -37,7 +37,6 @@ def open_stream(
     own: DataShard,
     reading: Reading,
     *,
-    saves_state: bool,
     legacy: bool,
     is_other_dataset: bool,
 ) -> OpenStream:
@@ -47,11 +46,11 @@ def open_stream(
     an earlier worker, or to read the whole stream. `submit` passes a task to the returned reader, which may
     run in a loader process.
 
-    With `saves_state`, the reader saves the stream's state, from which another worker can continue. `legacy`
-    means that an earlier version of BackupSync began the job, and `is_other_dataset` that a script has
-    switched to this dataset from another one.
+    Unless it reads the whole stream, the reader saves the stream's state, from which another worker can
+    continue. `legacy` means that an earlier version of BackupSync began the job, and `is_other_dataset` that
+    a script has switched to this dataset from another one.
     """
-    saves_state = saves_state and reading != "all"
+    saves_state = reading != "all"
     create_reader = partial(create_reader, saves_state=saves_state, legacy=legacy, cache=BatchCache())
     opener = None
     if saves_state and has_shard_method(dataset) and not is_other_dataset:
@@ -69,11 +68,9 @@ def open_stream(
     readers = ShardReaders(own, shard, create_reader, opener if mobility == "movable" else None)
     uses_state = readers.reader(own).uses_state
     if reading == "again" and not uses_state:
-        link.notice(*(RESUME_WITH_CHIEF if has_state(shard) else APPROXIMATE_RESUME))
+        link.notice(*APPROXIMATE_RESUME)
     position = ShardPosition(own.total, unread=reading == "first")
-    sharded = ShardedStream(
-        dataset, readers, own, position, mobility, submit, link, reports_reads=saves_state
-    )
+    sharded = ShardedStream(dataset, readers, own, position, mobility, submit, link)
     return OpenStream(shard, readers, sharded, uses_state)
 
 

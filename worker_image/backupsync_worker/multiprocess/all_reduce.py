@@ -17,7 +17,6 @@ from backupsync.reasons import Notice
 from backupsync.wire.schema import FLOATING, Schema, union
 from backupsync_worker.multiprocess.coordination import WorkerGroup, delay_connection_errors, mismatch_error
 from backupsync_worker.telemetry.logged_values import ProcessLog
-from backupsync_worker.tensors.accumulation import Skip, most_serious
 from backupsync_worker.tensors.flat_model import FlatModel
 
 _BUCKET_ELEMENTS: Final = 1 << 23
@@ -31,8 +30,8 @@ they seem to read the same data."""
 _SAME_DATA: Final = (
     reasons.SAME_MINI_BATCHES,
     "all processes of a worker have the same loss, so they seem to read the same data",
-    "take the batches from the loader that backupsync.prepare() returns, or from session.batch(dataset); a "
-    "script with a session can also choose its data by session.process, the process's index in its worker",
+    "take the batches from session.batch(dataset), or choose the data by session.process, the process's "
+    "index in its worker",
 )
 
 
@@ -144,9 +143,8 @@ class PartialLoss(NamedTuple):
     """The number of items, such as tokens, that `loss` averages over. None if the program passes no weights;
     `loss` is then already scaled by its fraction of the mini-batch's examples."""
     left_out: int = 0
-    """How many of the examples are not part of the mean loss, because their micro-batch was skipped, as for a
-    loss that is not finite."""
-    why_left_out: Skip | None = None
+    """How many of the examples are not part of the mean loss, because their micro-batch was skipped."""
+    has_left_out: bool = False
 
 
 class GradientCombiner:
@@ -219,7 +217,7 @@ class GradientCombiner:
             examples,
             math.fsum(weights) if weights else None,
             left_out,
-            most_serious(part.why_left_out for part in parts),
+            any(part.has_left_out for part in parts),
         )
 
     def gradients(self, factor: float) -> None:

@@ -10,7 +10,7 @@ from torch import Tensor
 from backupsync.wire.messages import Abandoned, Exhausted
 from backupsync_worker.multiprocess.all_reduce import GradientCombiner, PartialLoss
 from backupsync_worker.telemetry.logged_values import ProcessLog
-from backupsync_worker.tensors.accumulation import Accumulation, ComputedGradient, Skip, skip_unless_finite
+from backupsync_worker.tensors.accumulation import Accumulation, ComputedGradient
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.local_optimizer import KeptState
 from backupsync_worker.training.gradient_task import GradientTask, TaskPhase
@@ -39,11 +39,11 @@ class MultiProcessAccumulation(Accumulation):
         """
         self._check()
         loss = 0.0 if self._loss is None else float(self._loss)
-        own = PartialLoss(loss, self._examples - self._stepped, weight, self._left_out, self.why_left_out)
+        own = PartialLoss(loss, self._examples - self._stepped, weight, self._left_out, self.has_left_out)
         combined = self._combiner.mini_batch(own, handed_out=handed_out)
         self.own_examples += own.examples - own.left_out
         self._left_out = combined.left_out
-        self.why_left_out = combined.why_left_out
+        self.has_left_out = combined.has_left_out
         self._examples = self._stepped + combined.examples
         self._loss = None if combined.weight == 0 else torch.tensor(combined.loss, dtype=torch.float64)
         return combined.weight
@@ -105,14 +105,9 @@ class MultiProcessTask(GradientTask):
         )
         return self._group_accumulation
 
-    def _backward(self, loss: Tensor | Skip, weight: float | None, *, last: bool) -> None:
+    def _backward(self, loss: Tensor | None, weight: float | None, *, last: bool) -> None:
         if self.batches is None or self.batches[self._pushed - 1].examples:
             super()._backward(loss, weight, last=last)
-            if self.can_skip and last and weight != 0:
-                skip = skip_unless_finite(loss)
-                if skip is not None:
-                    self._leave_out_all()  # before it spoils the gradients of the other processes
-                    self._group_accumulation.why_left_out = skip
         elif weight is not None or self._weights:  # padding, but the last pass normalizes the weighted mean
             super()._backward(loss, 0.0, last=last)
         if not last:

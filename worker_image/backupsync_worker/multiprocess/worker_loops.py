@@ -110,10 +110,10 @@ class FollowerLoop(WorkerLoop):
         memory = self._group.memory
         layout_changed = schema.hash != self._flat.schema.hash
         if layout_changed:
-            self.setup.adopt(schema)
+            self._flat.adopt(schema)
         if (layout_changed or published.entries is not None) and schema.frozen:
-            self.setup.load("frozen", [memory.frozen.view(schema.section_bytes(schema.frozen))])
-        self.setup.load("moving", [memory.moving.view(schema.section_bytes(schema.moving))])
+            self._flat.load("frozen", memory.frozen.view(schema.section_bytes(schema.frozen)))
+        self._flat.load("moving", memory.moving.view(schema.section_bytes(schema.moving)))
 
 
 class LeaderLoop(WorkerLoop):

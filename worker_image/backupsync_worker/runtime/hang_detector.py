@@ -95,10 +95,10 @@ def handle_hang(action: HangAction, seconds: float, phase: str) -> None:
     fast_exit(Exit.HUNG)
 
 
-def format_stacks(stacks: dict[int, Stack], prefix: str = HANG_PREFIX) -> str:
+def format_stacks(stacks: dict[int, Stack]) -> str:
     """Format `stacks`, which are keyed by thread ID, with the main thread last.
 
-    A final line that starts with `prefix` says where the main thread is.
+    A final line that starts with `HANG_PREFIX` says where the main thread is.
     """
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     main = threading.main_thread().ident
@@ -107,7 +107,7 @@ def format_stacks(stacks: dict[int, Stack], prefix: str = HANG_PREFIX) -> str:
         lines.append(f"thread {names.get(ident, ident)} (most recent call last):")
         lines += traceback.format_list(_with_source(stacks[ident])[-_SHOWN_FRAMES:])
     main_frames = _with_source(stacks[main]) if main in stacks else []
-    return "\n".join([*(line.rstrip() for line in lines), _summary(main_frames, prefix)])
+    return "\n".join([*(line.rstrip() for line in lines), _summary(main_frames)])
 
 
 def _with_source(stack: Stack) -> list[traceback.FrameSummary]:
@@ -128,15 +128,15 @@ def format_dump(who: str, dump: str) -> str:
     )
 
 
-def _summary(stack: Iterable[traceback.FrameSummary], prefix: str = HANG_PREFIX) -> str:
-    """Return a line with `prefix` and the innermost frame of the user's code, or else of a library."""
+def _summary(stack: Iterable[traceback.FrameSummary]) -> str:
+    """Return a line with `HANG_PREFIX` and the innermost frame of the user's code, or else of a library."""
     frames = list(stack)
     user_frames = [
         frame
         for frame in frames
         if not frame.filename.startswith("<frozen") and is_user_file(Path(frame.filename))
     ]
-    innermost = (user_frames or frames)[-1:]
-    return "".join(
-        f"{prefix}{frame.name} ({frame.filename}, line {frame.lineno}): {frame.line}" for frame in innermost
-    )
+    if not frames:
+        return ""
+    frame = (user_frames or frames)[-1]
+    return f"{HANG_PREFIX}{frame.name} ({frame.filename}, line {frame.lineno}): {frame.line}"

@@ -43,8 +43,8 @@ def is_user_file(path: Path) -> bool:
 def user_packages(entrypoint: str | None) -> set[str]:
     """Return the names of the top-level packages that count as the user's code even in site-packages.
 
-    They are the package of `entrypoint` (`module` or `module:name`), and those that pip installed from a
-    directory or from version control.
+    They are the package of `entrypoint` (`module:Class`), and those that pip installed from a directory or
+    from version control.
     """
     module = (entrypoint or "").partition(":")[0]
     return {module.partition(".")[0], *_installed_from_source()}
@@ -81,8 +81,8 @@ class ProgramFiles:
     def watch(self, directory: str, entrypoint: str | None) -> None:
         """Install an audit hook that hashes the user's source and configuration files as they are used.
 
-        Configuration files count only under the program's `directory`. The package of `entrypoint` (`module`
-        or `module:name`) counts even if it is installed. The hook stays for the life of the process.
+        Configuration files count only under the program's `directory`. The package of `entrypoint`
+        (`module:Class`) counts even if it is installed. The hook stays for the life of the process.
         """
         self._directory = Path(directory).resolve()
         self._packages = user_packages(entrypoint)

@@ -34,15 +34,6 @@ class StopRequest:
         """Whether SIGTERM kills the process at once, because no training loop is left to handle the
         request."""
         self._pid = os.getpid()
-        self._signals: int | None = None
-        """The read end of the pipe to which Python writes the number of each signal, whichever handler it
-        then calls; None until `watch` is called."""
-        self._received = False
-        """Whether a SIGTERM has arrived according to Python's signal wakeup pipe, whichever handler then
-        ran."""
-        self._handled_alone = False
-        """Whether BackupSync's own handler was the installed one when SIGTERM arrived, so that no handler of
-        the script has run."""
 
     def install(self) -> None:
         """Install the worker's SIGTERM handler, and ignore SIGINT. Call it from the main thread.
@@ -53,22 +44,6 @@ class StopRequest:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, self._on_terminate)
 
-    def watch(self) -> None:
-        """Notice SIGTERM even if the script installs a handler of its own. Call it from the main thread."""
-        self._signals, writer = os.pipe()
-        for end in (self._signals, writer):
-            os.set_blocking(end, False)
-        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-        os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))
-
-    @property
-    def intercepted(self) -> bool:
-        """Whether a handler of the script has received SIGTERM, and may have ended the script early."""
-        with contextlib.suppress(BlockingIOError):
-            while self._signals is not None and (numbers := os.read(self._signals, 4096)):
-                self._received = self._received or signal.SIGTERM in numbers
-        return self._received and not self._handled_alone
-
     def check(self) -> None:
         """Raise Stopped if this process has received SIGTERM."""
         if self.requested:
@@ -76,8 +51,7 @@ class StopRequest:
 
     def _on_terminate(self, _number: int, _frame: FrameType | None) -> None:
         # Restore the default action, which also kills a process that is stuck in native code.
-        installed_handler = signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        self._handled_alone = installed_handler == self._on_terminate
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         if os.getpid() == self._pid and not self.fatal:
             self.requested = True
         else:

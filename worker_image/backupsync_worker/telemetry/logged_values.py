@@ -35,9 +35,6 @@ class ProcessLog(NamedTuple):
     sent, since a worker with several processes may still abandon a complete one."""
     outside: list[WeightedValues]
     """The metrics that the program logged outside the training loop."""
-    outputs: Sequence[tuple[bytes, float]] = ()
-    """The encoded output and the weight of each micro-batch, for the chief (the process that runs a script's
-    own optimizer). Empty in other jobs."""
 
 
 class LoggedValues:
@@ -65,10 +62,6 @@ class LoggedValues:
         self._target = self._outside
         """The dictionary that receives the values that are logged now."""
         self._names: set[str] = set()
-        self._outputs: list[tuple[bytes, float]] = []
-        self.output: bytes | None = None
-        """The current micro-batch's encoded output for the chief (the process that runs a script's own
-        optimizer), if any."""
         self._undelivered: dict[str, float] = {}
         """Metrics that were logged outside the training loop or after a `push()`. They are sent again with
         every gradient until the aggregator accepts one for an update."""
@@ -101,14 +94,9 @@ class LoggedValues:
         """Start collecting the metrics of one micro-batch; `first` means that it begins a new gradient."""
         self.end_pass()
         if first:
-            self.discard()
+            self._before_push = []
+            self._after_push = []
         self._target = self._unpushed
-
-    def discard(self) -> None:
-        """Drop the metrics and outputs that the current gradient's micro-batches have recorded so far."""
-        self._before_push = []
-        self._after_push = []
-        self._outputs = []
 
     def end_pass(self) -> None:
         """Stop collecting metrics for the current micro-batch, at the end of the training loop's body.
@@ -131,8 +119,6 @@ class LoggedValues:
         if weight is not None:
             self._before_push.append(WeightedValues(before, weight))
             self._after_push.append(WeightedValues(self._target, weight))
-            if self.output is not None:
-                self._outputs.append((self.output, float(weight)))
 
     def take(self, ticket: int) -> ProcessLog:
         """Remove and return this process's metrics for a finished gradient.
@@ -140,9 +126,7 @@ class LoggedValues:
         `ticket` is the index of its mini-batch.
         """
         outside = [WeightedValues(self._outside, 1.0)]
-        log = ProcessLog(
-            ticket, self._last_sent, self._before_push, self._earlier_after_push, outside, self._outputs
-        )
+        log = ProcessLog(ticket, self._last_sent, self._before_push, self._earlier_after_push, outside)
         self._earlier_after_push = self._earlier_after_push | {ticket: self._after_push}
         self._before_push = []
         self._outside = {}

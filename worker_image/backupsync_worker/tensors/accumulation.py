@@ -5,10 +5,10 @@ mini-batch (Chen et al., algorithm 3, line 4). The model's train or eval mode is
 """
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -25,24 +25,10 @@ class Abandon(Exception):  # noqa: N818 -- a decision, not a fault
     """Raised to stop computing a gradient that is no longer needed, such as one that would be late."""
 
 
-class Skip(NamedTuple):
-    """Stands in for the loss of a micro-batch that is left out of the mean gradient, and gives the cause."""
-
-    cause: str
-    loss: float = 0.0
-
-
-def skip_unless_finite(loss: object) -> Skip | None:
-    """Return a `Skip`, which leaves the micro-batch out, if the loss is NaN or infinite; otherwise None."""
+def is_not_finite(loss: object) -> bool:
+    """Return whether `loss` is a tensor whose only element is NaN or infinite."""
     value = loss.item() if isinstance(loss, Tensor) and loss.numel() == 1 else None
-    if isinstance(value, float) and not math.isfinite(value):
-        return Skip(f"its loss was {value}", value)
-    return None
-
-
-def most_serious(skips: Iterable[Skip | None]) -> Skip | None:
-    """Choose which skipped micro-batch to report: the first with a non-finite loss, or else the first."""
-    return min(filter(None, skips), key=lambda skip: math.isfinite(skip.loss), default=None)
+    return isinstance(value, float) and not math.isfinite(value)
 
 
 @dataclass(frozen=True)
@@ -52,8 +38,6 @@ class ComputedGradient(GradientSummary):
     loss: float
     """The mean loss over the mini-batch."""
     examples: int
-    skipped: str | None = None
-    """Why there is no gradient, if every micro-batch was left out; otherwise None."""
 
 
 class Accumulation:
@@ -102,7 +86,8 @@ class Accumulation:
         have trained on; otherwise 0."""
         self._left_out = 0
         """The number of examples in skipped micro-batches, which are not part of the mean gradient."""
-        self.why_left_out: Skip | None = None
+        self.has_left_out = False
+        """Whether any micro-batch was skipped, also in an earlier local step."""
         self._seed = seed
         self._stream = stream
         self._scaled_backward = flat.loss_scaler.backward
@@ -149,19 +134,18 @@ class Accumulation:
         """The number of examples so far that count towards the mean gradient: all but the skipped ones."""
         return self._examples - self._left_out
 
-    def leave_out(self, skip: Skip, examples: int) -> None:
-        """Exclude a micro-batch of `examples` from the mean gradient, for the cause in `skip`.
+    @property
+    def is_empty(self) -> bool:
+        """Whether every micro-batch was skipped, so that there is no gradient."""
+        return self.has_left_out and not self.kept
+
+    def leave_out(self, examples: int) -> None:
+        """Exclude a micro-batch of `examples` from the mean gradient.
 
         The caller must then pass that micro-batch to the method `skip`.
         """
         self._left_out += examples
-        self.why_left_out = most_serious([self.why_left_out, skip])
-
-    def leave_out_all(self) -> None:
-        """Discard the gradient accumulated so far, and count all of its examples as skipped."""
-        self.abandon()
-        self._loss = None
-        self._left_out = self._examples
+        self.has_left_out = True
 
     def renormalize(self, remaining: int) -> float:
         """Scale up the gradient so far, so that it becomes the mean over the examples that were not skipped.
@@ -172,19 +156,6 @@ class Accumulation:
         factor = 1 + self._left_out / (self.kept - self._stepped + remaining or 1)
         self.rescale(factor)
         return factor
-
-    def finish_if_empty(self) -> ComputedGradient | None:
-        """If every micro-batch was skipped, end the mini-batch and return a result without a gradient.
-
-        Otherwise do nothing, and return None.
-        """
-        skip = self.why_left_out
-        if skip is None or self.kept:
-            return None
-        self.abandon()
-        return ComputedGradient(
-            norm=0.0, finite=True, absent=(), loss=skip.loss, examples=self._examples, skipped=skip.cause
-        )
 
     def rescale(self, factor: float) -> None:
         """Multiply the gradient and loss accumulated so far by `factor`.

@@ -31,7 +31,7 @@ class GpuUnusableError(BackupSyncError):
 def device() -> torch.device:
     """Return the device that this process trains on, for the tensors that your code creates or loads itself.
 
-    It works anywhere in a program or script: before and after `join()`, in a chief, and without BackupSync.
+    It works anywhere in a program or script: before and after `join()`, in DDP mode, and without BackupSync.
 
     Returns:
         `cpu` or a GPU with its index, such as `cuda:0`. In a job it follows `spec.training.device`, and each

@@ -64,8 +64,7 @@ class KeptGenerators:
     def enable(self) -> None:
         """Start tracking the random generators that the program creates without a seed.
 
-        It patches `random.Random` for that. Call it before the program is imported. A job with a chief, where
-        the script runs its own optimizer, never calls it, so its generators are left alone.
+        It patches `random.Random` for that. Call it before the program is imported.
         """
         if not self._enabled:
             self._enabled = True

@@ -44,9 +44,8 @@ from backupsync_worker.tensors.accumulation import (
     Abandon,
     Accumulation,
     ComputedGradient,
-    Skip,
     clip_scale,
-    skip_unless_finite,
+    is_not_finite,
 )
 from backupsync_worker.tensors.device import count_elements
 from backupsync_worker.tensors.device_quantization import quantize
@@ -129,12 +128,6 @@ class GradientTask:
         self.began_with_overlap = False
         """Whether the forward pass began before all parameters were loaded (`overlapForward`). It stays true
         after they have arrived, and after the task has ended."""
-        self.can_skip = False
-        """Whether a mini-batch that the script skips still counts as one of the update's N gradients. If so,
-        micro-batches with an error or a NaN loss can be skipped too. It requires a job with a chief (the
-        process that runs a script's own optimizer), and an aggregator that is recent enough."""
-        self.backward_failed = False
-        """Whether the current micro-batch must be skipped, because its backward pass has raised an error."""
         self.estimate: FinishEstimate | None = None
         """Predicts when this gradient will be complete, for the aggregator's `adaptiveWait`; None if the
         aggregator needs no prediction."""
@@ -382,11 +375,6 @@ class GradientTask:
             self._restore_random_state = None
         self._member.enter("compute")
 
-    def undo_forward(self) -> None:
-        """Restore the model's buffers after an unused forward pass, and let `take` repeat its data."""
-        self._taken = min(self._taken, self._pushed)
-        self._flat.reset_buffers()
-
     def check(self) -> None:
         """Handle the aggregator's messages, and raise Abandon if this gradient is no longer needed.
 
@@ -398,26 +386,19 @@ class GradientTask:
             raise Abandon
 
     def push(
-        self, loss: Tensor | Skip, weight: float | None, logged: LoggedValues, *, done_with_parameters: bool
+        self, loss: Tensor | None, weight: float | None, logged: LoggedValues, *, done_with_parameters: bool
     ) -> bool:
         """Run backward on one micro-batch's loss; after the last, send the gradient and `logged` values.
 
-        Returns whether the complete gradient was sent. A `Skip` as the loss leaves the micro-batch out.
+        Returns whether the complete gradient was sent. None as the loss leaves the micro-batch out.
         `weight` is its weight in the mean, such as its token count, or None to weight by examples.
         `done_with_parameters` means that the program does not read the parameters afterwards, so the
         aggregator may update them in shared memory.
         """
         examples, _ = self._micro_batch(self._pushed)
         self._logged = logged
-        # With one micro-batch, the aggregator's check is enough, and a GPU need not be waited for.
-        if self.can_skip and self.count > 1 and weight != 0:
-            skip = skip_unless_finite(loss)
-            if skip is not None:
-                self.undo_forward()
-                loss = skip
-        if isinstance(loss, Skip):
+        if loss is None:
             examples = 0
-            self.backward_failed = False
             self._taken = 0 if self.batches is None else self._pushed + 1
         if not examples:
             logged.pushed(None)
@@ -457,22 +438,21 @@ class GradientTask:
             self._discard()
             self._member.lose(error)
         except BaseException as error:
-            if not self.backward_failed:
-                self._discard()
-                self.phase = TaskPhase.FAILED
-                self.error = error
+            self._discard()
+            self.phase = TaskPhase.FAILED
+            self.error = error
             raise
         return False
 
-    def _push(self, loss: Tensor | Skip, weight: float | None, done_with_parameters: bool) -> bool:
+    def _push(self, loss: Tensor | None, weight: float | None, done_with_parameters: bool) -> bool:
         assert self._accumulation is not None, "the gradient computation was used before begin() was called"
         self._restore_gradients()
         self._pushed += 1
         last = self._pushed == self.count and self._is_last_batch
         is_first = self._pushed == 1 and self.is_first_batch
-        if self.began_with_overlap and is_first and weight != 0 and skip_unless_finite(loss):
+        if self.began_with_overlap and is_first and weight != 0 and is_not_finite(loss):
             self._repeat()
-        self._has_loss = self._has_loss or not isinstance(loss, Skip)
+        self._has_loss = self._has_loss or loss is not None
         if self.is_share and self._pushed == self.count and not self._has_loss:
             self.leave_out(SKIPPED_BATCH)  # so that the aggregator finds the mini-batch, and replaces it
             return False
@@ -485,10 +465,10 @@ class GradientTask:
             self._stash_gradients()
             return False
         self._delay_after_backward()
-        computed = self._accumulation.finish_if_empty() or self._accumulation.finish()
-        if computed.skipped and not self.can_skip:
+        if self._accumulation.is_empty:
             self.leave_out(SKIPPED_BATCH)
             return False
+        computed = self._accumulation.finish()
         if self.began_with_overlap and not computed.finite:
             self._repeat()
         if self.estimate is not None and not self.watch.injected:
@@ -516,49 +496,34 @@ class GradientTask:
             return self._training.batch_size // self._micro_batches_per_step, 1 / self._micro_batches_per_step
         return self.batches[index].examples, self.batches[index].weight
 
-    def _backward(self, loss: Tensor | Skip, weight: float | None, *, last: bool) -> None:
+    def _backward(self, loss: Tensor | None, weight: float | None, *, last: bool) -> None:
         """Accumulate the gradient of the current micro-batch, which may be the `last` of the task.
 
-        A `Skip` as the loss leaves it out. `weight` is its weight in the mean, or None to weight by examples.
+        None as the loss leaves it out. `weight` is its weight in the mean, or None to weight by examples.
         """
         try:
             self._accumulate(loss, weight, last=last)
         except Overflow:
             self.has_overflowed = True
             self._repeat()
-        except Exception as error:
-            if self.can_skip and not isinstance(error, JOB_ERRORS):
-                self._leave_out_all()  # part of this gradient has been added to the earlier ones
-                self._pushed -= 1
-                self.backward_failed = True
-            raise
 
-    def _accumulate(self, loss: Tensor | Skip, weight: float | None, *, last: bool) -> None:
+    def _accumulate(self, loss: Tensor | None, weight: float | None, *, last: bool) -> None:
         accumulation = self._accumulation
         examples, share = self._micro_batch(self._pushed - 1)
         assert accumulation is not None
-        if isinstance(loss, Skip):
-            accumulation.leave_out(loss, examples)
-            value = None
+        if loss is None:
+            accumulation.leave_out(examples)
             weight = None
-        else:
-            value = loss
         if weight is not None or self._weights is not None:
             self._weights = self._weights or WeightedMean()
-            self._weights.add(accumulation, value, examples, weight or 0.0, last)
+            self._weights.add(accumulation, loss, examples, weight or 0.0, last)
             return
         if last:
             share *= accumulation.renormalize(examples)
-        if value is None:
+        if loss is None:
             accumulation.skip(examples, last)
         else:
-            accumulation.add(value, examples, share, last)
-
-    def _leave_out_all(self) -> None:
-        assert self._accumulation is not None
-        self._accumulation.leave_out_all()
-        self._logged.discard()
-        self._weights = None
+            accumulation.add(loss, examples, share, last)
 
     def _delay_before_backward(self) -> None:
         delay_before_backward(self._injected, self.watch, self._member.wait, self.check)
@@ -617,9 +582,7 @@ class GradientTask:
     def _commit(self, computed: ComputedGradient, done_with_parameters: bool) -> None:
         assert self._accumulation is not None
         inbox = self._member.inbox
-        buffers = None
-        if not computed.skipped:
-            buffers = self._flat.buffers(whole=self._member.protocol < BUFFERS_APART)
+        buffers = self._flat.buffers(whole=self._member.protocol < BUFFERS_APART)
         self.result_is_finite = computed.finite and math.isfinite(computed.loss)
         timing = self.watch.timing()
         logs = self._logs()
@@ -632,7 +595,7 @@ class GradientTask:
             iteration=self.assign.iteration,
             ticket=self.assign.ticket,
             scale=clip_scale(computed.norm, self._training.clip_norm if self._steps == 1 else None),
-            examples=computed.examples if self.can_skip else self._accumulation.kept,
+            examples=self._accumulation.kept,
             finite=self.result_is_finite,
             norm=computed.norm,
             loss=computed.loss,
@@ -644,8 +607,6 @@ class GradientTask:
             ready=done_with_parameters or not self._flat.gradient.shared,
             weight=self._weight(),
             metric_weights=metric_weights or UNSET,
-            outputs=tuple(output for log in logs for output in log.outputs) or UNSET,
-            skipped=computed.skipped or UNSET,
             threads=threads or UNSET,
             keyed=(self.source is not None and self.source.is_keyed) or UNSET,
             example_size=self._example_size() or UNSET,
@@ -654,8 +615,12 @@ class GradientTask:
         self._member.commit(commit, buffers)
         self.phase = TaskPhase.SENT
         self._member.computed(timing)
-        if not computed.skipped:
-            self._warn_of_skipped_part()
+        if self._accumulation.has_left_out:
+            self._member.notice(
+                reasons.MINI_BATCHES_SKIPPED,
+                f"part of a mini-batch of step {self.assign.iteration} was skipped, because {SKIPPED_BATCH}",
+                "no action is needed if that is intended and rare",
+            )
 
     def _example_size(self) -> float | None:
         """Return the longest example's length with `groupByLength`, or else tensor elements per example.
@@ -669,15 +634,6 @@ class GradientTask:
         batches = [batch for batch in self.batches if batch.examples]
         elements = count_elements([batch.data for batch in batches])
         return elements / max(1, sum(batch.examples for batch in batches))
-
-    def _warn_of_skipped_part(self) -> None:
-        assert self._accumulation is not None
-        skip = self._accumulation.why_left_out
-        if skip is not None:
-            fact = f"part of a mini-batch of step {self.assign.iteration} was skipped, because {skip.cause}"
-            self._member.notice(
-                reasons.MINI_BATCHES_SKIPPED, fact, "no action is needed if that is intended and rare"
-            )
 
     def _stash_gradients(self) -> None:
         parameters = self._flat.model.parameters()
@@ -695,7 +651,7 @@ class GradientTask:
         self._stashed = []
 
     def _weight(self) -> float | UnsetType:
-        if self._weights is None and self._accumulation and self._accumulation.why_left_out:
+        if self._weights is None and self._accumulation and self._accumulation.has_left_out:
             return float(self._accumulation.kept)
         if self._weights is None or self._member.protocol < WEIGHTS:
             return UNSET
@@ -737,13 +693,9 @@ class GradientTask:
         repeat = True if self.phase is TaskPhase.REPEAT_REQUESTED else UNSET
         return Abandoned(self.assign.iteration, self.assign.ticket, self.watch.timing(), repeat=repeat)
 
-    def mark_abandoned(self) -> None:
-        """Mark this gradient as given up, without telling the aggregator, unless it has already ended."""
+    def _discard(self) -> None:
         if not self.has_ended:
             self.phase = TaskPhase.ABANDONED
-
-    def _discard(self) -> None:
-        self.mark_abandoned()
         self._stashed = []
         self._member.unapplied.append(self.assign.ticket)
         if self._accumulation is not None:

@@ -8,7 +8,6 @@ from msgspec import UNSET, UnsetType
 from torch import Tensor
 
 from backupsync.wire.messages import SKIPPED_BATCH
-from backupsync_worker.tensors.accumulation import Skip
 from backupsync_worker.tensors.device import to_device
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.local_optimizer import InnerOptimizer, KeptState
@@ -53,7 +52,7 @@ class LocalStepsTask(GradientTask):
         """
         return to_device(super().take(), self._flat.device, self._training.loader.pin_memory)
 
-    def _push(self, loss: Tensor | Skip, weight: float | None, done_with_parameters: bool) -> bool:
+    def _push(self, loss: Tensor | None, weight: float | None, done_with_parameters: bool) -> bool:
         assert self._accumulation is not None, "the gradient computation was used before begin() was called"
         self._restore_gradients()
         self._pushed += 1

@@ -13,7 +13,7 @@ The task's `TaskPhase` says how the ticket ended. If the aggregator already has 
 abandoned without an error: `backward` returns early, and the next `begin_step` waits for a new ticket. The
 same happens when the connection is lost. A task that has failed raises its error again in `end_step`.
 
-`Session` builds its loop on these calls. A framework that owns the training loop can make them directly:
+`Session` builds its loop on these calls. In short:
 
     while steps.begin_step() is not None:
         steps.backward(loss(model, steps.batch()))
@@ -23,7 +23,7 @@ same happens when the connection is lost. A task that has failed raises its erro
 import logging
 import traceback
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -36,10 +36,10 @@ from backupsync.spec import JobSpec
 from backupsync.wire.messages import WEIGHTS
 from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.connection.membership import Membership
-from backupsync_worker.data.batches import EndOfData, MicroBatch
+from backupsync_worker.data.batches import EndOfData
 from backupsync_worker.runtime.program_errors import trim_traceback
 from backupsync_worker.telemetry.logged_values import LoggedValues
-from backupsync_worker.tensors.accumulation import Skip
+from backupsync_worker.tensors.accumulation import autocast_context
 from backupsync_worker.tensors.device import describe_shapes, to_device
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.seeding import save_rng_state
@@ -102,7 +102,7 @@ class StepRunner:
         if task is None:
             return None
         self._restore_random_state = save_rng_state() if task.is_short else None
-        self._autocast.enter_context(self._loop.setup.autocast())
+        self._autocast.enter_context(self._autocast_context())
         if self._loop.overlap is not None:
             self._loop.overlap.guard(self._overlap_guard)
         self._task = task
@@ -118,20 +118,23 @@ class StepRunner:
 
         If `dataset` is given, this worker reads this mini-batch and later ones from it.
         """
-        self.batches(dataset)
-        return self.current_task("batch").take()
+        task = self.current_task("batch")
+        self._is_reading = True
+        try:
+            self._loop.fetch(task, dataset)
+        except EndOfData as error:
+            raise ProgramError("batch(): the dataset is empty; check the source that it reads") from error
+        finally:
+            self._is_reading = False
+        return task.take()
 
-    def backward(
-        self, loss: Tensor | Skip, weight: float | Tensor | None = None, output: bytes | None = None
-    ) -> None:
+    def backward(self, loss: Tensor | None, weight: float | Tensor | None = None) -> None:
         """Run backward on one micro-batch's loss; after a mini-batch's last one, also send the gradient.
 
-        A `Skip` as the loss leaves the micro-batch out. `weight` is the loss's weight in the mean gradient,
+        None as the loss leaves the micro-batch out. `weight` is the loss's weight in the mean gradient,
         in place of its number of examples. A gradient that the aggregator no longer needs is abandoned.
-        `output` reaches the chief, which runs a script's own optimizer, if the gradient is accepted.
         """
         task = self.current_task("backward")
-        self._logged.output = output
         self._logged.flush()
         if task.phase is TaskPhase.SENT:
             raise ProgramError(
@@ -143,8 +146,8 @@ class StepRunner:
             self._send_ready(custom_loop=False)
         if task.has_ended:
             return
-        self.exit_autocast()
-        checked_weight = None if isinstance(loss, Skip) else self._check_weight(weight)
+        self._autocast.close()
+        checked_weight = None if loss is None else self._check_weight(weight)
         was_sent = task.push(
             loss, checked_weight, self._logged, done_with_parameters=not self._changes.custom_loop
         )
@@ -194,22 +197,6 @@ class StepRunner:
         self._abandon()
         return self._loop.next()
 
-    def batches(self, dataset: Any = None) -> list[MicroBatch]:
-        """Return all of this process's micro-batches for the current gradient, reading them if necessary.
-
-        If `dataset` is given, these and later ones are read from it.
-        """
-        task = self.current_task("batch")
-        self._is_reading = True
-        try:
-            self._loop.fetch(task, dataset)
-        except EndOfData as error:
-            raise ProgramError("batch(): the dataset is empty; check the source that it reads") from error
-        finally:
-            self._is_reading = False
-        assert task.batches is not None
-        return task.batches
-
     def _check_weight(self, weight: float | Tensor | None) -> float | None:
         has_weight = weight is not None
         if self._passes_weights is None:
@@ -258,25 +245,15 @@ class StepRunner:
             return None
         return Iteration(*self.step, epoch=self._task.data_epoch)  # `batch` may have read a dataset since
 
-    def exit_autocast(self) -> None:
-        """Leave the step's autocast context, if it is still active."""
-        self._autocast.close()
+    def _autocast_context(self) -> AbstractContextManager[Any]:
+        return autocast_context(self._spec.training.autocast, self._flat.device)
 
     def leave_step(self) -> None:
         """Exit the step's autocast context, and finish loading any parameters that were still arriving."""
-        self.exit_autocast()
+        self._autocast.close()
         self._overlap_guard.close()
 
     # ---- Leaving a step early
-
-    def end_if_late(self) -> bool:
-        """End the current step if the aggregator no longer needs its gradient; return True if so."""
-        task = self.current_task("end_if_late")
-        if task.is_needed():
-            return False
-        self._send_ready(custom_loop=False)
-        self._release(task)
-        return True
 
     def interrupt(self) -> None:
         """Leave the current step without ending it, as `break` in the training loop does.
@@ -380,7 +357,7 @@ class StepRunner:
         assert self._restore_random_state is not None
         self._restore_random_state()
         self._member.enter("compute")
-        with self._loop.setup.autocast():
+        with self._autocast_context():
             loss, _ = loss_and_weight(loss_of(to_device(batch, self._flat.device)))
         if with_backward:
             trained = [parameter for parameter in self._flat.trainable if parameter.requires_grad]

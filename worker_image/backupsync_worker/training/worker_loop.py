@@ -60,7 +60,6 @@ from backupsync_worker.training.gradient_task import JOB_ERRORS, GradientTask, T
 from backupsync_worker.training.local_steps_task import LocalStepsTask
 from backupsync_worker.training.slowness_injection import SlownessInjector
 from backupsync_worker.training.step_progress import DiscardedSizes, FinishEstimate
-from backupsync_worker.training.ticket_setup import TicketSetup
 
 _MAX_REASON_LENGTH: Final = 2000
 _EXIT_CODES = {"restart": Exit.RESTART, "fenced": Exit.FENCED}
@@ -133,9 +132,7 @@ class WorkerLoop:
         flat: FlatModel,
         evaluator: Evaluator | None,
         collate: Callable[[list[Any]], Any] | None,
-        setup: TicketSetup | None = None,
     ) -> None:
-        self.setup = setup or TicketSetup(spec, flat)
         self._launch = launch
         self._spec = spec
         self._member = member
@@ -223,18 +220,35 @@ class WorkerLoop:
 
     def use(self, dataset: Any) -> None:
         """Read mini-batches from `dataset` from now on, with the manifest's batch and loader settings."""
-        if dataset is not self._dataset:
-            training = self._spec.training
-            self.open(
-                partial(Batches, dataset, training.batch_size, micro_batches=training.accumulate),
-                collate=self._collate,
-                loader=training.loader,
-                steps=self._steps,
-                balanced=training.min_batch_size is not None,
-                is_other_dataset=self._dataset is not None,
-                lengths=self._read_lengths(dataset),
-            )
-            self._dataset = dataset
+        if dataset is self._dataset:
+            return
+        training = self._spec.training
+        self._create_batches = partial(
+            Batches,
+            dataset,
+            training.batch_size,
+            training.seed,
+            collate=self._collate,
+            loader=training.loader,
+            device=self._flat.device if self._steps == 1 else None,
+            micro_batches=training.accumulate,
+            rank=self._launch.rank,
+            total=max(self._spec.aggregation.total, self._launch.rank + 1),
+            passes=training.epochs or 1,
+            progress=self._on_reading,
+            notice=self._member.notice,
+            reading=self._stream_reading(),
+            steps=self._steps,
+            local_rank=self._local_rank,
+            pin_for=self._flat.device,
+            balanced=training.min_batch_size is not None,
+            send=self._report_stream,
+            checks=self._data_checks,
+            is_other_dataset=self._dataset is not None,
+            lengths=self._read_lengths(dataset),
+        )
+        self._open_batches()
+        self._dataset = dataset
 
     def _read_lengths(self, dataset: Any) -> Lengths | None:
         """Return the length of each example for `groupByLength`, or None without that setting.
@@ -250,30 +264,10 @@ class WorkerLoop:
             PROGRAM_FILES.digests.append((EXAMPLE_LENGTHS, digest_of(lengths)))
         return lengths
 
-    def open(self, create: Callable[..., Batches], **settings: Any) -> None:
-        """Close the current reader of mini-batches, and open a new one by calling `create`.
-
-        `create` gets `settings`, and this worker's seed, device, rank and callbacks.
-        """
+    def _open_batches(self) -> None:
+        assert self._create_batches is not None
         self.close()
-        launch = self._launch
-        self._create_batches = partial(create, **settings)
-        self._batches = self._create_batches(
-            legacy=self._legacy_data,
-            checks=self._data_checks,
-            seed=self._spec.training.seed,
-            device=self.setup.batch_device,
-            rank=launch.rank,
-            total=max(self._spec.aggregation.total, launch.rank + 1),
-            passes=self.setup.epochs,
-            progress=self._on_reading,
-            notice=self._member.notice,
-            reading=self._stream_reading(),
-            local_rank=self._local_rank,
-            pin_for=self._flat.device,
-            send=self._report_stream,
-            saves_state=True,
-        )
+        self._batches = self._create_batches(legacy=self._legacy_data)
 
     def _stream_reading(self) -> Reading:
         """Return how this process reads a sharded stream: "first", "again" or "all".
@@ -337,11 +331,10 @@ class WorkerLoop:
 
         A job that such a version began keeps its rules, so that each mini-batch keeps its examples.
         """
-        assert self._create_batches is not None
         legacy_data = assign.legacy_data is True
         if legacy_data != self._legacy_data:
             self._legacy_data = legacy_data
-            self.open(self._create_batches)
+            self._open_batches()
 
     def _note_unapplied(self, batches: Batches, ticket: int) -> None:
         """Before reading mini-batch number `ticket`, handle earlier ones whose gradients were not applied.
@@ -383,7 +376,7 @@ class WorkerLoop:
 
     def report_loop_exit(self) -> None:
         """Tell the aggregator that a script has left its loop with `break` and may be running other code."""
-        if self._spec.program.target is None or self.exit_code is not None:
+        if self._spec.program.script is None or self.exit_code is not None:
             return
         self._member.outside_loop = True
         if self._finish_request is not None and self._evaluator is None:  # an evaluator must stay available
@@ -461,7 +454,6 @@ class WorkerLoop:
         It cannot while parameters that it needs have yet to arrive. Raises LeftEarly if the program has left
         its training loop.
         """
-        self.setup.check(assign)
         if self._left_loop:
             raise LeftEarly
         return self._load(assign.iteration, self.overlap)
@@ -476,7 +468,7 @@ class WorkerLoop:
             self._load_final_parameters(leave.result)
         self.exit_code = _EXIT_CODES.get(leave.why, Exit.SUCCESS)
         self._succeeded = leave.why == "succeeded"
-        if self._succeeded and self._spec.program.target is not None:
+        if self._succeeded and self._spec.program.script is not None:
             self._member.leave_loop()
 
     def _load_final_parameters(self, iteration: int) -> bool:
@@ -509,11 +501,11 @@ class WorkerLoop:
         inbox = self._member.inbox
         schema = self._job_schema()
         if schema.hash != self._flat.schema.hash:
-            self.setup.adopt(schema)
+            self._flat.adopt(schema)
         frozen_key = self._member.connections, schema.hash
         frozen = inbox.frozen()
         if frozen is not None and self._frozen_key != frozen_key:
-            self.setup.load("frozen", frozen)
+            self._flat.load("frozen", *frozen)
             self._frozen_key = frozen_key
         if schema.section_bytes(schema.frozen) and self._frozen_key != frozen_key:
             return False
@@ -522,7 +514,7 @@ class WorkerLoop:
         if (moving := inbox.section("moving", iteration)) is None:
             return False
         # Reload even within the same iteration, because the program may have changed its parameters.
-        self.setup.load("moving", moving)
+        self._flat.load("moving", *moving)
         return True
 
     def _job_schema(self) -> Schema:
@@ -541,9 +533,11 @@ class WorkerLoop:
             task.estimate = self._estimate
         if self.overlap is not None:
             self.overlap.begin(task)  # before the read, because the dataset or collate may use the model
-        if self._dataset is not None and not self.read(task):
+        if self._dataset is not None and not self._read(task):
             return None
-        self.setup.begin(task)
+        assert self._flat.changes is not None
+        self._flat.changes.before_ticket()
+        task.begin(self._flat)
         return task
 
     def continue_task(self, task: GradientTask) -> bool:
@@ -554,9 +548,9 @@ class WorkerLoop:
         """
         if not task.begin_next_batch() or self._dataset is None:
             return True
-        return task.is_needed() and self.read(task)
+        return task.is_needed() and self._read(task)
 
-    def read(self, task: GradientTask) -> bool:
+    def _read(self, task: GradientTask) -> bool:
         """Read the mini-batch for the gradient `task`; return whether the worker should compute it.
 
         Returns False if the task has ended meanwhile, or if the data has ended or could not be read. In those
