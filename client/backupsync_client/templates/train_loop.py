@@ -1,16 +1,14 @@
-"""A plain PyTorch loop that keeps its own optimizer and checkpoints.
+"""A plain PyTorch loop that calls `join()`. job.yaml defines the optimizer, the length and the checkpoints.
 
-Run it with backup workers with `backupsync run job.yaml`, or as a single process with `python train.py`.
+Run it with `backupsync run job.yaml`.
 """
 
 import argparse
-import itertools
 import math
-from pathlib import Path
 
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import TensorDataset
 
 import backupsync
 
@@ -24,71 +22,26 @@ def spirals(count: int, seed: int) -> TensorDataset:
     return TensorDataset(torch.stack([radius * angle.cos(), radius * angle.sin()], dim=1), labels)
 
 
-@torch.no_grad()
-def accuracy(model: nn.Module, data: TensorDataset) -> float:
-    points, labels = (tensor.to(backupsync.device()) for tensor in data.tensors)
-    return (model(points).argmax(dim=1) == labels).float().mean().item()
-
-
-def save(path: Path, step: int, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Replace the checkpoint atomically, so that a killed process leaves a complete one."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    state = {"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
-    torch.save(state, path.with_suffix(".tmp"))
-    path.with_suffix(".tmp").replace(path)
-
-
-def resume(path: Path, model: nn.Module, optimizer: torch.optim.Optimizer) -> int:
-    """Load the checkpoint if there is one, and return the number of completed steps."""
-    if not path.exists():
-        return 0
-    state = torch.load(path, map_location="cpu")
-    model.load_state_dict(state["model"])
-    optimizer.load_state_dict(state["optimizer"])
-    print(f"resuming from step {state['step']}")
-    return state["step"]
+def evaluate(model: nn.Module) -> dict[str, float]:
+    device = next(model.parameters()).device
+    points, labels = (tensor.to(device) for tensor in spirals(1000, seed=1).tensors)
+    return {"accuracy": (model(points).argmax(dim=1) == labels).float().mean().item()}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Classify the points of three spirals.")
-    parser.add_argument("--steps", type=int, default=400)
-    parser.add_argument("--lr", type=float, default=0.01)
-    parser.add_argument("--out", type=Path, default=Path("out"))
-    args = parser.parse_args()
+    parser.add_argument("--hidden", type=int, default=64, help="width of the hidden layers")
+    width = parser.parse_args().hidden
 
-    torch.manual_seed(0)
-    device = backupsync.device()
-    model = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 3))
-    loader = DataLoader(spirals(6400, seed=0), batch_size=32, shuffle=True)
-    test = spirals(1000, seed=1)
-    model, loader = backupsync.prepare(model.to(device), loader)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr)
-
-    # The script runs on every worker and on the chief, which alone steps, evaluates and saves.
-    checkpoint = args.out / f"checkpoint-{backupsync.job_uid() or 'standalone'}.pt"  # one for each job
-    step = resume(checkpoint, model, optimizer) if backupsync.is_chief() else 0
-    batches = (batch for _ in itertools.count() for batch in loader)
-    try:
-        for batch in itertools.islice(batches, max(0, args.steps - step)):
-            x, y = (tensor.to(device) for tensor in batch)
-            optimizer.zero_grad()
-            # This replaces loss.backward(): the chief gets the mean of the first N workers' gradients.
-            loss = backupsync.backward(lambda x=x, y=y: nn.functional.cross_entropy(model(x), y), step=step)
-            optimizer.step()
-            step += 1
-            if step % 100 == 0 and backupsync.is_chief():
-                print(f"step {step}: loss {loss.item():.4f}, accuracy {accuracy(model, test):.3f}")
-                save(checkpoint, step, model, optimizer)
-    except KeyboardInterrupt:  # Ctrl-C, a suspension or a deleted pod
-        if backupsync.is_chief():
-            save(checkpoint, step, model, optimizer)
-        raise
-
-    # Workers exit in their last step, so only the chief gets here.
-    args.out.mkdir(parents=True, exist_ok=True)
-    torch.save(model.state_dict(), args.out / "model.pt")
-    print(f"saved {args.out / 'model.pt'} with accuracy {accuracy(model, test):.3f}")
-    checkpoint.unlink(missing_ok=True)
+    with backupsync.join() as session:
+        model = nn.Sequential(
+            nn.Linear(2, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU(), nn.Linear(width, 3)
+        )
+        model = session.attach(model, spirals(6400, seed=0), evaluate=evaluate)
+        for _ in session:  # each pass begins with the newest parameters in `model`
+            points, labels = session.batch()
+            loss = nn.functional.cross_entropy(model(points), labels)
+            session.push(loss)  # replaces backward(), step() and zero_grad()
 
 
 if __name__ == "__main__":

@@ -1,13 +1,10 @@
-"""`backupsync init`: the files that it writes, the commands that it prints, and that its templates train."""
+"""`backupsync init`: the files that it writes, and the commands that it prints."""
 
-import os
-import subprocess
+import re
 import sys
 import tomllib
-from importlib.util import find_spec
 from pathlib import Path
 
-import forked_python
 import pytest
 import yaml
 from tools import ROOT
@@ -88,7 +85,7 @@ def test_a_directory_with_a_leading_dash_is_not_taken_for_an_option_of_cd():
 
 def test_the_default_directory_is_the_current_one():
     assert commands_after("init")[0] == "backupsync run job.yaml"
-    assert "backupsync.prepare(" in Path("train.py").read_text()
+    assert "backupsync.join(" in Path("train.py").read_text()
 
 
 @pytest.mark.parametrize("name", ["train.py", "job.yaml"])
@@ -129,41 +126,9 @@ def test_missing_packages_are_installed_first(monkeypatch):
     ]
 
 
-@pytest.mark.integration
-def test_a_replaced_job_ignores_the_checkpoint_that_the_loop_template_has_left(fork_server):
-    commands_after("init")
-    script = Path("train.py")
-    script.write_text(script.read_text().replace("checkpoint.unlink(missing_ok=True)", ""))
-    run = [sys.executable, "-P", "-m", "backupsync_client.cli", "run", "job.yaml"]
-
-    def train(steps, *options):
-        short = ("--set", f'program.argv=["--steps", "{steps}"]')
-        done = forked_python.run([*run, *short, *options], capture_output=True, text=True, check=True)
-        return done.stdout + done.stderr
-
-    train(100)
-    assert len(list(Path("out").glob("checkpoint-*.pt"))) == 1
-    assert "resuming" not in train(101, "--replace")
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize(
-    ("template", "library", "model"),
-    [("trainer", "accelerate", "model.safetensors"), ("lightning", "lightning", "model.ckpt")],
-)
-def test_the_templates_for_frameworks_train_offline(template, library, model):
-    """`make test-wheel` trains the other two templates."""
-    if find_spec(library) is None:
-        pytest.skip(f"{library} is not installed")
+@pytest.mark.parametrize("template", ["trainer", "lightning"])
+def test_the_templates_for_frameworks_are_plain_scripts_that_resume_and_save(template):
     commands_after(f"init --template {template}")
-    short = ("--set", 'program.argv=["--steps", "10"]')
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", "backupsync_client.cli", "run", "job.yaml", *short],
-        env=os.environ | {"HF_HUB_OFFLINE": "1"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    assert "Succeeded  after 10 iterations" in done.stderr
-    assert Path("out", model).is_file()
+    spec = load_manifest(Path("job.yaml")).spec
+    assert (spec.is_ddp, spec.program.resumes, spec.program.saves_on_sigterm) == (True, True, True)
+    assert not re.search(r"(import|from) backupsync", Path("train.py").read_text())

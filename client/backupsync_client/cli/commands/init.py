@@ -35,12 +35,18 @@ class Template(StrEnum):
 _DESCRIPTIONS: Final = {
     Template.PROGRAM: "a model, a dataset and a loss; BackupSync runs the loop",
     Template.DDP: "a torchrun script that does not import BackupSync",
-    Template.LOOP: "a plain PyTorch loop with its own optimizer",
-    Template.TRAINER: "a script with Hugging Face's Trainer",
-    Template.LIGHTNING: "a Lightning script",
+    Template.LOOP: "your own loop, with the optimizer in the manifest",
+    Template.TRAINER: "a script with Hugging Face's Trainer, in DDP mode",
+    Template.LIGHTNING: "a Lightning script, in DDP mode",
 }
 """The description of each template in the menu of `backupsync init`, in the order of that menu."""
-_MANIFESTS: Final = {Template.PROGRAM: "program.yaml", Template.DDP: "ddp.yaml"}
+_MANIFESTS: Final = {
+    Template.PROGRAM: "program.yaml",
+    Template.DDP: "ddp.yaml",
+    Template.LOOP: "script.yaml",
+    Template.TRAINER: "framework.yaml",
+    Template.LIGHTNING: "framework.yaml",
+}
 _REQUIREMENTS: Final = {
     Template.TRAINER: {"transformers": ">=4.57.1,<6", "accelerate": ">=1.3,<2"},
     Template.LIGHTNING: {
@@ -67,10 +73,10 @@ def init(
             "--template",
             "-t",
             metavar="TEMPLATE",
-            help="program: a model, a dataset and a loss, with the optimizer in the manifest. ddp: a "
-            "torchrun script that does not import BackupSync. loop, trainer and lightning: a plain PyTorch "
-            "loop, a script with Hugging Face's Trainer, and a Lightning script. These three run with a "
-            "chief, one more copy of the script that runs its optimizer. (default: ask on a terminal, and "
+            help="program: a model, a dataset and a loss, with the optimizer in the manifest. loop: a plain "
+            "PyTorch loop that calls join(), also with the optimizer in the manifest. ddp, trainer and "
+            "lightning: a torchrun script, a script with Hugging Face's Trainer, and a Lightning script. "
+            "These three run in DDP mode, and do not import BackupSync. (default: ask on a terminal, and "
             "loop elsewhere)",
         ),
     ] = None,
@@ -141,7 +147,7 @@ def _render(template: Template, name: str) -> dict[str, str]:
     Raises BackupSyncError if `name` is not a valid name for a job.
     """
     folder = files("backupsync_client") / "templates"
-    source = folder / _MANIFESTS.get(template, "script.yaml")
+    source = folder / _MANIFESTS[template]
     packages = [package + versions for package, versions in _REQUIREMENTS.get(template, {}).items()]
     # The name is quoted, because YAML reads 2024 or no as a number or a boolean.
     values = {"name": json.dumps(name), "requirements": json.dumps(packages)}
