@@ -79,7 +79,7 @@ def release_placeholders(draft: PlanBuilder) -> None:
     """
     status = draft.status
     has_outcome = status.desired is not None and status.desired.outcome is not None
-    ending = has_outcome or status.scripts is not None or draft.script_finished
+    ending = has_outcome or status.scripts is not None
     stopping = status.halting_since is not None or status.key.restarts_from is not None
     if ending or stopping or not status.active:
         draft.update(relocations=(), group=structs.replace(status.group, replacement=None))
