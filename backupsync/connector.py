@@ -1,4 +1,4 @@
-"""The connecting side of the handshake, for workers, the chief, shards and DDP ranks.
+"""The connecting side of the handshake, for workers, shards and DDP ranks.
 
 A peer sends its HELLO, answers the challenge with a proof of the job's key, and checks the proof in the
 aggregator's welcome. `backupsync.wire.auth` has the aggregator's side.

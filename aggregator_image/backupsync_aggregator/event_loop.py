@@ -21,7 +21,6 @@ from backupsync_aggregator.checkpoints.interval import PreemptionSchedule
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.control_server import Mailbox
 from backupsync_aggregator.executor import Executor
-from backupsync_aggregator.handlers.chief import ChiefHandler
 from backupsync_aggregator.handlers.dispatcher import Dispatcher
 from backupsync_aggregator.handlers.handshake import Handshake
 from backupsync_aggregator.handlers.job_order import JobOrder
@@ -86,7 +85,6 @@ class Components:
     order: JobOrder
     apply_settings: Callable[[LiveSettings], None]
     shards: ShardSupervisor | None = None
-    chief: ChiefHandler | None = None
     grace_periods: PodGracePeriods | None = None
     """The termination grace periods of the job's pods; None in a local job."""
 
@@ -155,8 +153,6 @@ class EventLoop:
         leave = self._parts.executor.leave
         if shards is not None and leave is not None:
             shards.links.dismiss_all(leave)
-        if self._parts.chief is not None:
-            self._parts.chief.poll()
         self._write_termination_message()  # again, because scripts may have left their loops since
 
     def _serve(self) -> None:
@@ -183,8 +179,6 @@ class EventLoop:
                 drained = serving and self._receive()
             self.apply_desired()
             self._tick(check_timeouts=drained)
-            if parts.chief is not None:
-                parts.chief.poll()
             if shards is not None:
                 self._take_released()
                 shards.links.flush_urgent()
@@ -295,14 +289,11 @@ class EventLoop:
             self._silent -= {peer.member}  # before its gradient can begin an iteration without it
             self.feed(Tick(self._silent))
         try:
-            taken_by_chief = peer is None and parts.chief is not None and parts.chief.take(route, frames)
-            if not taken_by_chief:
-                self._dispatcher.take(route, frames, parts.clock.now(), self._empty_at, was_held=was_held)
+            self._dispatcher.take(route, frames, parts.clock.now(), self._empty_at, was_held=was_held)
         except Rejected as error:
             parts.refuser.refuse(route, peer, error)
         if peer is None:
-            admitted = parts.chief is not None and parts.chief.admits(route)
-            parts.link.limiter.count_message(frames[0], joined=admitted or bool(parts.peers.by_route(route)))
+            parts.link.limiter.count_message(frames[0], joined=bool(parts.peers.by_route(route)))
         if parts.sender.lost:
             self._drain()
 
@@ -348,11 +339,8 @@ class EventLoop:
             self.feed(desired_state_event(desired))
         stop_requested = desired is not None and desired.stop
         signalled = hands_over or self._parts.stop.count > 0
-        if self._parts.executor.finished is None:
-            components = (self._parts.shards, self._parts.chief)
-            signalled = signalled or any(
-                component is not None and component.must_hand_over for component in components
-            )
+        if self._parts.executor.finished is None and self._parts.shards is not None:
+            signalled = signalled or self._parts.shards.must_hand_over
         if stop_requested or (signalled and not self._stopping):
             self._stopping = True
             # A job is stopped or suspended through the desired state. A bare SIGTERM, as in a drain, ends
@@ -386,8 +374,6 @@ class EventLoop:
             self._parts.publisher.settings = desired.settings
         if self._parts.shards is not None:
             self._parts.shards.links.set_desired(desired.shards)
-        if self._parts.chief is not None:
-            self._parts.chief.link.set_desired(desired.chief)
 
     def _save_due(self) -> None:
         """Write a checkpoint if one is due, or the final output if the job has ended."""

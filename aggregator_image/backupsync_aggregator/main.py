@@ -29,7 +29,6 @@ from backupsync_aggregator.ddp.service import serve_ddp_job
 from backupsync_aggregator.memory_reporter import MemoryReporter
 from backupsync_aggregator.network.transport import CannotBind
 from backupsync_aggregator.service.base import CannotWrite, Claim
-from backupsync_aggregator.service.chief import ChiefService
 from backupsync_aggregator.service.manifest import ManifestService
 
 _log = logging.getLogger(__name__)
@@ -76,9 +75,8 @@ def _serve(launch: AggregatorLaunch) -> int:
     if not launch.virtual:
         require_open_files(job.spec.aggregation.total, per_worker=1)
     torch.set_num_threads(1)  # an update uses launch.threads threads of its own
-    service_class = ChiefService if job.spec.has_chief else ManifestService
     claim = _claim(launch, job.spec)
-    service = service_class(_with_trace_of(launch, claim), job.spec, claim, MemoryReporter(job))
+    service = ManifestService(_with_trace_of(launch, claim), job.spec, claim, MemoryReporter(job))
     try:
         return service.run()
     finally:
@@ -103,7 +101,7 @@ def _claim(launch: AggregatorLaunch, spec: JobSpec) -> Claim:
     """
     if (path := launch.checkpoint_directory) is None:
         return Claim(None, followed=False)
-    if launch.resumed_by and not (spec.has_chief or is_store_url(path) or Path(path).is_dir()):
+    if launch.resumed_by and not (is_store_url(path) or Path(path).is_dir()):
         raise nothing_to_resume(launch.uid, path)  # before a mistyped directory is created
     kept = (spec.checkpoint.keep, spec.checkpoint.keep_every_seconds)
     claimant = ClaimOwner(job=launch.resumed_by or launch.uid, run=launch.uid)
@@ -113,7 +111,7 @@ def _claim(launch: AggregatorLaunch, spec: JobSpec) -> Claim:
         )
         followed = directory.highest_claim()
         epoch = epoch_to_claim(directory, claimant, launch.epoch)
-        if launch.resumed_by and not (spec.has_chief or followed):
+        if launch.resumed_by and not followed:
             raise nothing_to_resume(launch.uid, path)
         directory.claim(epoch, claimant.text(socket.gethostname()))
     except StoreError:

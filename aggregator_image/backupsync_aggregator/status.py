@@ -13,7 +13,6 @@ from backupsync.control_api import (
     CONTROL_VERSION,
     AggregatorStatus,
     CheckpointIntervals,
-    ChiefStatus,
     LiveSettings,
     MemberStatus,
     Phase,
@@ -36,7 +35,6 @@ from backupsync_aggregator.checkpoints.grace_period import grace_warning
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.control_server import Mailbox
 from backupsync_aggregator.executor import Executor
-from backupsync_aggregator.handlers.chief import ChiefHandler
 from backupsync_aggregator.handlers.program_warnings import ScriptReports
 from backupsync_aggregator.handlers.shard_supervisor import ShardSupervisor
 from backupsync_aggregator.memory_reporter import MemoryReporter
@@ -50,7 +48,7 @@ from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.stream_gaps import StreamGaps
 
 _INTERVAL_SECONDS: Final = 0.1
-_BOTTLENECKS: Final = (reasons.EXCHANGE_BOTTLENECK, reasons.CHIEF_BOTTLENECK, reasons.WAITING_FOR_PARAMETERS)
+_BOTTLENECKS: Final = (reasons.EXCHANGE_BOTTLENECK, reasons.WAITING_FOR_PARAMETERS)
 
 _log = logging.getLogger(__name__)
 
@@ -186,7 +184,6 @@ class StatusSources:
     scripts: ScriptReports
     memory: MemoryReporter
     shards: ShardSupervisor | None = None
-    chief: ChiefHandler | None = None
 
 
 class StatusPublisher:
@@ -254,9 +251,7 @@ class StatusPublisher:
         metrics.set_status(status)
         if sources.shards is not None:
             metrics.shards.publish(sources.shards.links.count, status.shards, sources.shards.timings)
-        if sources.chief is not None:
-            metrics.set_chief(status)
-        elif status.parts:  # a chief's shards have no mirrors
+        if status.parts:
             metrics.mirrors.publish(status.parts)
         self._count(metrics)
 
@@ -304,8 +299,7 @@ class StatusPublisher:
         if not any(view.catching_up for view in members.values()):
             return None
         job_position = None
-        # With a chief, the round does not know whether the stream is sharded.
-        if isinstance(round_, Round) and self._sources.chief is None and round_.stream.total is None:
+        if isinstance(round_, Round) and round_.stream.total is None:
             job_position = round_.next_ticket
         is_gap_lasting = self._stream_gaps.update(members, job_position)
         return catching_up_note(members, is_gap_lasting=is_gap_lasting)
@@ -317,7 +311,6 @@ class StatusPublisher:
         phase, reason, message = self._phase(round_)
         remarks = self._remarks.refresh(round_, now, self.settings, over=executor.finished is not None)
         remarks += self._sources.scripts.startup_warnings(joined=bool(round_.members or self._sources.peers))
-        chief = self._sources.chief.status() if self._sources.chief else None
         catching_up = self._track_catching_up(round_) if phase == "Training" else None
         is_training = phase == "Training" and reason in (reasons.NONE, reasons.REDISTRIBUTED)
         should_advance = is_training and catching_up is None
@@ -339,7 +332,7 @@ class StatusPublisher:
             iterations_total=round_.iterations_total,
             examples=round_.examples,
             examples_total=round_.examples_total,
-            data_epochs=_data_epochs(round_) if self._sources.chief is None else None,
+            data_epochs=_data_epochs(round_),
             rate=rate,
             eta_seconds=_eta(round_, rate),
             loss=recorder.loss,
@@ -357,8 +350,7 @@ class StatusPublisher:
             shards=self._sources.shards.statuses() if self._sources.shards else (),
             parts=self._sources.shards.part_statuses() if self._sources.shards else (),
             shard_silence=self._sources.shards.links.silence if self._sources.shards else None,
-            chief=chief,
-            standstill_note=standstill_note(recorder.pause_seconds(now), chief) if should_advance else None,
+            standstill_note=standstill_note(recorder.pause_seconds(now)) if should_advance else None,
             catching_up=catching_up,
             refusals=self._sources.refusals.all(),
             left_out=recorder.counters.left_out,
@@ -375,8 +367,6 @@ class StatusPublisher:
             return finish.outcome, finish.reason, finish.message
         if self._sources.shards is not None and (obstacle := self._sources.shards.obstacle()):
             return "Joining", *obstacle
-        if self._sources.chief is not None and (obstacle := self._sources.chief.obstacle()):
-            return round_.phase, *obstacle
         saver = self._sources.saver
         message = "; ".join(
             text for text in (round_.message, saver.problem, self._sources.recorder.problem) if text
@@ -409,18 +399,11 @@ class StatusPublisher:
         return tuple(statuses)
 
 
-def standstill_note(pause_seconds: float, chief: ChiefStatus | None) -> str | None:
-    """Return a note that no iteration has ended for `pause_seconds`, and whom the job waits for.
-
-    That is the workers or the `chief`, the copy of the script that runs the optimizer. Returns None for a
-    pause shorter than `HANG_SECONDS`.
-    """
+def standstill_note(pause_seconds: float) -> str | None:
+    """Return a note that no iteration has ended for `pause_seconds`; None below `HANG_SECONDS`."""
     if pause_seconds < HANG_SECONDS:
         return None
     cause = "the job waits for the workers' gradients"
-    if chief is not None and chief.busy_seconds:
-        place = f" ({chief.busy_at:.500})" if chief.busy_at else ""
-        cause = f"the workers wait for the chief{place}"
     return f"no iteration has ended for {format_duration(pause_seconds)}: {cause}; {MAY_BE_NORMAL}"
 
 

@@ -14,7 +14,7 @@ from backupsync_aggregator.network.peers import Lease, Peer, Peers
 from backupsync_aggregator.network.transport import Sender, delta_messages
 from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.store.interface import ModelStore, NamedTensors, ParameterStore
+from backupsync_aggregator.store.interface import NamedTensors, ParameterStore
 
 LeaveReason = Literal["succeeded", "failed", "suspended", "fenced", "restart", "scaled"]
 
@@ -42,18 +42,6 @@ class Messenger:
         self._sender = sender
         self._spec = spec
         self._aggregator_attempt = aggregator_attempt
-        self._chief: int | UnsetType = UNSET
-        self._state: dict[str, bytes] | UnsetType = UNSET
-
-    def set_published(self, chief: int, state: dict[str, bytes] | UnsetType) -> None:
-        """Set the script's shared state that is sent to a worker with every later mini-batch assignment.
-
-        `state` has encoded values by key, or is UNSET if there are none. It comes from the chief, the copy of
-        the script that runs the optimizer. `chief`, which is sent too, is that process's attempt number,
-        which each replacement raises.
-        """
-        self._chief = chief
-        self._state = state
 
     def send(self, member: MemberId, message: wire.FromAggregator) -> None:
         """Send a message to a worker, if it is connected."""
@@ -97,7 +85,6 @@ class Messenger:
             self._spec.packs and effect.shared_blocks and peer.hello.protocol >= wire.TENSOR_BLOCKS
         )
         companded = self._spec.packs and not effect.linear_levels and peer.hello.protocol >= wire.COMPANDED
-        reads_state = peer.hello.protocol >= wire.CHIEF_STATE
         data_shards = effect.data_shards if peer.hello.protocol >= wire.DATA_SHARDS else None
         stream = effect.stream if peer.hello.protocol >= wire.STREAM_STATES and data_shards is None else None
         shard_position = None if stream is None else stream.shard_position
@@ -112,9 +99,6 @@ class Messenger:
             shared_blocks=shared_blocks or UNSET,
             serial=UNSET if serial is None else serial,
             companded=companded or UNSET,
-            loss=UNSET if effect.loss is None else effect.loss,
-            chief=self._chief if reads_state else UNSET,
-            state=self._state if reads_state else UNSET,
             ranges=dict(effect.ranges) if effect.ranges else UNSET,
             batches=effect.batches or UNSET,
             order=self._order(),
@@ -129,7 +113,7 @@ class Messenger:
             self._send_moving(peer, effect.iteration, store)
 
     def send_evaluation(
-        self, peer: Peer, iteration: int, store: ModelStore, earlier: NamedTensors | None = None
+        self, peer: Peer, iteration: int, store: ParameterStore, earlier: NamedTensors | None = None
     ) -> None:
         """Send a worker the parameters to evaluate, and the request to evaluate them.
 
@@ -144,7 +128,7 @@ class Messenger:
         self._sender.forget_version("ema")
         self._sender.send(peer, wire.Evaluate(iteration, store.parameters.averaged))
 
-    def dismiss(self, peer: Peer, why: LeaveReason, detail: str, store: ModelStore | None) -> None:
+    def dismiss(self, peer: Peer, why: LeaveReason, detail: str, store: ParameterStore | None) -> None:
         """Tell a worker to leave the job, with the reason `why` and its explanation in words, `detail`.
 
         If the job has succeeded and the worker's program may read the trained model, the final parameters in

@@ -9,7 +9,6 @@ import fcntl
 import itertools
 import mmap
 import os
-import posix
 import weakref
 from typing import Final
 
@@ -85,7 +84,7 @@ def map_readable(region: Region) -> ReadOnlyMapping:
 
 
 def _open(region: Region, flags: int) -> int:
-    descriptor = posix.open(region.path, flags | os.O_CLOEXEC)  # a job with a chief intercepts os.open
+    descriptor = os.open(region.path, flags | os.O_CLOEXEC)
     size = os.fstat(descriptor).st_size
     if size != region.size:
         os.close(descriptor)

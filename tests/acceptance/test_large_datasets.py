@@ -4,19 +4,16 @@ import json
 import shutil
 from pathlib import Path
 
-import msgspec
 import pytest
 import torch
 from message_facts import mentions
 from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
 
-from backupsync.checkpoints.layout import DOCUMENT, MODEL, PROGRESS, STATE
+from backupsync.checkpoints.layout import DOCUMENT, MODEL, STATE
 from backupsync.spec import load_manifest
 from backupsync.trace import Gradient
-from backupsync_aggregator.service.base import origin_from_progress
 from backupsync_client.local.replay import replay
-from backupsync_worker.chief.worker_training import script_seed
 from backupsync_worker.data.order import EpochOrder
 
 BILLION = 10**9
@@ -101,31 +98,6 @@ def test_virtual_time_has_the_same_order(jobs):
     assert job.run(profile, virtual=True) == 0, job.explain()
     assert torch.equal(weights(job.home.checkpoints), marks_of("keyed", BILLION, range(4)))
     assert format_of(newest_checkpoint(job)) == 3
-
-
-def run_with_chief(job, length, first_step):
-    job.write_with_chief("large_dataset.py", str(length), str(first_step), aggregation={"workers": 1})
-    assert job.run(resume=first_step > 0) == 0, job.explain()
-
-
-def test_a_job_with_a_chief_stores_its_keyed_order_so_that_an_older_version_fails_on_it(jobs):
-    job = jobs("chief")
-    for first_step in (0, 4):
-        run_with_chief(job, BILLION, first_step)
-        expected = marks_of("keyed", BILLION, range(first_step, first_step + 4), script_seed(0, 0))
-        assert torch.equal(weights(job.directory), expected)
-    progress = json.loads((job.home.checkpoints / PROGRESS).read_text())
-    assert (progress["format"], progress["order"]) == (2, "keyed")
-    with pytest.raises(msgspec.ValidationError):  # older versions pass it the file as it is
-        origin_from_progress(progress, attempt=3)
-
-
-def test_a_job_with_a_chief_that_has_stored_no_progress_keeps_the_list(jobs):
-    job = jobs("chief")
-    run_with_chief(job, 1000, first_step=0)
-    (job.home.checkpoints / PROGRESS).unlink()
-    run_with_chief(job, ABOVE_LIMIT, first_step=4)
-    assert not any(line.keyed for line in job.lines(Gradient))
 
 
 def test_a_job_that_starts_with_an_older_worker_uses_the_list(jobs):

@@ -262,10 +262,9 @@ def test_frozen_parameters_from_the_starting_weights_are_loaded(jobs, tmp_path):
             "{script: train.py}, training: {iterations: 1, batchSize: 1, optimizer: {lr: 1}}",
             "load_state_dict",
         ),
-        ("{script: train.py, chief: true}", "saves its own model"),
         ("{script: train.py, ddp: true}", "saves its own model"),
     ],
-    ids=["session", "chief", "ddp"],
+    ids=["session", "ddp"],
 )
 def test_a_job_without_a_program_is_refused(tmp_path, program, remedy):
     manifest = tmp_path / "job.yaml"

@@ -35,12 +35,10 @@ def test_a_new_job_lets_the_size_decide_also_after_its_first_checkpoint():
     assert order.for_ticket() == resumed(order).for_ticket() == "by-size"
 
 
-def test_a_keyed_first_gradient_fixes_that_order_and_has_it_stored_once():
+def test_a_keyed_first_gradient_fixes_that_order_and_has_it_stored():
     order = JobOrder({})
-    stored = []
-    order.on_keyed = lambda: stored.append(order.saved())
     assert all(order.take(commit(keyed)) for keyed in (True, UNSET, True))
-    assert stored == [{"order": "keyed"}]
+    assert order.saved() == {"order": "keyed"}
     assert order.for_ticket() == resumed(order).for_ticket() == "keyed"
 
 
@@ -116,7 +114,6 @@ def test_a_grouped_job_refuses_an_older_worker():
     ("changes", "remedy"),
     [
         ({"aggregation": {"workers": 1, "droppedBatches": "Discard"}}, "remove droppedBatches"),
-        ({"program": {"script": "train.py", "chief": True}}, "set it in the script"),
         ({"program": {"script": "train.py", "ddp": True}}, "set it in the script"),
     ],
 )

@@ -8,7 +8,6 @@ import pytest
 ROUND = Path(__file__).parents[2] / "aggregator_image/backupsync_aggregator/round"
 OWNERS = {
     "adaptive_wait": "features/adaptive_wait.py",
-    "chief": "features/chief.py",
     "evaluations": "features/evaluation/",
     "global_batch": "features/redistribution/",
     "redistribution": "features/redistribution/",

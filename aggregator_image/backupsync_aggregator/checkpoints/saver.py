@@ -1,7 +1,6 @@
 """Decides when to write checkpoints, and whether in the background, and handles failed writes."""
 
 import copy
-import json
 import logging
 import math
 import time
@@ -12,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from backupsync.checkpoints.background_write import LONGEST_DELAY_SECONDS, BackgroundWrite, WriteCancelled
-from backupsync.checkpoints.layout import BEST, EVALUATING, NOT_WRITTEN, ORDER, PROGRESS
+from backupsync.checkpoints.layout import BEST, EVALUATING, NOT_WRITTEN
 from backupsync.checkpoints.model_metadata import origin_metadata
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.spec.storage import BestSpec
@@ -42,11 +41,6 @@ _SLOW_SHARE: Final = 0.05
 """The fraction of a job's time that training may spend waiting for checkpoints before the job warns that they
 are slow. The waits must also add up to more than `_SLOW_SECONDS`."""
 _FINAL_RETRY_SECONDS: Final = 300.0
-_PROGRESS_BYTES: Final = 1 << 24
-_KEYED_PROGRESS: Final = {"format": 2, "batching": "keyed"}
-"""The entries added to the progress file of a job that shuffles its data with a keyed permutation. Older
-versions do not know that order. They ignore `format` but fail on this `batching`, which keeps them from
-resuming the job in another order."""
 
 _log = logging.getLogger(__name__)
 
@@ -88,19 +82,6 @@ class _RunningWrite(NamedTuple):
     """The parameters of an earlier iteration that were still being evaluated when this checkpoint began, and
     that are saved beside it. None if there were none."""
     cleanup: ExitStack
-
-
-def read_progress(directory: Checkpoints | None) -> Progress:
-    """Return the aggregator's saved state, such as its counters, from the progress file in `directory`.
-
-    That file is for a job whose script writes the checkpoints itself. Returns {} if it is missing or is not
-    valid JSON.
-    """
-    try:
-        progress: Progress = json.loads(directory.head(PROGRESS, _PROGRESS_BYTES)) if directory else {}
-    except ValueError:
-        return {}
-    return {key: value for key, value in progress.items() if key not in _KEYED_PROGRESS}
 
 
 class Saver:
@@ -145,7 +126,7 @@ class Saver:
         """Whether the last checkpoint failed because the volume had no room for it."""
         self.volume: Volume | None = None
         """Frees space on the checkpoint volume before each write. None if the checkpoints go to an object
-        store, or if the user's script writes them itself."""
+        store."""
         self._hooks = hooks
         self._directory = directory
         self._metrics = metrics
@@ -202,40 +183,11 @@ class Saver:
                         "cannot check that this aggregator still owns the checkpoint directory: %s", error
                     )
 
-    def poll_due(self, iteration: int) -> bool:
-        """Return whether a periodic checkpoint is due; if so, the caller must try to write it.
-
-        It returns True only once for an iteration.
-        """
-        return self._directory is not None and self.interval.poll(iteration, time.monotonic())
-
-    def save_progress(self, iteration: int) -> None:
-        """Save the aggregator's own state, such as its counters, to a file in the checkpoint directory.
-
-        This is for a job whose script runs its own optimizer, and writes the checkpoints itself. A failure is
-        only logged.
-        """
-
-        def write(folder: Path) -> list[str]:
-            progress = self._hooks.progress()
-            if progress.get(ORDER) == "keyed":
-                progress |= _KEYED_PROGRESS
-            (folder / PROGRESS).write_text(json.dumps(progress), encoding="utf-8")
-            return [PROGRESS]
-
-        self.interval.restart(iteration)
-        try:
-            if self._directory is not None:
-                with self._hooks.writing():
-                    self._directory.save_files(write)
-        except CheckpointError as error:
-            _log.warning("%s could not be written: %s", PROGRESS, error)
-
     def save_when_due(self, iteration: int, model: State) -> None:
         """Write or begin a checkpoint if one is due. A failure is recorded, and training continues."""
         if self._running is not None and self._running.write.has_ended:
             self.finish_write()
-        is_due = self.poll_due(iteration)
+        is_due = self._directory is not None and self.interval.poll(iteration, time.monotonic())
         is_multiple = is_due and self.interval.has_passed_multiple(iteration)
         if self._running is not None and not is_multiple:
             return

@@ -5,7 +5,7 @@ job say `by-size`, and its first gradient fixes the kind for good. An older work
 comes before that gradient, the job uses the list, and if the job is already keyed, it is refused.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from msgspec import UNSET, UnsetType
@@ -69,15 +69,12 @@ class JobOrder:
         """
         self.kind: OrderKind = progress.get(ORDER, "list") if "iteration" in progress else "by-size"
         self.grouping = grouping
-        self.on_keyed: Callable[[], None] = lambda: None
-        """Called when the job's first gradient shows that its dataset is shuffled with a keyed permutation,
-        before that gradient is used."""
 
     def follow_trace(self, gradients: Iterable[Gradient]) -> None:
         """For a replay, use the shuffling method that the recorded run's `gradients` were computed with."""
         self.kind = "keyed" if any(gradient.keyed for gradient in gradients) else "list"
 
-    def use_list_unless_fixed(self) -> None:
+    def _use_list_unless_fixed(self) -> None:
         """Make the job shuffle its dataset as a plain list of indices, unless its method is decided."""
         if self.kind == "by-size":
             self.kind = "list"
@@ -103,7 +100,7 @@ class JobOrder:
                 "image"
             )
             raise Rejected(RefusalCode.UNSUPPORTED, detail)
-        self.use_list_unless_fixed()
+        self._use_list_unless_fixed()
 
     def for_ticket(self) -> OrderKind | UnsetType:
         """Return the dataset's shuffling method, to name in a mini-batch assignment to a worker.
@@ -120,8 +117,7 @@ class JobOrder:
         """
         if self.kind == "by-size" and commit.keyed:
             self.kind = "keyed"
-            self.on_keyed()
-        self.use_list_unless_fixed()
+        self._use_list_unless_fixed()
         return self.kind == "keyed" or not commit.keyed
 
     def saved(self) -> dict[str, Any]:

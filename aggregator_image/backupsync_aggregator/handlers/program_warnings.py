@@ -21,6 +21,9 @@ _SAME_GRADIENTS: Final = (
     "different workers send gradients with the same loss and norm, so they seem to train on the same "
     "mini-batches"
 )
+_SAME_GRADIENTS_REMEDY: Final = (
+    "use session.batch(dataset), shuffle without a seeded generator, or add session.rank to the seed"
+)
 _OTHER_BASE_THAN_STARTING_WEIGHTS: Final = Remark(
     reasons.FROZEN_PARAMETERS_DIFFER,
     "the starting weights were trained with other frozen parameters than the program builds now, and with "
@@ -127,10 +130,6 @@ class ScriptReports:
     written to the job's trace, except those that apply only until the first worker joins.
     """
 
-    _same_gradients_remedy = (
-        "use session.batch(dataset), shuffle without a seeded generator, or add session.rank to the seed"
-    )
-
     def __init__(
         self, recorder: Recorder, round_: AnyRound, clock: Callable[[], float], *, script: bool
     ) -> None:
@@ -220,21 +219,8 @@ class ScriptReports:
         if repeated and values not in self._equal.values():
             self._equal[iteration] = values
             if len(self._equal) == _EQUAL_ITERATIONS:
-                self.record(Remark(reasons.SAME_MINI_BATCHES, _SAME_GRADIENTS, self._same_gradients_remedy))
+                self.record(Remark(reasons.SAME_MINI_BATCHES, _SAME_GRADIENTS, _SAME_GRADIENTS_REMEDY))
 
     def record(self, remark: Remark) -> None:
         """Write a warning to the trace, once per reason."""
         self._recorder.warn_once(remark, self._round.iteration, self._clock())
-
-
-class ChiefScriptReports(ScriptReports):
-    """Collects workers' warnings about the script in a job with `program.chief`.
-
-    The chief is one more copy of the script, which computes no gradients and runs the optimizer. Only the
-    chief runs the code after the training loop, so no worker is tracked as having left that loop.
-    """
-
-    after_loop = None
-    _same_gradients_remedy = (
-        "pass the DataLoader to backupsync.prepare(), or draw mini-batches with the global random generators"
-    )

@@ -30,7 +30,7 @@ class ShardSupervisor:
         self.parts = ShardParts(links, spec)
         self.placement = ShardPlacement(self.parts, spec)
         self.timings = self.parts.timings
-        self._fails_over = spec.shards_fail_over
+        self._fails_over = spec.has_mirrors
         self._placed_at = 0.0
         self.when_connected: Callable[[], None] | None = None
         """Called once, when a shard of every index has connected."""

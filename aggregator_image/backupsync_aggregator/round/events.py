@@ -277,45 +277,6 @@ class DataLength:
 
 
 @dataclass(frozen=True, slots=True)
-class ChiefJoined:
-    """The chief, which runs the script's optimizer, has connected and begun to send its parameters.
-
-    The job continues from the chief's iteration and position in the data.
-    """
-
-    iteration: int
-    examples: int
-    next_ticket: int
-    returned: tuple[int, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class ParametersPublished:
-    """The chief, which runs the script's optimizer, has sent all parameters for the current iteration."""
-
-    batches_per_epoch: int | None = None
-    whole_passes: bool = False
-    """Whether an update ends at the last mini-batch of each pass over the script's data loader, even with
-    fewer than N gradients. False if the chief, the copy of the script that runs the optimizer, uses an older
-    version of BackupSync."""
-    restart_at: int | None = None
-    """If the user's script has begun a new pass over its data, the index of that pass's first mini-batch. The
-    aggregator continues there, and forgets the unfinished mini-batches. None within a pass."""
-
-
-@dataclass(frozen=True, slots=True)
-class TotalSteps:
-    """The chief, which runs the script's optimizer, has reported the step at which the script will stop."""
-
-    steps: int
-
-
-@dataclass(frozen=True, slots=True)
-class ChiefFinished:
-    """The script has ended without an error in the chief, the process that runs its optimizer."""
-
-
-@dataclass(frozen=True, slots=True)
 class Tick:
     """Time has passed, so deadlines must be checked."""
 
@@ -343,9 +304,5 @@ Event = (
     | ProgramFinished
     | ProgramWarning
     | DataLength
-    | ChiefJoined
-    | ParametersPublished
-    | TotalSteps
-    | ChiefFinished
     | Tick
 )

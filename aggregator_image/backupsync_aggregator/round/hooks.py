@@ -6,7 +6,7 @@ directly, from `state_machine.py`.
 
 from backupsync.wire.messages import Commit
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.round.features import adaptive_wait, chief
+from backupsync_aggregator.round.features import adaptive_wait
 from backupsync_aggregator.round.features.balancing import batch_sizes, small_batches
 from backupsync_aggregator.round.features.evaluation import evaluation_scheduler
 from backupsync_aggregator.round.features.redistribution import redistribution
@@ -21,12 +21,12 @@ def before_offers(state: State) -> None:
         evaluation_scheduler.start(state)
 
 
-def allow_start(state: State, worker: WorkerState) -> bool:
+def allow_start(state: State) -> bool:
     """Whether an idle worker may start a mini-batch now, as far as the optional features are concerned.
 
-    It may not if the update is about to complete, or is an epoch's short last one and has enough workers.
+    It may not if the update is about to complete.
     """
-    return chief.needs_another_rank(state, worker) and not adaptive_wait.is_too_late_to_start(state)
+    return not adaptive_wait.is_too_late_to_start(state)
 
 
 def on_commit(
@@ -55,12 +55,11 @@ def on_accept(state: State, worker: WorkerState, assignment: Assignment) -> None
         small_batches.on_accepted(state, assignment.ticket)
 
 
-def after_update(state: State, loss: float | None) -> None:
+def after_update(state: State) -> None:
     """Tell the optional features, such as data shards and `adaptiveWait`, that an update is complete.
 
-    `loss` is its mean loss. Call it before `state.current` is replaced for the next iteration.
+    Call it before `state.current` is replaced for the next iteration.
     """
-    chief.await_step(state, loss)
     data_shards.note_update(state)
     adaptive_wait.note_late_workers(state)  # first, as it must see whether the iteration was redistributed
     redistribution.close_global_batch(state)

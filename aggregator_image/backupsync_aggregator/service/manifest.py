@@ -103,7 +103,7 @@ class ManifestService(Service):
             profile = Profile.model_validate(self._launch.injection)
             return VirtualRound(self._spec, origin, profile, self._desired.workers, progress.get("at", 0.0))
         return Round(
-            self._spec, origin, desired_state_event(self._desired), now, prepares=self._spec.shards_fail_over
+            self._spec, origin, desired_state_event(self._desired), now, prepares=self._spec.has_mirrors
         )
 
     def _begin(self, initial: ReceivedState) -> None:
@@ -262,7 +262,6 @@ class ManifestService(Service):
             self._saver.save_best()
         if isinstance(store, InProcessStore) and self._shares_memory:
             store.share()
-        self._executor.model_store = store
         self._start(store)
         for notice in self._schedule.warnings(store, self._clock.now()):
             self._recorder.write(notice)

@@ -30,7 +30,6 @@ from backupsync.zmq_client import Link as ClientLink
 from backupsync_aggregator.main import exit_with, job_of, run_with_exit_code
 from backupsync_aggregator.network.shard_links import last_copy_seconds
 from backupsync_aggregator.network.transport import Link
-from backupsync_aggregator.shard.chief_state import ChiefShardState
 from backupsync_aggregator.shard.part import ShardContext
 from backupsync_aggregator.shard.server import ShardServer
 from backupsync_aggregator.shard.state import CheckpointWriter, ShardState
@@ -138,12 +137,9 @@ class Shard:
             listener.close(round(self._wire.timeout_seconds * 1000) if leave.why == "succeeded" else 0)
             return Exit.FENCED if leave.why == "fenced" else Exit.SUCCESS
 
-    def _empty_state(self) -> ShardState | ChiefShardState:
-        spec = self._spec
+    def _empty_state(self) -> ShardState:
         launch = self._launch
-        if spec.has_chief:
-            return ChiefShardState(spec, launch.threads)
-        return ShardState(spec, launch.threads, CheckpointWriter(launch.checkpoint_directory))
+        return ShardState(self._spec, launch.threads, CheckpointWriter(launch.checkpoint_directory))
 
     def _connect(self, endpoint: str) -> ClientLink[shard.PrimaryToMirror]:
         address = Address(endpoint, self._connector.server_key, f"the shard at {endpoint}")

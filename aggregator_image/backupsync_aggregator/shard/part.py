@@ -29,7 +29,6 @@ from backupsync_aggregator.network.transport import (
     section_messages,
 )
 from backupsync_aggregator.shard.checkpoint_copy import CopyServer
-from backupsync_aggregator.shard.chief_state import ChiefShardState
 from backupsync_aggregator.shard.mirror import PrimaryConnection, mean_message, state_messages
 from backupsync_aggregator.shard.state import ShardState
 from backupsync_aggregator.shard.workers import Connection, WorkerServer
@@ -51,7 +50,7 @@ class ShardContext(NamedTuple):
     wire: WireSpec
     key: bytes
     aggregator_attempt: int
-    empty_state: Callable[[], ShardState | ChiefShardState]
+    empty_state: Callable[[], ShardState]
     connect: Callable[[str], ClientLink[shard.PrimaryToMirror]]
 
 
@@ -103,7 +102,7 @@ class PartServer:
         self.backlog: deque[tuple[shard.Command | shard.PartMessage, Buffer | None]] = deque()
         self._index = index
         self._shard = context
-        self._held = context.empty_state()
+        self._state = context.empty_state()
         self._mirrors: set[int] = set()
         self._filling = False
         self._awaited: shard.Average | None = None
@@ -120,16 +119,6 @@ class PartServer:
         pass while parameters arrive. They are sent interleaved, so that all these workers can start early."""
         self._batching = ReportBatching()
         self._averaged = 0
-
-    @property
-    def _state(self) -> ShardState:
-        assert isinstance(self._held, ShardState), "a shard has no optimizer in a job with a chief"
-        return self._held
-
-    @property
-    def _for_chief(self) -> ChiefShardState:
-        assert isinstance(self._held, ChiefShardState), "this shard's job has no chief"
-        return self._held
 
     @property
     def _workers(self) -> WorkerServer:
@@ -266,9 +255,9 @@ class PartServer:
             case shard.Serve() | shard.Follow():
                 self._change_role(message)
             case _ if self.workers is not None:
-                self._run_as_primary(message, payload)
+                self._run_as_primary(message)
 
-    def _run_as_primary(self, message: shard.Command | shard.PartMessage, payload: Buffer | None) -> None:
+    def _run_as_primary(self, message: shard.Command | shard.PartMessage) -> None:
         match message:
             case shard.SendParameters():
                 self._send_parameters(message)
@@ -279,16 +268,6 @@ class PartServer:
                 self._workers.disconnect(message)
             case shard.Replicate():
                 self._replicate(message)
-            case shard.Allocate():
-                keep_freed_memory()
-                self._for_chief.allocate(message)
-            case shard.WriteParameters():
-                self._for_chief.write(message, payload or b"")
-            case shard.PublishParameters():
-                self._for_chief.model.publish()
-            case shard.ComputeMean():
-                chunks = [self._workers.gradient(term.serial) for term in message.terms]
-                self._steps.append(self._for_chief.average(message, chunks))
 
     def _change_role(self, message: shard.Serve | shard.Follow) -> None:
         self.close()
@@ -385,7 +364,7 @@ class PartServer:
     def _answer(self, number: int, question: shard.StateQuestion) -> tuple[shard.Reply, Buffer | None]:
         match question:
             case shard.Read():
-                return shard.Reply(number), self._held.read(question)
+                return shard.Reply(number), self._state.read(question)
             case shard.Save():
                 try:
                     return shard.Reply(number, digest=self._state.save(question)), None
@@ -428,7 +407,7 @@ class PartServer:
         return ""
 
     def _send_parameters(self, command: shard.SendParameters) -> None:
-        model = self._held.model
+        model = self._state.model
         connection = self._workers.connection(command.connection)
         section = command.section
         iteration = command.iteration
@@ -448,7 +427,7 @@ class PartServer:
             if command.written:
                 data = self._state.take_earlier()
             elif section == "ema":
-                data = self._state.model.evaluation_section()
+                data = model.evaluation_section()
             elif section == "moving":
                 data = model.published()
             else:

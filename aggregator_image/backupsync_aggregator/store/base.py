@@ -9,7 +9,7 @@ from backupsync.wire.messages import RefusalCode, Roles
 from backupsync.wire.schema import Schema, union
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import State
-from backupsync_aggregator.round.effects import Apply, Contribution
+from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import MemberId, Prepared
 from backupsync_aggregator.store.incoming_gradients import IncomingGradients
 from backupsync_aggregator.telemetry.clocks import UpdateStats
@@ -20,6 +20,7 @@ from backupsync_aggregator.tensors.learning_rate import LearningRate
 class StoreBase(ABC):
     """The part of a `ParameterStore` that does not depend on where the parameters are."""
 
+    parameters: State
     gradients: IncomingGradients
     spec: JobSpec
     rate: LearningRate
@@ -32,12 +33,8 @@ class StoreBase(ABC):
         """Average the gradients, step the optimizer, publish the parameters; return the step's statistics."""
 
     @abstractmethod
-    def _roles(self) -> Schema:
-        """Return the schema that says which tensors are trainable, and so how gradients are laid out."""
-
-    @abstractmethod
-    def _adopt(self, schema: Schema) -> None:
-        """Switch to a schema in which other tensors are trainable, frozen or buffers."""
+    def _migrate(self, schema: Schema) -> None:
+        """Convert the parameters and optimizer state to a schema with other trainable or frozen tensors."""
 
     def prepare(self, update: Apply) -> Prepared:  # noqa: ARG002
         """Have the parameter shards average an update's gradients, without stepping the optimizer yet.
@@ -55,20 +52,7 @@ class StoreBase(ABC):
         """
         parts = sorted(update.contributions, key=lambda part: part.place)
         held = [self.gradients.held(part.member, part.ticket) for part in parts]
-        weighted = self._weighted(parts)
-        stats = self._update(update, weighted)
-        for part in parts:
-            self.gradients.release(part.member, part.ticket)
-        logged = [
-            (incoming.metrics, dict.fromkeys(incoming.metrics, gradient.share) | incoming.metric_weights)
-            for incoming, gradient in zip(held, weighted, strict=True)
-        ]
-        mean_norm = sum(incoming.norm or 0.0 for incoming in held) / len(held)
-        return stats._replace(gradient_norm=mean_norm if math.isfinite(mean_norm) else None, logged=logged)
-
-    def _weighted(self, parts: list[Contribution]) -> list[WeightedGradient]:
-        held = (self.gradients.held(part.member, part.ticket) for part in parts)
-        return [
+        weighted = [
             WeightedGradient(
                 incoming.flat,
                 part.examples,
@@ -80,6 +64,15 @@ class StoreBase(ABC):
             )
             for part, incoming in zip(parts, held, strict=True)
         ]
+        stats = self._update(update, weighted)
+        for part in parts:
+            self.gradients.release(part.member, part.ticket)
+        logged = [
+            (incoming.metrics, dict.fromkeys(incoming.metrics, gradient.share) | incoming.metric_weights)
+            for incoming, gradient in zip(held, weighted, strict=True)
+        ]
+        mean_norm = sum(incoming.norm or 0.0 for incoming in held) / len(held)
+        return stats._replace(gradient_norm=mean_norm if math.isfinite(mean_norm) else None, logged=logged)
 
     def change_roles(self, member: MemberId, roles: Roles) -> bool:
         """Merge a worker's change of which tensors are trained or synchronized into the job's schema.
@@ -87,7 +80,7 @@ class StoreBase(ABC):
         Returns whether the schema has changed. Raises Rejected if the worker's tensors do not match the job's
         model.
         """
-        old = self._roles()
+        old = self.parameters.schema
         worker_schema = Schema(roles.schema)
         try:
             schema = union(old, worker_schema)
@@ -100,19 +93,6 @@ class StoreBase(ABC):
             self._adopt(schema)
         self.gradients.expect_schema(member, roles.iteration, roles.ticket, worker_schema)
         return changed
-
-
-class OptimizerStore(StoreBase):
-    """A parameter store that runs the optimizer declared in the manifest, and writes the checkpoints."""
-
-    parameters: State
-
-    @abstractmethod
-    def _migrate(self, schema: Schema) -> None:
-        """Convert the parameters and optimizer state to a schema with other trainable or frozen tensors."""
-
-    def _roles(self) -> Schema:
-        return self.parameters.schema
 
     def _adopt(self, schema: Schema) -> None:
         self._saver.finish_write()  # the conversion needs the memory of its copy

@@ -1,24 +1,18 @@
 """Creates the parameter store that a job's manifest asks for: in this process, or on shards."""
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 from backupsync.checkpoints.state_dict_keys import has_legacy_names
 from backupsync.spec import JobSpec
-from backupsync.wire.chief_messages import DataPosition
 from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import SavedState
-from backupsync_aggregator.network.chief_link import ChiefLink
 from backupsync_aggregator.network.reassembly import InitialState
-from backupsync_aggregator.store.chief import InProcessChiefStore
-from backupsync_aggregator.store.chief_shards import ShardedChiefStore
 from backupsync_aggregator.store.in_process import InProcessStore
 from backupsync_aggregator.store.shard_placement import ShardPlacement
 from backupsync_aggregator.store.sharded import ShardedStore
 
 Store = InProcessStore | ShardedStore
-AnyChiefStore = InProcessChiefStore | ShardedChiefStore
 
 
 class StoreFactory(NamedTuple):
@@ -35,8 +29,7 @@ class StoreFactory(NamedTuple):
     groups_tensors: bool
     """Whether a job with many shards may spread tensors of similar size over them as a group, which saves
     messages (see `assign_owners`). This affects rounding, so a run that began without it is resumed and
-    replayed without it. A job whose script runs its own optimizer cannot be replayed, and always groups
-    them."""
+    replayed without it."""
 
     def from_worker(self, state: InitialState) -> Store:
         """Create a new job's parameter store from the initial model that a worker has sent.
@@ -48,16 +41,6 @@ class StoreFactory(NamedTuple):
         return ShardedStore.from_worker(
             state, self.spec, self.shards, self.saver, groups_tensors=self.groups_tensors
         )
-
-    def for_chief(self, link: ChiefLink, position: Callable[[], DataPosition]) -> AnyChiefStore:
-        """Create the empty parameter store of a job whose script runs its own optimizer.
-
-        The copy of the script that does so, the chief, then sends the store the model. `position` returns the
-        job's position in the data, which the chief gets with each mean gradient.
-        """
-        if self.shards is None:
-            return InProcessChiefStore(self.spec, link, self.saver, position, self.threads)
-        return ShardedChiefStore(self.spec, link, self.saver, position, self.shards)
 
     def from_checkpoint(self, loaded: LoadedCheckpoint) -> Store:
         """Create the parameter store of a job that resumes from a checkpoint.

@@ -22,7 +22,7 @@ from backupsync_aggregator.checkpoints.warm_start import WarmStartSource
 from backupsync_aggregator.checkpoints.warm_start_state import initial_digest, warm_start
 from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.round.effects import Apply
-from backupsync_aggregator.store.base import OptimizerStore
+from backupsync_aggregator.store.base import StoreBase
 from backupsync_aggregator.store.incoming_gradients import IncomingGradients
 from backupsync_aggregator.store.interface import NamedTensors
 from backupsync_aggregator.telemetry.clocks import UpdateStats
@@ -32,7 +32,7 @@ from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradie
 _log = logging.getLogger(__name__)
 
 
-class InProcessStore(OptimizerStore):
+class InProcessStore(StoreBase):
     """A parameter store that keeps the model, optimizer and gradients in the aggregator's own process."""
 
     parameters: ModelState

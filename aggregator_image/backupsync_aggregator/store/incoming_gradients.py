@@ -47,8 +47,6 @@ class IncomingGradient:
     absent: tuple[int, ...] = ()
     norm: float = 0.0
     """The gradient's norm before clipping, as reported by its worker."""
-    loss: float = 0.0
-    outputs: tuple[tuple[bytes, float], ...] = ()
     metrics: dict[str, float] = field(default_factory=dict)
     metric_weights: dict[str, float] = field(default_factory=dict)
     pieces: Assembly | None = None
@@ -87,7 +85,7 @@ class IncomingGradients:
         self._own_buffers: Callable[[], torch.Tensor] | None = None
         self._dtype: torch.dtype = getattr(torch, wire.gradient_dtype)
         self._chunk_bytes = wire.chunk_bytes
-        self._layout = self._assigned = GradientLayout(schema, wire)
+        self._layout = GradientLayout(schema, wire)
         self._receiving: dict[MemberId, IncomingGradient] = {}
         self._held: dict[tuple[MemberId, int], IncomingGradient] = {}
         self._written: WeakKeyDictionary[SharedMemory, ChunkedArray[torch.Tensor]] = WeakKeyDictionary()
@@ -109,7 +107,7 @@ class IncomingGradients:
         if memory is not None:
             self._copy_out(memory)
         self._receiving[member] = IncomingGradient(
-            iteration, ticket, self._assigned, self._assigned.gradient(), memory
+            iteration, ticket, self._layout, self._layout.gradient(), memory
         )
         return None
 
@@ -118,17 +116,13 @@ class IncomingGradients:
         schema: Schema,
         buffers_are_valid: Callable[[Buffer], bool],
         buffers: Callable[[], torch.Tensor],
-        assigned: Schema | None = None,
     ) -> None:
         """Switch to a new list of trainable and frozen tensors, `schema`, and convert the gradients held.
 
         `buffers_are_valid` checks whether the model buffers sent with a gradient may be averaged. `buffers`
-        returns the job's current buffers, which fill in those that a converted gradient lacks. `assigned` is
-        the schema that workers still receive with new mini-batches, if that has not changed yet.
+        returns the job's current buffers, which fill in those that a converted gradient lacks.
         """
-        self._layout = self._assigned = GradientLayout(schema, self._wire)
-        if assigned is not None and assigned.hash != schema.hash:
-            self._assigned = GradientLayout(assigned, self._wire)
+        self._layout = GradientLayout(schema, self._wire)
         self._buffers_are_valid = buffers_are_valid
         self._own_buffers = buffers
         for gradient in self._held.values():
@@ -203,8 +197,6 @@ class IncomingGradients:
         gradient.absent = commit.absent
         gradient.norm = commit.norm
         gradient.metrics = commit.metrics
-        gradient.loss = commit.loss
-        gradient.outputs = commit.outputs or ()
         weights = (commit.metric_weights or {}).items()
         gradient.metric_weights = {name: weight for name, weight in weights if 0 <= weight < math.inf}
         gradient.complete = self._collect(member, gradient, memory)

@@ -117,12 +117,8 @@ class PublishedParameters(Protocol):
     def frozen_section(self) -> memoryview:
         """Return the packed bytes of the model's frozen tensors; empty if shards hold them."""
 
-    def digest(self) -> str | None:
-        """Return the SHA-256 of the newest parameters in hex.
-
-        Returns None if only the chief, the process that runs the script's own optimizer, has those
-        parameters.
-        """
+    def digest(self) -> str:
+        """Return the SHA-256 of the newest parameters in hex."""
 
     def knows(self, schema: Schema) -> bool:
         """Whether `schema` is the job's current one, or one from before tensors were frozen or unfrozen."""
@@ -191,10 +187,6 @@ class ParameterStore(Protocol):
 
         Raises Fenced if a newer aggregator has taken over the checkpoint directory.
         """
-
-
-class ModelStore(ParameterStore, Protocol):
-    """A parameter store that owns the model, so that workers can evaluate it and get its final parameters."""
 
     def begin_evaluation(self, iteration: int) -> memoryview:
         """Return the packed parameters to evaluate, and keep them in case they are the best model."""

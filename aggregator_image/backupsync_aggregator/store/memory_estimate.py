@@ -65,8 +65,8 @@ class _Sizes:
     gradients: int
     """The bytes of the incoming gradients, one from each worker."""
     mean: int
-    """The bytes of the mean gradient. It exists as a whole only if it is sent on: to a mirror (a shard's
-    standby copy), or to the process that runs the script's own optimizer. Otherwise this is 0."""
+    """The bytes of the mean gradient. It exists as a whole only if it is sent on to a mirror (a shard's
+    standby copy). Otherwise this is 0."""
     quantized: int
     """In a job with compressed transfers, the bytes of the parameter server's copy of the parameters as
     workers have them, that is, rounded by the compression."""
@@ -145,9 +145,8 @@ def estimate_memory(spec: JobSpec, schema: Schema, workers: int, mirrors_per_sha
     parts = [_sizes(spec, part, workers, optimizer_bytes) for part in partition.parts]
     shard = _shard_peak(spec, parts, mirrors_per_shard)
     step_reserve = _step_reserve(spec, parts)
-    directions = 1 if spec.has_chief else 2  # the peak already includes all that it sends for a chief
     return MemoryNeeds(
-        aggregator_mebibytes=_with_process(spec, aggregator, directions * TRANSFER_BUFFER_BYTES),
+        aggregator_mebibytes=_with_process(spec, aggregator, 2 * TRANSFER_BUFFER_BYTES),
         shard_mebibytes=_with_process(spec, shard, TRANSFER_BUFFER_BYTES + step_reserve),
         shards=shards,
         is_tiny=max(aggregator, shard) <= TINY_BYTES,
@@ -187,11 +186,8 @@ def _aggregator_peak(spec: JobSpec, schema: Schema, whole: _Sizes, workers: int)
     has_shards = spec.aggregation.shard_replicas > 0
     buffers = schema.section_bytes(schema.buffer_section)
     if has_shards:
-        loading = model if spec.has_chief else 0  # unlike a worker, a chief sends without pausing
-        training = loading + 3 * buffers  # the current ones, the published ones and their mean
-    elif spec.has_chief:
-        loading = model + whole.state
-        training = whole.served
+        loading = 0
+        training = 3 * buffers  # the current ones, the published ones and their mean
     else:
         loading = _loading_in_process(whole)
         if spec.training.init_from or spec.checkpoint.from_:
@@ -213,8 +209,6 @@ def _shard_peak(spec: JobSpec, parts: list[_Sizes], mirrors_per_shard: int) -> i
     parts, as the placement of those copies depends on the nodes.
     """
     largest, second, *others = sorted(parts, key=lambda part: part.served, reverse=True)
-    if spec.has_chief:
-        return largest.served + second.served + largest.frozen  # the last is queued while a part is filled
     if spec.has_mirrors:
         copy_in_transit = largest.state
         sent_without_a_copy = largest.frozen
@@ -230,7 +224,7 @@ def _shard_peak(spec: JobSpec, parts: list[_Sizes], mirrors_per_shard: int) -> i
 
 
 def _step_reserve(spec: JobSpec, parts: list[_Sizes]) -> int:
-    if spec.has_chief or not steps_elementwise(spec.central_optimizer):
+    if not steps_elementwise(spec.central_optimizer):
         return 0
     if spec.has_mirrors:
         return PIECEWISE_STEP_BYTES
@@ -245,7 +239,7 @@ def _sizes(spec: JobSpec, schema: Schema, workers: int, optimizer_bytes: Mapping
     gradient = schema.gradient_elements * ITEM_BYTES[wire.gradient_dtype]
     mean = max(gradient, schema.gradient_elements * ITEM_BYTES["float32"])
     delta = schema.gradient_elements if wire.packs else gradient
-    stepped = () if spec.has_chief else schema.trainable
+    stepped = schema.trainable
     has_average = spec.training.ema_decay is not None
     largest_tensor = max((_master_bytes([entry]) for entry in stepped), default=0)
     whole_tensor_copies = 0 if steps_elementwise(spec.central_optimizer) else _WHOLE_TENSOR_COPIES
@@ -253,7 +247,7 @@ def _sizes(spec: JobSpec, schema: Schema, workers: int, optimizer_bytes: Mapping
         parameters=parameters,
         frozen=schema.section_bytes(schema.frozen),
         gradients=workers * gradient,
-        mean=mean if spec.has_mirrors or spec.has_chief else 0,
+        mean=mean if spec.has_mirrors else 0,
         quantized=parameters if wire.compresses else 0,
         deltas=_KEPT_DELTAS * delta if wire.compresses else 0,
         master_weights=_master_bytes(entry for entry in stepped if entry.dtype in ("bfloat16", "float16")),
@@ -273,8 +267,6 @@ def _optimizer_bytes_per_element(spec: JobSpec, schema: Schema) -> dict[str, flo
 
     The same ratio holds for a shard's slice of the tensor.
     """
-    if spec.has_chief:
-        return {}
     sizes = optimizer_state_bytes(spec, schema)
     return {entry.name: sizes[entry.name] / max(1, elements(entry)) for entry in schema.trainable}
 

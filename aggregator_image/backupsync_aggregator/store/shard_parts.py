@@ -101,10 +101,6 @@ class ShardParts:
         self.connection_numbers = count()
         self.on_report: Callable[[int, shard.Report], None] = lambda *_: None
         self.on_moved: Callable[[Part], None] = lambda _: None
-        self.refill: Callable[[int], None] | None = None
-        """Sends the parameters of the model's part with this index to the shard that takes it over, from the
-        aggregator's own copy. None unless the script runs its own optimizer, and None if the aggregator could
-        not keep that copy."""
         self._spec = spec
         self._pinned: list[bytes] | None = None
         self._copied: CopiedParts | None = None
@@ -139,13 +135,7 @@ class ShardParts:
         ]
 
     def _silent_last_copies(self) -> list[ShardLink]:
-        """Return the unresponsive shards whose parameters have no up-to-date copy on a responsive shard.
-
-        The result is empty in a job with a chief, the process that runs the script's optimizer, because that
-        has all parameters.
-        """
-        if self._spec.has_chief:
-            return []
+        """Return the unresponsive shards whose parameters have no up-to-date copy on a responsive shard."""
         suspected = (part for part in self.all if self.links.is_suspected(part.primary))
         unserved = (
             part for part in suspected if not any(map(self.links.is_responsive, self.up_to_date(part)))
@@ -155,14 +145,6 @@ class ShardParts:
     def served_by(self, link: ShardLink) -> list[Part]:
         """Return the parts of the model for which the shard `link` is the primary."""
         return [part for part in self.all if part.primary is link]
-
-    def least_loaded(self) -> ShardLink | None:
-        """Return the responsive shard that serves the fewest parts of the model; None if none is responsive.
-
-        A shard that is marked as slow is chosen only if all responsive ones are.
-        """
-        usable = filter(self.links.is_responsive, self.links.available().values())
-        return min(usable, key=lambda link: (link.slow, len(self.served_by(link))), default=None)
 
     # ---- messages
 
@@ -304,8 +286,7 @@ class ShardParts:
     def hand_over(self, part: Part, link: ShardLink, *, keeps_copy: bool) -> None:
         """Make the shard `link` the primary of `part`, which serves that part of the model to workers.
 
-        Call `check` next, which waits until it serves. `link` must be an up-to-date mirror, unless the script
-        runs its own optimizer: the shard is then filled from the aggregator's copy of the parameters. With
+        Call `check` next, which waits until it serves. `link` must be an up-to-date mirror. With
         `keeps_copy`, the old primary becomes a mirror.
         """
         self.release_copy()
@@ -323,8 +304,6 @@ class ShardParts:
         if not keeps_copy:
             self.links.send(old, shard.ForPart(part.index, shard.Drop()))
         self._serve(part)
-        if self.refill is not None:
-            self.refill(part.index)
 
     def check(self) -> None:
         """Fail over from the shards that have failed, and wait until each new primary shard has answered.
@@ -378,8 +357,7 @@ class ShardParts:
         links = self.links
         if not links.is_suspected(old):
             return
-        candidates = self.up_to_date(part) if self.refill is None else [self.least_loaded(), *links.connected]
-        usable = (link for link in candidates if link is not None and (old.lost or links.is_responsive(link)))
+        usable = (link for link in self.up_to_date(part) if old.lost or links.is_responsive(link))
         if (new := next(usable, None)) is not None:
             why = old.lost or f"it sent no message for {old.silent_seconds:.1f} s"
             _log.warning("%s takes over part %d from %s, because %s", new.name, part.index, old.name, why)

@@ -82,10 +82,10 @@ class ShardPlacement:
         no gradient is on its way to the shards.
         """
         self.parts.timings.iteration_ended(time.monotonic())
-        if self._spec.shards_fail_over:
+        if self._spec.has_mirrors:
             self._check_slow()
-        if not self._spec.has_chief:  # without mirrors, a shard has no memory for a snapshot of its state
-            self._add_copies(keeps_training=self._spec.has_mirrors)
+        # Without mirrors, a shard has no memory for a snapshot of its state.
+        self._add_copies(keeps_training=self._spec.has_mirrors)
         self._move(only_urgent=False)
 
     def during_iteration(self) -> None:
@@ -95,7 +95,6 @@ class ShardPlacement:
         """
         if self._spec.has_mirrors:
             self._add_copies(keeps_training=True)
-        if self._spec.shards_fail_over:
             self._move(only_urgent=True)
 
     def _wanted(self) -> list[list[ShardLink]]:
@@ -136,7 +135,7 @@ class ShardPlacement:
             new = self._best_primary(part, wanted)
             if new is not old and (old.leaving_since is not None or not only_urgent):
                 _log.info("%s has taken over part %d from %s", new.name, part.index, old.name)
-                parts.hand_over(part, new, keeps_copy=not self._spec.has_chief)
+                parts.hand_over(part, new, keeps_copy=True)
         parts.check()
         surplus = self._surplus_mirrors()
         # This comes first, because a terminating shard exits as soon as it holds nothing. Its exit code would
@@ -158,20 +157,11 @@ class ShardPlacement:
         return surplus
 
     def _best_primary(self, part: Part, wanted: list[ShardLink]) -> ShardLink:
-        parts = self.parts
         old = part.primary
         must_leave = old.slow or old.leaving_since is not None
-        if not self._spec.has_chief:
-            current = [old, *parts.up_to_date(part)]
-            candidates = wanted if must_leave else wanted[:1]
-            return next((link for link in candidates if link in current), old)
-        if parts.refill is None:
-            return old
-        if wanted and not wanted[0].slow:
-            return wanted[0]
-        if not must_leave and old in parts.links.available().values():
-            return old
-        return parts.least_loaded() or old
+        current = [old, *self.parts.up_to_date(part)]
+        candidates = wanted if must_leave else wanted[:1]
+        return next((link for link in candidates if link in current), old)
 
     def _dismiss_replaced(self, surplus: Container[Mirror]) -> None:
         """Tell each shard to exit whose replacement has taken over, and that holds only `surplus` copies."""

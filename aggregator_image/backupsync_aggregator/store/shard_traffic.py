@@ -172,7 +172,7 @@ class WorkerConnections:
         cut_off = self._count_cut_off(member, link)
         if cut_off > live_workers / 2:
             why = f"{cut_off} of {live_workers} workers cannot connect to it"
-            if self._model.spec.shards_fail_over:  # or it would reconnect, and get its part back
+            if self._model.spec.has_mirrors:  # or it would reconnect, and get its part back
                 self._links.send(link, Leave("fenced", why))
             self._links.lose(link, why)
             self._parts.check()
@@ -297,17 +297,14 @@ class ShardedGradients(IncomingGradients):
         Otherwise, as after a failover, the incomplete ones are no longer accepted. The result names their
         workers, and those among them that can send their gradient again.
         """
-        parts = sorted(
-            (part for part in update.contributions if not part.skipped), key=lambda part: part.place
-        )
+        parts = sorted(update.contributions, key=lambda part: part.place)
         held = [(part.member, self.held(part.member, part.ticket)) for part in parts]
         while True:
             incomplete = frozenset(member for member, gradient in held if not self._is_usable(gradient))
             if incomplete:
                 break
             with suppress(PartMoved):  # after a failover, check the gradients again
-                if parts:
-                    average(tuple(map(self._term, parts)))
+                average(tuple(map(self._term, parts)))
                 return Prepared()
         resending = incomplete - {
             member for member, gradient in held if not self._can_resend(member, gradient)
@@ -361,12 +358,12 @@ class ShardedGradients(IncomingGradients):
     def can_commit(self, member: MemberId, commit: Commit) -> bool:
         """Whether a worker's COMMIT message, which ends its gradient, can be handled now.
 
-        That is so once every shard has received its slice, or if the gradient is late, skipped or unexpected.
+        That is so once every shard has received its slice, or if the gradient is late or unexpected.
         """
         gradient = self._receiving.get(member)
         if gradient is None or (gradient.iteration, gradient.ticket) != (commit.iteration, commit.ticket):
             return True
-        return bool(commit.skipped) or gradient.iteration < self._model.updates or self._has_arrived(gradient)
+        return gradient.iteration < self._model.updates or self._has_arrived(gradient)
 
     def _term(self, part: Contribution) -> shard.MeanTerm:
         """Return what the shards need to know to include an accepted gradient in the mean.

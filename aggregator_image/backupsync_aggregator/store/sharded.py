@@ -25,7 +25,7 @@ from backupsync_aggregator.checkpoints.warm_start_state import load_with_warm_st
 from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import Prepared
-from backupsync_aggregator.store.base import OptimizerStore
+from backupsync_aggregator.store.base import StoreBase
 from backupsync_aggregator.store.interface import NamedTensors
 from backupsync_aggregator.store.shard_placement import ShardPlacement
 from backupsync_aggregator.store.shard_traffic import ShardedGradients, WorkerConnections
@@ -60,7 +60,7 @@ class _NoiseProbe:
     squares: dict[int, float] = field(default_factory=dict)
 
 
-class ShardedStore(OptimizerStore):
+class ShardedStore(StoreBase):
     """A parameter store whose shards hold the parameters and run the optimizer.
 
     Its methods raise ShardLost once the last copy of any part of the model is gone.

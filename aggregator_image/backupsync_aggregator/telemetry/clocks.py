@@ -121,15 +121,6 @@ class UpdateClock:
 
     def __init__(self) -> None:
         self._updates: dict[int, tuple[float, UpdateStats, dict[str, float]]] = {}
-        self._chief: dict[int, float] = {}
-
-    def published(self, iteration: int, seconds: float) -> None:
-        """Record how long the workers waited for this iteration's parameters, for the trace.
-
-        The parameters come from the chief, the process that steps the script's own optimizer.
-        """
-        self._chief[iteration] = seconds
-        self._chief.pop(iteration - _LOOK_BACK, None)
 
     def applied(self, iteration: int, seconds: float, stats: UpdateStats, logged: dict[str, float]) -> None:
         """Remember the duration and the statistics of an iteration's optimizer step, for its trace line.
@@ -148,7 +139,6 @@ class UpdateClock:
         return msgspec.structs.replace(
             line,
             apply_seconds=seconds,
-            chief_seconds=self._chief.get(line.iteration, UNSET),
             seconds=max(0.0, line.seconds - self._previous_update_seconds(line.iteration)) + seconds,
             at=line.at + seconds,
             learning_rate=stats.learning_rate if line.learning_rate is None else line.learning_rate,
@@ -161,7 +151,7 @@ class UpdateClock:
 
     def gradient(self, line: Gradient) -> Gradient:
         """Return a gradient's trace line, with its arrival timed from the previous optimizer step's end."""
-        before = self._previous_update_seconds(line.iteration) + self._chief.get(line.iteration, 0.0)
+        before = self._previous_update_seconds(line.iteration)
         if not before or line.arrival_seconds is None:
             return line
         return msgspec.structs.replace(line, arrival_seconds=max(0.0, line.arrival_seconds - before))

@@ -12,11 +12,7 @@ from backupsync.control_api import AggregatorStatus, AggregatorTiming
 from backupsync.metrics.common import CommonMetrics
 from backupsync.metrics.families import OptionalMetrics
 from backupsync.runtime.cpu_usage import CpuCounters
-from backupsync_aggregator.telemetry.optional_metrics import (
-    chief_families,
-    mirror_families,
-    shard_families,
-)
+from backupsync_aggregator.telemetry.optional_metrics import mirror_families, shard_families
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 
 _CPU_TIMES: Final = {
@@ -104,9 +100,6 @@ class Metrics(CommonMetrics):
         self.registry.register(self.shards)
         self.mirrors = OptionalMetrics(mirror_families, ())
         self.registry.register(self.mirrors)
-        self.chief = OptionalMetrics(chief_families, None)
-        self.registry.register(self.chief)
-        self._chief_checkpoint: int | None = None
         self.slowdown = OptionalMetrics(_slowdown_families, None)
         self.registry.register(self.slowdown)
 
@@ -173,14 +166,3 @@ class Metrics(CommonMetrics):
             for name, value in values.items():
                 gauge.labels(name).set(value)
             self._named[gauge] = set(values)
-
-    def set_chief(self, status: AggregatorStatus) -> None:
-        """Set the Prometheus metrics of a job whose optimizer runs in a chief, a copy of the user's script.
-
-        These are the chief's state and timings, and the learning rate and last checkpoint that it reports.
-        """
-        self.chief.publish(status.chief)
-        self.learning_rate.set(math.nan if status.learning_rate is None else status.learning_rate)
-        if status.checkpoint_iteration not in (None, self._chief_checkpoint):
-            self._chief_checkpoint = status.checkpoint_iteration
-            self.checkpoint_success.set_to_current_time()

@@ -1,6 +1,6 @@
-"""The Prometheus metrics that only some jobs have: those of shards and a chief.
+"""The Prometheus metrics that only some jobs have: those of shards and their mirrors.
 
-The aggregator exports them, as shards and the chief have no HTTP server.
+The aggregator exports them, as shards have no HTTP server.
 """
 
 from collections import Counter
@@ -10,7 +10,7 @@ from typing import Final
 from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-from backupsync.control_api import ChiefStatus, PartStatus, ShardStatus
+from backupsync.control_api import PartStatus, ShardStatus
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 
 _SHARD_STATES: Final = ("Missing", "Waiting", "Live", "Leaving", "Lost")
@@ -25,12 +25,6 @@ _SHARD_COUNTERS: Final = {
     "sent_bytes": "Bytes that the shard has queued for workers.",
 }
 _PART_STATES: Final = ("Redundant", "SingleCopy", "CopiesOnOneNode")
-_CHIEF_STATES: Final = ("Missing", "Live", "Lost")
-_CHIEF_GAUGES: Final = {
-    "step_seconds": "Median time between sending the chief a mean gradient and receiving its new parameters.",
-    "busy_seconds": "How long the workers have been waiting for the chief's current step, evaluation or "
-    "checkpoint.",
-}
 
 
 def shard_families(shards: int, statuses: Sequence[ShardStatus], timings: ShardTimings) -> Iterator[Metric]:
@@ -89,23 +83,3 @@ def _part_state(part: PartStatus) -> str:
     if part.mirror is None:
         return "SingleCopy"
     return "CopiesOnOneNode" if part.same_node else "Redundant"
-
-
-def chief_families(chief: ChiefStatus | None) -> Iterator[Metric]:
-    """Yield the Prometheus metrics of the chief, the copy of the user's script that runs its optimizer.
-
-    `chief` is None until that process has connected.
-    """
-    states = GaugeMetricFamily(
-        "backupsync_chief_state",
-        "1 for the chief's current state, 0 for the others. It is Missing until its first training step.",
-        labels=("state",),
-    )
-    for state in _CHIEF_STATES:
-        states.add_metric((state,), state == (chief.state if chief else "Missing"))
-    yield states
-    for name, text in _CHIEF_GAUGES.items():
-        gauge = GaugeMetricFamily(f"backupsync_chief_{name}", text, labels=())
-        if chief is not None and chief.state == "Live" and (value := getattr(chief, name)) is not None:
-            gauge.add_metric((), value)
-        yield gauge

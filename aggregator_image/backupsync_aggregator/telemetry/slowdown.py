@@ -56,9 +56,8 @@ class Window(NamedTuple):
     """The total duration of the iterations that were averaged."""
     iteration_seconds: float
     exchange_seconds: float
-    """The mean seconds per iteration in which neither the slowest accepted worker nor the process that runs
-    the script's own optimizer (the chief) was working. That time goes to transfers and to the aggregator's
-    update."""
+    """The mean seconds per iteration in which the slowest accepted worker was not working. That time goes to
+    transfers and to the aggregator's update."""
     cpu: CpuTimes
     """The seconds per iteration for which the aggregator ran, waited for a CPU, and was throttled."""
     worker_seconds: float

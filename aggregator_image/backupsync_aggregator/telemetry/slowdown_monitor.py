@@ -183,7 +183,7 @@ class SlowdownMonitor:
             if not self._has_pause:
                 sums.iterations += share
                 sums.seconds += line.seconds
-                sums.working_seconds += share * self._working_seconds + (line.chief_seconds or 0.0)
+                sums.working_seconds += share * self._working_seconds
             if sums.seconds >= WINDOW_SECONDS and sums.iterations >= WINDOW_ITERATIONS:
                 self._close_window(sums)
         self._has_pause = False

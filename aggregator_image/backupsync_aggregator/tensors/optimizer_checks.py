@@ -69,7 +69,7 @@ def optimizer_problems(spec: OptimizerSpec, *, is_outer: bool = False) -> list[P
 def _name_problem(field: str, name: str, *, is_outer: bool) -> Problem | None:
     advice = ""
     if not is_outer:  # a script has no outer optimizer to keep
-        kept = kept_by_ddp_mode("optimizer", or_chief=name not in _UNSUPPORTED)
+        kept = kept_by_ddp_mode("optimizer")
         advice = f"With another optimizer, the job loses this one's update rule and tuned settings. {kept}"
     return name_problem(field, name, optimizer_classes(), _UNSUPPORTED, "torch.optim", advice)
 

@@ -33,7 +33,7 @@ from backupsync_aggregator.tensors.lr_schedulers import (
 from backupsync_aggregator.tensors.optimizer_checks import mistyped_problems
 
 FIELD: Final = "spec.training.schedule"
-_KEPT: Final = kept_by_ddp_mode("scheduler", or_chief=True)
+_KEPT: Final = kept_by_ddp_mode("scheduler")
 _OTHER_SCHEDULE: Final = f"With another schedule, the job loses this one's learning rates. {_KEPT}"
 _FUNCTION: Final = "needs a Python function, which a manifest cannot hold"
 _UNSUPPORTED: Final = {

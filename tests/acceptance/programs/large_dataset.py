@@ -1,11 +1,10 @@
-"""A dataset of any length that takes no memory, as a program and in two kinds of script."""
+"""A dataset of any length that takes no memory, as a program and in a script."""
 
 import sys
 from pathlib import Path
 
 import torch
-from safetensors.torch import save_file
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import Dataset
 
 import backupsync
 from backupsync.wire.messages import KEYED_ORDER
@@ -51,20 +50,5 @@ def pass_the_dataset_late(length):
             session.push(program.loss(model, session.batch(dataset)))
 
 
-def train_with_a_chief(length, first_step):
-    """Train for four steps, and save what they have added to the weights."""
-    torch.manual_seed(0)
-    program = Marks(length)
-    model, loader = backupsync.prepare(program.model(), DataLoader(program.dataset(), 8, shuffle=True))
-    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    for step, batch in zip(range(first_step, first_step + 4), loader, strict=False):
-        optimizer.zero_grad()
-        backupsync.backward(lambda batch=batch: program.loss(model, batch), step=step)
-        optimizer.step()
-    save_file(model.state_dict(), Path(__file__).with_name("model.safetensors"))
-
-
 if __name__ == "__main__":
-    numbers = [int(argument) for argument in sys.argv[1:]]
-    train = train_with_a_chief if len(numbers) == 2 else pass_the_dataset_late
-    train(*numbers)
+    pass_the_dataset_late(int(sys.argv[1]))

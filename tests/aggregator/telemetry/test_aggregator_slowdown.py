@@ -55,14 +55,12 @@ class Job:
             self.iterate(**conditions)
         return self
 
-    def iterate(
-        self, running=0.0, queued=0.0, throttled=0.0, elsewhere=0.0, compute=0.2, worker_queued=0.0, chief=0.0
-    ):
+    def iterate(self, running=0.0, queued=0.0, throttled=0.0, elsewhere=0.0, compute=0.2, worker_queued=0.0):
         """The first three times are the aggregator's extra ones; `elsewhere` is a delay without them."""
         own = CpuTimes(0.02 * self.workers + running, queued, throttled).scaled(self.random.uniform(0.9, 1.1))
         self.cpu = self.cpu.plus(own)
         step = compute + worker_queued
-        seconds = step + 0.04 + own.total + elsewhere + chief
+        seconds = step + 0.04 + own.total + elsewhere
         times = {"compute_seconds": step, "cpu_seconds": compute, "run_queue_seconds": worker_queued}
         ranks = range(self.workers)
         for accepted in [[rank] for rank in ranks] if self.is_async else [ranks]:
@@ -74,7 +72,7 @@ class Job:
                 line = structs.replace(line, examples=8, busy_seconds=step + 0.04)
                 self.recorder.write(structs.replace(line, **self.last_gradient) if rank == 2 else line)
             sizes = {"required": len(accepted), "accepted": len(accepted), "live": self.workers}
-            self.recorder.write(Iteration(**when, **sizes, examples=0, seconds=share, chief_seconds=chief))
+            self.recorder.write(Iteration(**when, **sizes, examples=0, seconds=share))
             self.iteration += 1
         if self.cause and self.first_slow_at is None:
             self.first_slow_at = self.now
@@ -105,7 +103,6 @@ def test_a_slowdown_is_found_within_a_minute_with_its_cause_and_its_cost(cause, 
         pytest.param({"compute": 2.0, "running": 0.1}, id="slow workers or larger batches"),
         pytest.param({"compute": 0.02}, id="smaller batches"),
         pytest.param({"elsewhere": 2.0, "running": 0.1}, id="a slow link, shard or disk"),
-        pytest.param({"chief": 2.0, "running": 0.1}, id="a slow chief"),
         pytest.param({"queued": 0.6, "worker_queued": 0.4}, id="a loaded host"),
         pytest.param({"running": 0.06, "compute": 0.4}, id="a host whose clock has slowed"),
     ],

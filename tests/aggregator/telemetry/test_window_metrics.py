@@ -144,7 +144,7 @@ def test_a_standstill_is_noted_after_a_minute_and_ten_iterations(step_seconds, i
         recorder.write(
             Iteration(at=at, iteration=i, required=1, accepted=1, live=1, seconds=step_seconds, examples=0)
         )
-    assert bool(standstill_note(recorder.pause_seconds(at + idle_seconds), None)) == is_noted
+    assert bool(standstill_note(recorder.pause_seconds(at + idle_seconds))) == is_noted
 
 
 def test_recorded_lines_close_windows():

@@ -190,9 +190,8 @@ def test_steps_use_foreach_unless_the_manifest_overrides_it(toys):
     torch.testing.assert_close(published[0], published[2])
 
 
-@pytest.mark.parametrize(("name", "chief_runs_it"), [("Lion", True), ("AdamW8bit", True), ("LBFGS", False)])
-def test_a_refusal_says_which_kind_of_job_keeps_the_optimizer(name, chief_runs_it):
+@pytest.mark.parametrize("name", ["Lion", "AdamW8bit", "LBFGS"])
+def test_a_refusal_says_which_kind_of_job_keeps_the_optimizer(name):
     for message in (refusal(name=name), refusal(groups=[{"match": ["*"], "name": name}])):
         assert mentions(message, name, "loses", "DDP mode")
-        assert ("chief" in message) == chief_runs_it
     assert "DDP" not in str(optimizer_problems(OptimizerSpec(name=name, lr=0.1), is_outer=True))

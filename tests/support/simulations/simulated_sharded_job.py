@@ -20,7 +20,6 @@ from backupsync.trace import read_trace
 from backupsync.wire.shard_messages import GradientChunk
 from backupsync_aggregator import main
 from backupsync_aggregator.service import base
-from backupsync_aggregator.service.chief import ChiefService
 from backupsync_aggregator.service.manifest import ManifestService
 from backupsync_aggregator.shard import main as shard_main
 from backupsync_aggregator.shard.server import ShardServer
@@ -113,7 +112,6 @@ class ShardedJob:
             workers=workers,
             backup_workers=backups,
             shards=tuple(DesiredShard(index, 1) for index in range(shards)),
-            chief=int(self.spec.has_chief),
         )
         self.checkpoints: str | None = None
         self.shards_write = False
@@ -126,8 +124,7 @@ class ShardedJob:
         self.epoch, self._starts, self.service = 0, Counter(), None
         self.network.on_sent = lambda _, message: isinstance(message, GradientChunk) and self.network.pause()
         self._patches.setattr(base, "ControlServer", lambda *_: SimpleNamespace(close=lambda: None))
-        for kind in (ManifestService, ChiefService):
-            self._patches.setattr(main, kind.__name__, partial(self._create_service, kind))
+        self._patches.setattr(main, "ManifestService", self._create_service)
         self._patches.setattr(shard_main, "ShardServer", self._create_server)
 
     def __enter__(self) -> "ShardedJob":
@@ -267,8 +264,8 @@ class ShardedJob:
         manifest, key = self.job.model_dump(by_alias=True, mode="json"), str(self.folder / "key")
         return {"job": "simulated", "uid": "uid", "manifest": manifest, "key_file": key, "endpoint": endpoint}
 
-    def _create_service(self, kind, *arguments):
-        self.service = kind(*arguments)
+    def _create_service(self, *arguments):
+        self.service = ManifestService(*arguments)
         self.on_service(self.service)
         return self.service
 
@@ -323,10 +320,7 @@ def name_of(link) -> str:
 def job_with(aggregation: dict, sections: dict) -> BackupSyncJob:
     training = {"iterations": 1000, "batchSize": 4, "optimizer": {"name": "SGD", "lr": 0.1, "momentum": 0.5}}
     spec = {"program": {"entrypoint": "program:Program"}, "aggregation": aggregation, **sections}
-    if sections.get("chief"):
-        spec = {"program": {"script": "train.py", "chief": True}, "aggregation": aggregation}
-    else:
-        spec["training"] = training | sections.get("training", {})
+    spec["training"] = training | sections.get("training", {})
     head = {
         "apiVersion": "backupsync.dev/v1alpha1",
         "kind": "BackupSyncJob",

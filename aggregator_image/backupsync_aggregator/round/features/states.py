@@ -67,25 +67,6 @@ class RedistributionState:
         return self.unresponsive | self.lagging
 
 
-class ChiefState:
-    """What the aggregator knows about the chief, the process that runs the script's own optimizer."""
-
-    def __init__(self) -> None:
-        self.is_awaited = False
-        """Whether the workers must wait, because the chief (which runs the script's optimizer) has yet to
-        send the parameters of the current iteration."""
-        self.mean_loss: float | None = None
-        """The mean training loss of the last update, which is passed on to the script in each worker; None if
-        there is none."""
-        self.whole_passes = False
-        """Whether the chief process, which runs the script's optimizer, starts each pass over the script's
-        data loader, so that no update spans two passes. Each pass may use another dataset, so the workers
-        check its length, and the aggregator does not."""
-        self.total_steps: int | None = None
-        """The job's total number of optimizer steps, as the user's script has reported it; None if it has
-        not."""
-
-
 class DataShardsState:
     """The state of a stream that is split among the workers into data shards.
 
@@ -138,8 +119,7 @@ class StreamsState:
         """The saved `state_dict`s of a streamed dataset that is not sharded, so that every worker reads the
         same stream."""
         self.shards: DataShardsState | None = None
-        """The progress and the readers of the stream's data shards. None if the stream is not sharded, or the
-        script runs its own optimizer in a chief process."""
+        """The progress and the readers of the stream's data shards. None if the stream is not sharded."""
         self.has_reported_shard = False
         """Whether a worker has told this aggregator that it reads a data shard."""
         self.catching_up: dict[MemberId, tuple[int, int]] = {}

@@ -44,9 +44,6 @@ class Quorum:
         """Why the current iteration needs fewer gradients than usual: workers are missing ("Shrunk"), the job
         is being scaled down ("Resized"), or the data has run out ("EndOfData"). None if it needs the usual
         number."""
-        self.left_in_pass: int | None = None
-        """How many mini-batches are left in the current pass over the script's data loader. None unless this
-        iteration is the last of the pass and the script runs its own optimizer."""
         self.excused = False
         """Whether the operator or `backupsync run` has reported that the job's missing workers cannot start
         yet. The aggregator's deadline for them to join is then paused, and the reporter's own applies."""
@@ -138,8 +135,6 @@ class Quorum:
         """At the start of an iteration, set how many gradients it needs for its update."""
         self.goal = self.required
         self.note = "Shrunk" if self.goal < self.nominal else None
-        if self.left_in_pass is not None:
-            self._lower(self.left_in_pass, "EndOfData")
 
     def begin(self) -> None:
         """Note that training has started, and set how many gradients the first iteration needs."""

@@ -175,7 +175,7 @@ def _trained(shards: DataShardsState) -> Trained:
 
 
 def _policy(state: State, shards: DataShardsState) -> Policy:
-    return Policy(shards.is_exact, state.spec.training.epochs is not None, state.ticket_size)
+    return Policy(shards.is_exact, state.spec.training.epochs is not None, state.spec.ticket_size)
 
 
 def _divide_again(state: State, shards: DataShardsState, *, can_move: bool) -> None:

@@ -12,14 +12,8 @@ from backupsync_aggregator.round.trace_lines import warn_once
 from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
 
 
-def _ensure_data_shards(state: State) -> DataShardsState | None:
-    """Return the state that tracks a stream's data shards, and create it if there is none yet.
-
-    Return None if the script runs its own optimizer in a chief process, as the script then tracks its
-    position in the data itself.
-    """
-    if state.spec.has_chief:
-        return None
+def _ensure_data_shards(state: State) -> DataShardsState:
+    """Return the state that tracks a stream's data shards, and create it if there is none yet."""
     return state.streams.shards or data_shards.create(state)
 
 
@@ -37,8 +31,7 @@ def on_ready(state: State, worker: WorkerState, event: events.MemberReady) -> No
         return
     state.needs_check = state.needs_check or not state.streams.has_reported_shard
     state.streams.has_reported_shard = True
-    if (shards := _ensure_data_shards(state)) is None:
-        return
+    shards = _ensure_data_shards(state)
     own: Obstacle | None = None
     if event.mobility != "movable":
         own = event.mobility or "older-image"
@@ -97,8 +90,10 @@ def on_shard_read(state: State, event: events.ShardRead) -> None:
     aggregator corrects its record of how far the data shard was read.
     """
     worker = state.roster.get(event.member)
-    shards = None if worker is None else _ensure_data_shards(state)
-    if worker is None or shards is None or worker.assignment is None:
+    if worker is None:
+        return
+    shards = _ensure_data_shards(state)
+    if worker.assignment is None:
         return
     assignment = worker.assignment
     index = event.member.rank
