@@ -1,4 +1,4 @@
-"""Converts `JobStatus.aggregator` to and from the flat fields that every version stores and reads."""
+"""Converts a serialized `JobStatus` to and from the form that every version stores and reads."""
 
 from collections.abc import Mapping
 from typing import Any, Final
@@ -36,7 +36,7 @@ def flatten_aggregator(status: Mapping[str, Any]) -> dict[str, Any]:
 def nest_aggregator(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Gather the `aggregator_*` fields of a persisted status into a nested `aggregator` mapping.
 
-    The result can be converted to a `JobStatus`.
+    The result can be converted to a `JobStatus`, also if an earlier version has stored it.
     """
     aggregator: dict[str, Any] = {"history": {"rank": 0}}
     for name, path in FLAT_FIELDS.items():
@@ -44,4 +44,15 @@ def nest_aggregator(stored: Mapping[str, Any]) -> dict[str, Any]:
             parent, _, field = path.rpartition(".")
             target = aggregator[parent] if parent else aggregator
             target[field] = stored[name]
-    return {**stored, "aggregator": aggregator}
+    return {**_without_retired_fields(stored), "aggregator": aggregator}
+
+
+def _without_retired_fields(stored: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Remove `desired.chief` from the status of a job that ran with a chief.
+
+    `Desired` rejects unknown fields, whereas the other parts of a `JobStatus` ignore them.
+    """
+    desired = stored.get("desired")
+    if not isinstance(desired, Mapping):
+        return stored
+    return {**stored, "desired": {name: value for name, value in desired.items() if name != "chief"}}
