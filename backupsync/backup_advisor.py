@@ -18,7 +18,6 @@ from backupsync.gradient_noise import adascale_gain, rate_factor
 from backupsync.report.advisor_inputs import StepStats
 from backupsync.shard_advisor import ShardAdvice
 from backupsync.spec import TrainingSpec
-from backupsync.spec.training import ChiefTrainingSpec
 from backupsync.waiting.balancing_advice import Estimate
 
 MIN_SPEEDUP: Final = 1.05
@@ -62,9 +61,8 @@ class Split(Struct, frozen=True, kw_only=True, rename="camel"):
     machines."""
     speed: float
     """Training speed to a given quality, relative to b = 0."""
-    learning_rate: float | None
-    """The manifest's learning rate, scaled to this N; None if the user's script runs its own optimizer, and
-    so sets the rate."""
+    learning_rate: float
+    """The manifest's learning rate, scaled to this N."""
 
     @property
     def split(self) -> str:
@@ -165,11 +163,7 @@ def advise(
     if machines == len(stats.times) and len(stats.arrivals) < fewest:
         candidates.append(len(stats.arrivals))
     seconds = _iteration_seconds(stats, machines)
-
-    def rate(required: int) -> float | None:
-        if isinstance(training, ChiefTrainingSpec):
-            return None
-        return training.optimizer.lr * rate_factor(required, tuned_for, noise_scale, training.optimizer.name)
+    optimizer = training.optimizer
 
     def progress(gradients: int) -> float:
         return adascale_gain(gradients, machines, noise_scale) / seconds[gradients - 1]
@@ -182,7 +176,7 @@ def advise(
             iteration_seconds=seconds[taken - 1],
             progress=progress(taken),
             speed=adascale_gain(taken, machines, noise_scale) * seconds[-1] / seconds[taken - 1],
-            learning_rate=rate(required),
+            learning_rate=optimizer.lr * rate_factor(required, tuned_for, noise_scale, optimizer.name),
         )
 
     return Advice(
@@ -266,7 +260,7 @@ def exchange_seconds(stats: StepStats, machines: int) -> float:
     """
     if not stats.working_seconds:
         return 0.0
-    return max(0.0, stats.iteration_seconds - stats.busy_seconds) * machines / len(stats.times)
+    return max(0.0, stats.iteration_seconds - stats.working_seconds) * machines / len(stats.times)
 
 
 def _iteration_seconds(stats: StepStats, machines: int) -> list[float]:

@@ -13,6 +13,7 @@ from backupsync.report.trace_history import resumes_of
 from backupsync.report.trace_totals import Totals
 from backupsync.run_warnings import RunCounters
 from backupsync.spec import AggregationSpec, BackupSyncJob, Mode
+from backupsync.spec.retired import UPGRADE_STEP, is_retired
 from backupsync.spec.stragglers import FULL_BATCH_SHARE
 from backupsync.trace import Gradient, Header, Iteration, Line, Resized, Resumed, Summary, Traffic
 from backupsync.waiting.balancing_advice import Estimate, server_option
@@ -44,21 +45,9 @@ class StepStats(Struct, frozen=True, kw_only=True):
     update_seconds: float = 0.0
     """Mean time per iteration that the aggregator spends on averaging and the optimizer step. If shards do
     that work, their time is not included."""
-    chief_seconds: float = 0.0
-    """Mean time per iteration that the chief, the process that runs the script's own optimizer, spends on its
-    steps and evaluations. It is part of `iteration_seconds`."""
     adaptive_wait: bool = False
     """Whether the job uses `adaptiveWait`, and so may wait for more than N gradients. The other fields' times
     do not include that extra wait."""
-
-    @property
-    def busy_seconds(self) -> float:
-        """The mean seconds of an iteration that go into computing rather than into exchanging tensors.
-
-        That is the time of the slowest worker whose gradient was used, plus that of the script's own
-        optimizer process (the chief), if the job has one.
-        """
-        return self.working_seconds + self.chief_seconds
 
 
 class StepStatsCollector:
@@ -101,7 +90,6 @@ class StepStatsCollector:
         self._arrivals = [0.0] * self.workers
         self._working_seconds = 0.0
         self._update_seconds = 0.0
-        self._chief_seconds = 0.0
 
     def on(self, line: Line) -> None:
         """Add one line of a job's trace to the statistics of its step and arrival times."""
@@ -155,7 +143,6 @@ class StepStatsCollector:
             finishing=1 / FULL_BATCH_SHARE if self._abandons else 1.0,
             working_seconds=self._working_seconds / self._iterations,
             update_seconds=self._update_seconds / self._iterations,
-            chief_seconds=self._chief_seconds / self._iterations,
             adaptive_wait=self._adaptive_wait,
         )
 
@@ -201,7 +188,6 @@ class StepStatsCollector:
             self._seconds += line.seconds - (max(self._open_arrivals) - first[-1])
             self._working_seconds += self._longest_seconds
             self._update_seconds += line.apply_seconds
-            self._chief_seconds += line.chief_seconds or 0.0
             self._arrivals = [sum(pair) for pair in zip(self._arrivals, first, strict=True)]
         self._open_arrivals = []
         self._longest_seconds = 0.0
@@ -239,6 +225,10 @@ def read_trace_stats(lines: Iterable[Line], source: str, newest: BackupSyncJob |
         raise BackupSyncError(
             f"{source}: its trace file has no header line; pass the complete trace file of a run that has "
             "started"
+        )
+    if is_retired(header.manifest):
+        raise BackupSyncError(
+            f"{source}: backup workers cannot be planned from this run, because {UPGRADE_STEP}"
         )
     job = BackupSyncJob.model_validate(header.manifest)
     require_synchronous(job, source)

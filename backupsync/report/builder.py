@@ -132,14 +132,16 @@ def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
         ProfileError: The injection profile in its header is invalid.
     """
     accumulator = Accumulator.of(lines)
-    report = _report(accumulator, name)
+    sums = accumulator.sums()
+    report = _report(accumulator, sums, name)
+    if accumulator.retired is not None:
+        return accumulator.retired.complete(report, sums)
     return _for_ddp(report, accumulator.account) if RunContext.of(accumulator.header.manifest).ddp else report
 
 
-def _report(accumulator: Accumulator, name: str | None) -> Report:
+def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
     header = accumulator.header
     ended = accumulator.ended
-    sums = accumulator.sums()
     aggregation: dict[str, Any] = header.manifest.get("spec", {}).get("aggregation", {})
     mode = str(aggregation.get("mode", "BackupSync"))
     batches_per_epoch = sums.batches_per_epoch or header.batches_per_epoch
@@ -165,11 +167,9 @@ def _report(accumulator: Accumulator, name: str | None) -> Report:
         required=required,
         backup_workers=backups,
         resized_to=None if final_size == (required, backups) else final_size,
-        # A script that resumes by itself starts at a later step.
-        iterations=sums.last.iteration if sums.chief.size and sums.last else sums.updates,
+        iterations=sums.updates,
         iteration_seconds=sums.seconds.summary(),
         iteration_quantiles=sums.seconds.quantiles(_PERCENTS),
-        chief_seconds=sums.chief.summary() or UNSET,
         time_breakdown=accumulator.account.breakdown(
             header.manifest, batches_per_epoch, is_first_manifest=True
         )
@@ -272,8 +272,7 @@ def _final(sums: Totals, *, succeeded: bool) -> dict[str, float]:
     points = sums.evaluations.points
     evaluated = {name for point in points for name in point.means()}
     training = sums.said | ({} if sums.loss is None else {"loss": sums.loss})
-    # A chief's script decides when it evaluates, so its last evaluation counts.
-    is_outdated = succeeded and not sums.chief.size and points and points[-1].iteration < sums.updates
+    is_outdated = succeeded and points and points[-1].iteration < sums.updates
     final = {name: value for name, value in training.items() if name not in evaluated}
     return final if is_outdated else final | sums.evaluated
 

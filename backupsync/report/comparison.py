@@ -10,10 +10,11 @@ from msgspec.structs import asdict, replace
 
 from backupsync.best_and_mean_metrics import Best
 from backupsync.report.model import Report, lower_is_better
+from backupsync.spec.retired import is_retired
 
 _PER_RUN_FIELDS: Final = ("spec.checkpoint.path",)
 """Manifest fields that differ in every run, and are therefore left out when runs are compared."""
-_UNUSED_WITH_CHIEF: Final = ("spec.checkpoint.everyIterations", "spec.checkpoint.keep")
+_UNUSED_WITH_OWN_OPTIMIZER: Final = ("spec.checkpoint.everyIterations", "spec.checkpoint.keep")
 RECENT_LOSS: Final = "recent loss"
 """The label under which the mean training loss of the end of a run (`Report.recent_loss`) is shown. A plain
 `loss` is that of a single update."""
@@ -142,13 +143,13 @@ def _seconds_without_pauses(report: Report) -> float:
 def _current_evaluation(report: Report) -> dict[str, float]:
     """Return the metrics of a run's latest evaluation; empty if there is none, or it is outdated.
 
-    It is outdated if the job succeeded after further updates, unless the script runs its own optimizer and
-    evaluations (`program.chief`). Older versions kept such an evaluation in `Report.final`.
+    It is outdated if the job succeeded after further updates, unless the report `is_retired`. Older
+    versions kept such an evaluation in `Report.final`.
     """
     if not report.evaluations:
         return {}
     newest = report.evaluations[-1]
-    if report.outcome == "Succeeded" and not report.chief_seconds and newest.iteration < report.iterations:
+    if report.outcome == "Succeeded" and not report.is_retired and newest.iteration < report.iterations:
         return {}
     return {name: report.final[name] for name in newest.metrics if name in report.final}
 
@@ -213,13 +214,13 @@ def _script_options(argv: Sequence[str]) -> dict[str, Any]:
 def _settings(spec: Mapping[str, Any]) -> dict[str, Any]:
     """Flatten a manifest's `spec` into its values by dotted path.
 
-    If the script runs its own optimizer (`program.chief` or `program.ddp`), each of its command-line options
-    becomes an entry of its own.
+    If the script runs its own optimizer, each of its command-line options becomes an entry of its own.
     """
     fields = dict(_leaves(spec, "spec"))
-    if fields.get("spec.program.chief") or fields.get("spec.program.ddp"):
+    if fields.get("spec.program.ddp") or is_retired({"spec": spec}):
         options = _script_options(fields.pop("spec.program.argv", None) or ())
-        return {name: value for name, value in fields.items() if name not in _UNUSED_WITH_CHIEF} | options
+        used = {name: value for name, value in fields.items() if name not in _UNUSED_WITH_OWN_OPTIMIZER}
+        return used | options
     return fields
 
 

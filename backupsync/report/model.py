@@ -186,8 +186,7 @@ class Report(Struct, frozen=True, kw_only=True):
     backup_workers: int
     """The number of backup workers (b), as in the manifest."""
     iterations: int
-    """Number of updates, without those lost in aggregator restarts. If the script runs its own optimizer (a
-    chief), its last step."""
+    """Number of updates, without those lost in aggregator restarts."""
     iteration_seconds: Quantiles | None
     """Iteration time; None if there was no iteration."""
     ideal_seconds: Quantiles | None
@@ -204,8 +203,8 @@ class Report(Struct, frozen=True, kw_only=True):
     """The figures of a DDP job, whose iterations are its gradient all-reduces, counted across restarts.
     Omitted for other jobs."""
     chief_seconds: Quantiles | UnsetType = UNSET
-    """The part of the iteration time in which workers waited for the chief, the copy of the script that runs
-    the optimizer, evaluates and saves. It is omitted for a job without a chief."""
+    """Only in the report of a job with a chief, which an earlier version ran: the part of the iteration time
+    in which workers waited for the script's optimizer, evaluation and saving."""
     time_breakdown: TimeBreakdown | UnsetType = UNSET
     """How long the ranks waited, for which ranks, and why, with the fields of a job's
     `status.progress.timeBreakdown`. It is omitted if no update had two gradients, and in older reports."""
@@ -281,26 +280,20 @@ class Report(Struct, frozen=True, kw_only=True):
         return self.resized_to[1] if self.resized_to else self.backup_workers
 
     @property
-    def chief_share(self) -> float | None:
-        """The fraction of the training time in which workers waited for the chief; None without a chief.
-
-        The chief is the copy of the script that runs the optimizer, evaluates and saves.
-        """
-        if not self.chief_seconds or not self.iteration_seconds or not self.iteration_seconds.mean:
-            return None
-        return self.chief_seconds.mean / self.iteration_seconds.mean
+    def is_retired(self) -> bool:
+        """Whether an earlier version ran this job with a chief, whose script decided when to evaluate."""
+        return self.chief_seconds is not UNSET
 
     @property
     def counts_examples(self) -> bool:
         """Whether the mini-batches' sizes are known.
 
-        They are not if a script with its own optimizer draws its data itself, without giving the job a
-        loader.
+        They are not if a script draws its data itself, without a loader that the job knows.
         """
         if self.ddp:
             return self.examples > 0
         accepted = self.batches.get("accepted")
-        return not (self.chief_seconds and accepted and accepted.examples_mean == 1)
+        return not (self.is_retired and accepted and accepted.examples_mean == 1)
 
     @property
     def steady(self) -> dict[str, float]:

@@ -4,14 +4,14 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from msgspec import UNSET
-
 from backupsync.batch_ranges import batch_index
+from backupsync.report.retired_run import RetiredRun
 from backupsync.report.stats import Histogram, Point, averaged, newest
 from backupsync.report.trace_history import RollbackFilter, open_trace
 from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
-from backupsync.run_warnings import RunContext, RunCounters
+from backupsync.run_warnings import RunCounters
 from backupsync.run_warnings.counters import CANCELLED_EVALUATIONS
+from backupsync.spec.retired import is_retired
 from backupsync.trace import (
     HANDOVER_EVENT,
     INEXACT_HANDOVER_EVENT,
@@ -138,7 +138,7 @@ class DecidedTickets:
         """Start tracking which of a trace's mini-batches have an outcome.
 
         `length` is the number of mini-batches per epoch, if known. `has_gaps` says that some mini-batch
-        indexes are never assigned, as when the user's script leaves an epoch early.
+        indexes are never assigned, as in a `RetiredRun` whose script left an epoch early.
         """
         self._has_gaps = has_gaps
         self._length = length
@@ -223,9 +223,8 @@ class Accumulator:
         self._gradients: list[Gradient] = []
         self._updates: list[Iteration] = []
         self._arrivals = Arrivals()
-        self._tickets = DecidedTickets(
-            header.batches_per_epoch, has_gaps=RunContext.of(header.manifest).chief
-        )
+        self.retired = RetiredRun(header) if is_retired(header.manifest) else None
+        self._tickets = DecidedTickets(header.batches_per_epoch, has_gaps=self.retired is not None)
 
     @classmethod
     def of(cls, lines: Iterable[Line]) -> "Accumulator":
@@ -247,6 +246,8 @@ class Accumulator:
         if (kind is Resumed or self._filter.edge != math.inf) and not self._filter.accept(line):
             return
         self.account.take(line)
+        if self.retired is not None:
+            self.retired.take(line)
         if isinstance(line, Gradient):
             self._gradients.append(line)
             if len(self._gradients) >= _GRADIENTS_PER_FLUSH:
@@ -364,7 +365,6 @@ class Accumulator:
         sums.updates += len(updates)
         sums.loss = updates[-1].loss
         sums.seconds.extend([line.seconds for line in updates])
-        sums.chief.extend([line.chief_seconds for line in updates if line.chief_seconds is not UNSET])
         redistributed = [line.seconds for line in updates if line.note == REDISTRIBUTED_NOTE]
         sums.redistributed += len(redistributed)
         sums.redistributed_seconds += sum(redistributed)

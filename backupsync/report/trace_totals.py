@@ -88,9 +88,6 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     to a checkpoint has undone that iteration. None before the first."""
     updates: int = 0
     seconds: Histogram = field(default_factory=Histogram)
-    chief: Histogram = field(default_factory=Histogram)
-    """The seconds in each iteration for which the workers waited for the chief, the process that runs the
-    script's optimizer."""
     redistributed: int = 0
     """The number of iterations in which live workers computed the mini-batches of missing ones."""
     redistributed_seconds: float = 0.0
@@ -169,8 +166,6 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
         for rank in self.ranks.values():
             rank.attempts = rank.attempts[-_KEPT_CHANGES:]
         sums = msgspec.to_builtins(self, str_keys=True)
-        if not self.chief.size:
-            sums.pop("chief", None)
         return Summary(at=at, iteration=self.updates, accepted=self.accepted, sums=sums)
 
     @classmethod
@@ -207,4 +202,4 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     def _histograms(self) -> list[Histogram]:
         ranks = self.ranks.values()
         compute = [histogram for rank in ranks for histogram in (rank.whole, rank.uncensored)]
-        return [self.seconds, self.chief, *self.arrivals, *compute]
+        return [self.seconds, *self.arrivals, *compute]

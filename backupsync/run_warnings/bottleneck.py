@@ -1,4 +1,4 @@
-"""Finds out whether the aggregator's link, its CPU or the chief limits a job, and what removes the limit."""
+"""Finds out whether the aggregator's link or its CPU limits a job, and what removes the limit."""
 
 from statistics import median
 from typing import Final, NamedTuple
@@ -47,9 +47,8 @@ class IterationTimes(NamedTuple):
     receiving an accepted gradient, minus that of data loading and computing (`working`)."""
     update: float
     other: float
-    """The seconds of an iteration that go to neither computing, transfers, the update nor waiting for the
-    script's own optimizer: the aggregator's other work, such as decoding and summing, and any pause in
-    training."""
+    """The seconds of an iteration that go to neither computing, transfers nor the update: the aggregator's
+    other work, such as decoding and summing, and any pause in training."""
 
 
 class RecentIterations(Struct, omit_defaults=True):
@@ -58,9 +57,6 @@ class RecentIterations(Struct, omit_defaults=True):
     traffic: Traffic | None = None
     machines: int = 0
     times: list[IterationTimes] = []
-    chief: list[float] = []
-    """For each recent iteration, the seconds for which workers waited for the process that runs the script's
-    own optimizer (the chief); empty if the job has none."""
     working: float = 0.0
     busy: float = 0.0
     """The most seconds from sending the parameters to receiving the gradient, among the gradients accepted so
@@ -75,44 +71,18 @@ class RecentIterations(Struct, omit_defaults=True):
     def forget(self) -> None:
         """Drop the recorded times of all completed iterations."""
         self.times.clear()
-        self.chief.clear()
 
     def updated(self, line: Iteration) -> None:
         """Record how much of a finished iteration went to computing, transfers, the update and the rest."""
         if self.working:
-            chief = line.chief_seconds or 0.0
-            other = max(0.0, line.seconds - self.busy - line.apply_seconds - chief)
+            other = max(0.0, line.seconds - self.busy - line.apply_seconds)
             self.times.append(
                 IterationTimes(self.working, self.busy - self.working, line.apply_seconds, other)
             )
-            if chief:
-                self.chief.append(chief)
             del self.times[:-_KEPT_ITERATIONS]
-            del self.chief[:-_KEPT_ITERATIONS]
         self.machines = line.live
         self.working = 0.0
         self.busy = 0.0
-
-
-def find_slow_chief(recent: RecentIterations) -> Remark | None:
-    """Return a warning if the workers usually wait longer for the script's optimizer than they compute.
-
-    That optimizer runs in the chief, one more copy of the script. Return None otherwise, and also if the wait
-    is very short or too few iterations were timed.
-    """
-    if len(recent.chief) < _MIN_ITERATIONS:
-        return None
-    chief = median(recent.chief)
-    working = median(times.working for times in recent.times)
-    if chief < max(working, _MIN_EXCHANGE_SECONDS):
-        return None
-    return Remark(
-        reasons.CHIEF_BOTTLENECK,
-        f"the chief limits the job: workers compute for {working:.2g} s and wait for the chief for "
-        f"{chief:.2g} s in each iteration",
-        "give the chief more CPUs or a GPU in spec.chief.template, or make the script accumulate more "
-        "mini-batches per step",
-    )
 
 
 def overlap_gain(working: float, transfer: float, other: float = 0.0) -> float:
@@ -166,7 +136,7 @@ def find_bottleneck(
     if exchange < _MIN_EXCHANGE_SECONDS:
         return None
     model = ExchangeModel.of_measurement(traffic, recent.machines, exchange, cpu)
-    advice = model.advise(usual.working + median(recent.chief or [0.0]))
+    advice = model.advise(usual.working)
     if advice.speed < _MIN_SPEEDUP:
         return None
     times = f"workers compute for {usual.working:.2g} s and wait for {exchange:.2g} s in each iteration"

@@ -8,7 +8,7 @@ from msgspec import Struct, structs
 from backupsync import reasons
 from backupsync.formatting import format_count, was_or_were
 from backupsync.reasons import Remark
-from backupsync.run_warnings.bottleneck import find_bottleneck, find_slow_chief, recent_overlap_gain
+from backupsync.run_warnings.bottleneck import find_bottleneck, recent_overlap_gain
 from backupsync.run_warnings.counters import RunCounters
 from backupsync.run_warnings.evaluation_errors import remedy_for
 from backupsync.spec import suggestions
@@ -80,9 +80,8 @@ class RunContext(Struct, frozen=True, kw_only=True):
     handed_out: int = 0
     """The number of mini-batches that were assigned to workers in this run, and are no longer in progress."""
     iteration: int = 0
-    """The number of updates so far. If the script runs its own optimizer and has resumed from its own
-    checkpoint, this may exceed the updates that the run's totals (`RunCounters`) cover, and those totals are
-    then incomplete."""
+    """The number of updates so far. If the run has resumed from a checkpoint without its totals
+    (`RunCounters`), this exceeds the updates that they cover, and they are incomplete."""
     length: int | None = None
     """Mini-batches per epoch; None if the dataset has no length."""
     over: bool = False
@@ -97,7 +96,6 @@ class RunContext(Struct, frozen=True, kw_only=True):
     saves_every_seconds: float | None = None
     synchronous: bool = True
     ddp: bool = False
-    chief: bool = False
     adaptive_wait: bool = False
     could_set: tuple[str, ...] = ()
     """The fields among `adaptiveWait` and `overlapForward` that the job allows and has left unset."""
@@ -122,10 +120,9 @@ class RunContext(Struct, frozen=True, kw_only=True):
         dropping = AggregationSpec(
             workers=1, dropped_batches=DroppedBatches(dropped_batches) if dropped_batches else None
         )
-        chief = bool(spec.get("program", {}).get("chief"))
         adaptive_wait = bool(aggregation.get("adaptiveWait"))
         is_grouped = bool(training.get("loader", {}).get("groupByLength"))
-        every_example = training.get("epochs") is not None or chief or adaptive_wait or is_grouped
+        every_example = training.get("epochs") is not None or adaptive_wait or is_grouped
         speedups = suggestions.adaptive_wait(spec) | suggestions.overlap_forward(spec)
         besides_shards = {path: on for path, on in suggestions.speedups(spec).items() if path in speedups}
         return cls(
@@ -135,7 +132,6 @@ class RunContext(Struct, frozen=True, kw_only=True):
             needs_mirrors=suggestions.needs_mirrors(spec),
             speedups_besides_shards=suggestions.instruction(besides_shards),
             full_updates_remedy=suggestions.instruction(suggestions.full_updates(spec)),
-            chief=chief,
             workers=aggregation.get("workers", 1),
             epochs=training.get("epochs"),
             evaluates_every=training.get("evaluation", {}).get("everyIterations", 0),
@@ -161,14 +157,14 @@ def _describe_skipped(counters: RunCounters, context: RunContext) -> str:
 
     The text ends with "the first time, ", and the caller appends the warning about the first skip.
     """
-    count = counters.skipped_batches + counters.weightless_batches
+    count = counters.skipped_batches
     if not count:
         return ""
-    total = counters.skipped_batches + counters.left_out + counters.applied_batches
+    total = count + counters.left_out + counters.applied_batches
     skipped = format_count(count, "mini-batch", "mini-batches")
     if context.steps > 1:
         skipped = f"{format_count(count, 'group')} of up to {context.steps} mini-batches"
-    share = f"{100 * count / max(count, total):.1f}% of all" + ("" if context.over else " so far")
+    share = f"{100 * count / total:.1f}% of all" + ("" if context.over else " so far")
     return f"{skipped} {was_or_were(count)} skipped, which is {share}; the first time, "
 
 
@@ -266,8 +262,6 @@ def never_applied(counters: RunCounters, context: RunContext) -> Iterator[Remark
         return
     if context.epochs is not None and context.handed_out < context.epochs * context.length:
         return  # the program finished early
-    if context.chief and context.requeues:
-        return  # the script has left the other tickets behind
     if counters.updates < context.iteration:
         return  # the counts are incomplete
     missing_ratio = 1 - applied / handed_out
@@ -437,12 +431,6 @@ def avoidable_time(counters: RunCounters, context: RunContext) -> Iterator[Remar
         )
 
 
-def chief_bottleneck(counters: RunCounters, _: RunContext) -> Iterator[Remark]:
-    """Warn if the workers mostly wait for the chief, the process that runs the script's optimizer."""
-    if warning := find_slow_chief(counters.timing):
-        yield warning
-
-
 def _list_workers(ranks: list[int], max_listed: int = 8) -> str:
     if len(ranks) == 1:
         return f"worker {ranks[0]}"
@@ -459,7 +447,6 @@ _CHECKS: Final[tuple[Callable[[RunCounters, RunContext], Iterator[Remark]], ...]
     clipped,
     undersized_updates,
     exchange_bottleneck,
-    chief_bottleneck,
     avoidable_time,
     reported_elsewhere,
     missing_evaluations,

@@ -139,9 +139,6 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     skipped_batches: int = 0
     """The mini-batches that the program skipped by returning None as the loss. Other mini-batches took their
     place."""
-    weightless_batches: int = 0
-    """The number of mini-batches that were skipped by a script that runs its own optimizer (`program.chief`).
-    They count as accepted gradients with weight 0."""
     evaluated: int = 0
     unevaluated: int = 0
     """The number of evaluations that failed or timed out. Those that were cancelled because the job stopped
@@ -353,7 +350,6 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         outcomes.skipped += line.skipped or 0
         if line.outcome == "accepted":
             outcomes.accepted += 1
-            self.weightless_batches += line.weight == 0 and line.loss is None
             self.missing_batches += 1 - (line.share or 1)
             self.timing.accepted(line)
             self.busy[line.iteration] = max(self.busy.get(line.iteration, 0.0), line.busy_seconds or 0.0)

@@ -65,9 +65,8 @@ class JobView(Struct, frozen=True, kw_only=True):
     """The aggregator's phase. Stragglers are detected in Training and Evaluating, and restarted or replaced
     only in Training."""
     silent: bool = False
-    """Whether the aggregator is not responding, or training waits for the chief, the process that runs the
-    script's optimizer. It is then unknown whether a running replacement worker is able to take over, so its
-    time limit does not apply."""
+    """Whether the aggregator is not responding. It is then unknown whether a running replacement worker is
+    able to take over, so its time limit does not apply."""
     iterations_left: int | None = None
     starving: bool = False
     """Whether the workers of a local run compete for this machine's CPU; always False on Kubernetes."""

@@ -201,8 +201,8 @@ class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
     shards, if any, do both while the workers wait for the parameters, so their time is part of the next
     gradients' `busy_seconds`."""
     chief_seconds: float | UnsetType = UNSET
-    """The part of `seconds` in which the workers waited for the chief, which runs the script's optimizer: for
-    its previous step, and any evaluation or checkpoint after that. Omitted in a job without a chief."""
+    """Only in the trace of a job with a chief, which an earlier version ran: the part of `seconds` in which
+    the workers waited for the script's optimizer, evaluation and saving."""
     examples: int
     """Number of examples that the job has trained on so far, including this update."""
     loss: float | None = None
@@ -502,7 +502,7 @@ class Evaluation(_Line, tag="evaluation", frozen=True, kw_only=True):
     iteration: int
     """Number of updates applied to the evaluated parameters."""
     rank: int
-    """Rank of the worker that evaluated; 0 if the chief did, which runs the script's optimizer."""
+    """Rank of the worker that evaluated."""
     metrics: dict[str, float] = {}
     """The metrics that the program's evaluation returned, by name."""
     averaged: bool = False

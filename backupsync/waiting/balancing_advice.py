@@ -78,7 +78,7 @@ def server_option(manifest: Mapping[str, Any], batches_per_epoch: int | None) ->
     """
     spec = manifest.get("spec", {})
     micro_batches = suggestions.micro_batches(spec)
-    batch_size = value_of(spec, "training.batchSize") or 0  # a chief's manifest has none
+    batch_size = value_of(spec, "training.batchSize") or 0  # a script with its own optimizer has none
     full = batch_size // micro_batches  # the limits count the examples of one micro-batch
     if not batches_per_epoch or full <= _MIN_EXAMPLES or batch_size > MAX_BATCH_SIZE:
         return None

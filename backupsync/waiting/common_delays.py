@@ -121,7 +121,7 @@ def _may_be_limited_by_bandwidth(job: JobFacts) -> bool:
 
 
 def _loading_remedy(job: JobFacts, ratio: float) -> str:
-    if job.spec is None or is_on(job.spec, features.CHIEF):
+    if job.spec is None:
         return f"{_OWN_LOADER}, or move the data to faster storage"
     current = value_of(job.spec, "training.loader.workers") or 0
     # Each process loads one batch in the time that loading takes, while the worker computes the others.
@@ -157,8 +157,6 @@ def _network_remedy(spec: Spec | None) -> str:
 
 
 def _evaluation_remedy(job: JobFacts, spec: Spec, ratio: float) -> str:
-    if is_on(spec, features.CHIEF):
-        return "let the script evaluate less often, or on less data"
     setting = _longer_interval(
         job, ratio, "training.evaluation.everyIterations", "training.evaluation.everyEpochs"
     )

@@ -6,7 +6,7 @@ is divided too. In mode Async nobody waits, and nothing is analyzed.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from statistics import median_low
 from typing import Final
 
@@ -25,10 +25,9 @@ from backupsync.trace import (
     Waiting,
 )
 from backupsync.waiting.attribution import WaitAnalyzer
-from backupsync.waiting.evaluation_pauses import EvaluationPauses
 from backupsync.waiting.losses import ends_block
 from backupsync.waiting.occupied_backups import Arrivals
-from backupsync.waiting.steps import Step
+from backupsync.waiting.steps import NOISE_SECONDS, Step
 from backupsync.waiting.totals import Finding, TimeBreakdown, waiting_for
 from backupsync.wire.messages import Reason
 
@@ -91,7 +90,8 @@ class GradientWaits:
         self._paused_until = 0.0
         """Iterations that end before this timestamp of the trace, in seconds, are left out of the analysis of
         waiting, so that it does not slow down a fast job."""
-        self._evaluations = EvaluationPauses()
+        self._evaluation: Evaluation | None = None
+        """The evaluation that has ended in the current iteration, if any."""
         self._evaluation_seconds = 0.0
         """How long training has paused for evaluations since the last `Waiting` record, including in
         iterations that were not analyzed."""
@@ -129,7 +129,7 @@ class GradientWaits:
             case Iteration():
                 return self._end_iteration(line)
             case Evaluation():
-                self._evaluations.take(line)
+                self._evaluation = line
             case Membership():
                 self._take_membership(line)
             case Traffic():
@@ -165,9 +165,10 @@ class GradientWaits:
         missing_workers_seconds = _extra_work_seconds(steps) if update.note == REDISTRIBUTED_NOTE else 0.0
         if update.note == REDISTRIBUTED_NOTE and not any(line.batch_size for line in self._accepted):
             steps = _with_equal_shares(steps)
-        has_evaluated = self._evaluations.has_ended
-        pause_seconds = self._evaluations.end_iteration(update, self._accepted)
-        update = _without_pause(update, pause_seconds)
+        has_evaluated = self._evaluation is not None
+        pause_seconds = _evaluation_pause_seconds(self._evaluation, update, self._accepted)
+        if pause_seconds:
+            update = structs.replace(update, seconds=update.seconds - pause_seconds)
         has_one_step_each = len(steps) == len(self._accepted)  # not if a lost worker's step was repeated
         is_warm = self._warm.issuperset(steps)
         is_comparable = len(steps) + len(dropped) > 1
@@ -184,6 +185,7 @@ class GradientWaits:
         self._warm.update(gradient.rank for gradient in gradients)
         self._accepted = []
         self._timed_late = []
+        self._evaluation = None
         self._occupied = {}
         self._writing_seconds = 0.0
         return self._flush(update.at, update.iteration + 1) if is_line_due else None
@@ -196,7 +198,7 @@ class GradientWaits:
         usual_push = median_low(step.push for step in steps.values())
         steps = {rank: self._attribute_transfer(rank, step, usual_push) for rank, step in steps.items()}
         dropped = {rank: self._attribute_transfer(rank, step, usual_push) for rank, step in dropped.items()}
-        self._update_seconds += update.apply_seconds + (update.chief_seconds or 0.0)
+        self._update_seconds += update.apply_seconds
         idle_seconds = max(0.0, update.seconds - max(step.busy for step in steps.values()))
         self._checkpoint_seconds += min(self._writing_seconds, idle_seconds)
         if len(steps) + len(dropped) == 1:
@@ -328,11 +330,22 @@ def _step(line: Gradient) -> Step:
     )
 
 
-def _without_pause(update: Iteration, seconds: float) -> Iteration:
-    if not seconds:
-        return update
-    chief_seconds = update.chief_seconds and max(0.0, update.chief_seconds - seconds)
-    return structs.replace(update, seconds=update.seconds - seconds, chief_seconds=chief_seconds)
+def _evaluation_pause_seconds(
+    evaluation: Evaluation | None, update: Iteration, accepted: Sequence[Gradient]
+) -> float:
+    """Return the seconds by which an evaluation that ended in this iteration has delayed its update.
+
+    `accepted` holds the trace records of the update's gradients, in the order of their arrival.
+    """
+    if evaluation is None or not accepted:
+        return 0.0
+    last = accepted[-1]
+    if last.at - (last.busy_seconds or 0.0) < evaluation.at - NOISE_SECONDS:
+        return 0.0  # the other workers have trained meanwhile
+    longest_step = max(gradient.busy_seconds or 0.0 for gradient in accepted)
+    idle_seconds = update.seconds - longest_step - update.apply_seconds
+    until_its_end = evaluation.at - (update.at - update.seconds)
+    return max(0.0, min(idle_seconds, until_its_end))
 
 
 def _extra_work_seconds(steps: dict[int, Step]) -> float:

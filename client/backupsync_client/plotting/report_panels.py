@@ -21,7 +21,7 @@ _FAR: Final = 3
 axis."""
 SUMMARY_ROWS: Final = (
     "iteration p50", "iteration p99", "slowdown by overhead", "iterations redistributed",
-    "waiting for the chief", "wall time", "examples / s", "dropped", "refused", "mini-batches applied",
+    "wall time", "examples / s", "dropped", "refused", "mini-batches applied",
     "recent loss", "backward passes skipped", "time saved (estimate)", "b=1 would save (estimate)",
 )  # fmt: skip
 MAX_MARKED_POINTS: Final = 60
@@ -357,7 +357,6 @@ def _summary_cells(report: Report) -> tuple[str, ...]:
         seconds(times.p99) if times else "-",
         f"{times.p50 / ideal.p50:.2f} ×" if times and ideal else "-",
         percent(report.redistribution.iterations / report.iterations) if report.redistribution else "-",
-        "-" if report.chief_share is None else f"{report.chief_share:.0%}",
         f"{report.wall_seconds:.1f} s",
         f"{report.examples_per_second:,.0f}" if report.counts_examples else "-",
         "-" if report.ddp else f"{report.dropped_ratio:.0%}",

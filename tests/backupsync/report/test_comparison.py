@@ -89,3 +89,12 @@ def test_a_run_that_failed_shows_the_iteration_of_its_evaluation_and_does_not_wi
     runs = compare([(run("a", 0.1, {})[0], Result.of_report(report)) for report in reports])
     assert runs[0].measured_at == {"evaluation/loss": 2, "evaluation/accuracy": 2}
     assert best(runs, "evaluation/loss") == 0.2
+
+
+def test_ddp_runs_differ_by_the_options_of_their_script():
+    def run(*argv):
+        manifest = {"metadata": {"name": "train"}, "spec": {"program": {"ddp": True, "argv": list(argv)}}}
+        return manifest, Result(outcome="Succeeded", iterations=1, wall_seconds=1.0, metrics={})
+
+    runs = compare([run("data", "--lr", "3e-4", "--bias", "-1"), run("data", "--bias=-1", "--lr=1", "--amp")])
+    assert [each.settings for each in runs] == [{"--lr": "3e-4", "--amp": None}, {"--lr": "1", "--amp": True}]

@@ -2,7 +2,7 @@
 
 import pytest
 from message_facts import mentions
-from msgspec import UNSET, structs
+from msgspec import structs
 
 from backupsync.run_warnings import RunContext, RunCounters, warnings_for
 from backupsync.run_warnings.bottleneck import overlap_gain
@@ -21,7 +21,6 @@ def run(
     transfer=0.0,
     update=0.0,
     other=0.0,
-    chief=UNSET,
     **traffic,
 ):
     if counters is None:
@@ -33,10 +32,8 @@ def run(
             times = {"compute_seconds": compute, "busy_seconds": compute + transfer}
             counters.take(Gradient(rank=rank, attempt=1, ticket=0, outcome="accepted", **common, **times))
         sizes = {"required": workers, "accepted": workers, "live": workers, "examples": 0}
-        seconds = compute + transfer + update + other + (chief or 0.0)
-        counters.take(
-            Iteration(seconds=seconds, apply_seconds=update, chief_seconds=chief, **common, **sizes)
-        )
+        seconds = compute + transfer + update + other
+        counters.take(Iteration(seconds=seconds, apply_seconds=update, **common, **sizes))
     return counters
 
 
@@ -97,7 +94,6 @@ def test_the_remedy_has_all_settings_for_one_suspension():
         pytest.param({"aggregation": {"shards": 2}}, True, id="no mirrors yet"),
         pytest.param({"aggregation": {"shards": 2, "mirrorShards": True}}, True, id="Auto on a cluster"),
         pytest.param({"aggregation": {"shards": 2, "mirrorShards": False}}, False, id="declined"),
-        pytest.param({"aggregation": {"shards": 2}, "program": {"chief": True}}, False, id="a chief"),
     ],
 )
 def test_more_shards_are_recommended_with_mirrors(spec, has_mirrors):
@@ -143,20 +139,6 @@ def test_an_exchange_takes_as_long_as_the_busiest_link_needs(shards, dedicated, 
     assert model.seconds(shards) == pytest.approx(copies * 0.64 + 0.08 / shards)
 
 
-def test_the_chiefs_time_is_not_blamed_on_the_aggregator():
-    [found] = warnings_for(run(chief=1.5, transfer=0.01), RunContext())
-    assert found.reason == "ChiefBottleneck"
-    assert mentions(found.fact, "compute", "0.2 s", "chief", "1.5 s")
-
-
-def test_shards_do_not_shorten_the_chiefs_time():
-    assert "to train about 3.3 times as fast" in warning(run(transfer=1.28, chief=0.15))
-
-
-def test_an_occasional_evaluation_of_the_chief_is_no_bottleneck():
-    assert warning(run(3, counters=run(chief=0.01), chief=600.0)) == ""
-
-
 @pytest.mark.parametrize(
     ("working", "transfer", "saved_seconds"),
     [
@@ -187,7 +169,6 @@ def test_overlap_forward_is_named_during_and_after_the_run_if_it_would_save_a_te
     assert mentions(message, "14%", "aggregation.overlapForward: true")
     assert mentions(warning(idle), "would save", "14%", "aggregation.overlapForward: true")
     assert not at_the_end(run(compute=1.0, transfer=0.2, shards=8))
-    assert not at_the_end(idle, program={"chief": True})
     for fields in ({"overlapForward": True}, {"overlapForward": False}, {"localSteps": 4}):
         assert not at_the_end(idle, aggregation=fields)
 

@@ -160,10 +160,9 @@ UNEVEN = (Finding(cause="batches", ratio=0.3, remedy="a sampler"),)
         (spec_with(aggregation={"droppedBatches": "Discard"}), True, ("remove aggregation.droppedBatches",)),
         (spec_with(training={"loader": {"groupByLength": True}}), True, ("already grouped",)),
         (PROGRAM, False, ("pack the examples",)),
-        (spec_with(program={"chief": True}), True, ("pack the examples",)),
         (None, True, ("a sampler",)),
     ],
-    ids=["program", "script", "Discard", "grouped", "stream", "chief", "DDP"],
+    ids=["program", "script", "Discard", "grouped", "stream", "DDP"],
 )
 def test_uneven_batches_get_a_remedy_that_the_job_can_follow(spec, has_length, facts):
     (remedy,) = remedies(spec, facts={"has_length": has_length}, findings=UNEVEN)

@@ -38,17 +38,17 @@ class Job:
         times = {"compute_seconds": compute, "data_seconds": data, "busy_seconds": busy}
         return {"rank": rank, "attempt": 1, "arrival_seconds": start + busy, **times, **more}
 
-    def run(self, iterations, slow=(1,), chief=0.0, **extra):
+    def run(self, iterations, slow=(1,), **extra):
         for _ in range(iterations):
             lines = [self.gradient(rank, **(extra if rank in slow else {})) for rank in range(self.workers)]
             lines.sort(key=lambda line: line["arrival_seconds"])
-            seconds = lines[self.needed - 1]["arrival_seconds"] + chief
+            seconds = lines[self.needed - 1]["arrival_seconds"]
             self.now += seconds
             when, write = {"at": self.now, "iteration": self.iteration}, self.recorder.write
             for line in lines[: self.needed]:
                 write(Gradient(**when, **line, ticket=0, outcome="accepted"))
             sizes = {"required": self.needed, "accepted": self.needed, "live": self.workers, "examples": 0}
-            write(Iteration(**when, **sizes, seconds=seconds, chief_seconds=chief, note=self.note))
+            write(Iteration(**when, **sizes, seconds=seconds, note=self.note))
             for line in lines[self.needed :]:
                 timed = {"to_the_end": self.times_late and self.iteration % 4 == 0}
                 write(Gradient(**when, **(timed | line), ticket=0, outcome="dropped", reason="late"))
@@ -185,13 +185,6 @@ def test_an_evaluation_beside_which_the_others_train_is_no_pause():
     assert job.run(10).end().evaluation_ratio == 0
 
 
-def test_the_evaluation_of_a_chief_is_what_exceeds_its_usual_step():
-    job = Job().run(20, chief=0.01)
-    job.recorder.write(Evaluation(at=job.now, iteration=20, rank=0))
-    breakdown = job.run(1, chief=5.01).run(5, chief=0.01).end()
-    assert breakdown.evaluation_ratio * breakdown.seconds == pytest.approx(5, abs=0.1)
-
-
 def test_a_worker_that_trains_alone_has_an_account():
     breakdown = Job(workers=1).run(45, slow=(0,), data=0.11).end()
     assert (breakdown.loading_ratio, breakdown.waiting_ratio) == (pytest.approx(0.5, abs=0.01), 0)
@@ -208,10 +201,6 @@ def test_the_work_of_missing_workers_is_a_part_of_the_account(live):
 def test_the_findings_of_a_parameter_server_name_workers():
     job = Job().run(80, compute=0.2)
     assert job.recorder.counters.breakdown().findings[0].message.startswith("waiting for worker 1: ")
-
-
-def test_the_time_of_a_chief_is_not_communication():
-    assert Job().run(30, chief=0.09).end().communication_ratio == pytest.approx(0.05, abs=0.002)
 
 
 def test_updates_from_one_gradient_are_not_analyzed():
@@ -415,7 +404,7 @@ CUT_SHORT = late_gradient(1, to_the_end=False)
         pytest.param(CUT_SHORT, 2, 2, id="it was busy with a dropped gradient"),
         pytest.param(CUT_SHORT, -0.5, 0, id="it arrived in time all the same"),
         pytest.param(late_gradient(0, to_the_end=False), 2, 0, id="another worker was"),
-        pytest.param(Evaluation(at=0, iteration=0, rank=1), 2, 0, id="a chief has evaluated"),
+        pytest.param(Evaluation(at=0, iteration=0, rank=1), 2, 0, id="it has evaluated"),
     ],
 )
 def test_a_late_start_is_waiting_only_if_the_last_worker_had_other_work(earlier, start, delayed):

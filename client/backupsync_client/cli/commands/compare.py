@@ -16,6 +16,7 @@ from backupsync.formatting import percent
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report import from_trace, read_report
 from backupsync.report.comparison import ComparedRun, Result, best, compare, disambiguate
+from backupsync.spec.retired import is_retired
 from backupsync.trace import TraceError, read_trace
 from backupsync_client.cli.backend import CommandResult
 from backupsync_client.cli.local_backend import LocalBackend
@@ -72,11 +73,11 @@ def _unwrapped_lines(table: Table) -> list[str]:
 
 def _run(directory: JobDirectory) -> tuple[dict[str, Any], Result]:
     manifest = directory.read_job().model_dump(mode="json", by_alias=True)
-    return manifest, _result(directory)
+    return manifest, _result(directory, evaluates_last_update=not is_retired(manifest))
 
 
-def _result(directory: JobDirectory) -> Result:
-    from_status = _result_from_status(directory.read_status())
+def _result(directory: JobDirectory, *, evaluates_last_update: bool) -> Result:
+    from_status = _result_from_status(directory.read_status(), evaluates_last_update=evaluates_last_update)
     with suppress(TraceError):  # the trace of a job that has not started has no header
         if directory.report_file.exists() and directory.lock.holder() is None:
             result = Result.of_report(read_report(directory.report_file))
@@ -94,13 +95,13 @@ def _result(directory: JobDirectory) -> Result:
     return from_status
 
 
-def _result_from_status(status: JobStatus) -> Result:
+def _result_from_status(status: JobStatus, *, evaluates_last_update: bool) -> Result:
     """Build a job's results for `backupsync compare` from its status, the only source if it has no trace."""
     progress = status.progress
     loss = {} if progress is None or progress.loss is None else {"loss": progress.loss}
     evaluated = disambiguate(progress.evaluation, progress.metrics) if progress else {}
     evaluated_at = progress.older_evaluation if progress else None
-    outdated = evaluated_at is not None and status.phase == "Succeeded" and status.chief is None
+    outdated = evaluated_at is not None and status.phase == "Succeeded" and evaluates_last_update
     missing = tuple(evaluated) if outdated else ()
     evaluated = {} if missing else evaluated
     return Result(

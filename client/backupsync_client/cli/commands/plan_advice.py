@@ -101,7 +101,7 @@ def _compression_pays(
         return False
     exchange = shards.recommended.exchange_seconds
     if steps is None:  # the plan does not consider local steps
-        mostly_waits = exchange > stats.busy_seconds
+        mostly_waits = exchange > stats.working_seconds
     else:  # more local steps are only recommended to a job that waits
         mostly_waits = steps.local_steps > run.job.spec.aggregation.steps
     copies = link_load(machines, shards.recommended.shards, dedicated=shards.dedicated)
@@ -132,7 +132,7 @@ def _advise_shards(run: TraceStats, network: Network) -> ShardAdvice | None:
     model = _exchange_model(run, network)
     if model is None or run.computing is None:
         return None
-    working_seconds = run.stats.busy_seconds
+    working_seconds = run.stats.working_seconds
     # A job with local steps may not need them any more, if it gets enough shards for its shorter iterations.
     shortest_exchange = min(map(model.seconds, model.useful_shards))
     at_best = with_exchange(run.computing, shortest_exchange, network.machines)

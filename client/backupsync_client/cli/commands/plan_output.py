@@ -40,8 +40,6 @@ def format_advice(advice: Advice, run: TraceStats) -> Iterator[str]:
     if not prefers_balancing(advice, run):
         yield from _best_split(advice, run)
     yield from _balancing(advice, run)
-    if run.job.spec.has_chief:
-        yield from _chief(advice, run)
     if drops_shards(advice, run):
         yield "\nOn one machine the job needs no shards, because shared memory is faster."
     if advice.exchanging is not None:
@@ -62,15 +60,13 @@ def _splits(advice: Advice, run: TraceStats) -> Iterator[str]:
     """Yield the table of ways to split the machines into workers and backups, the recommended one first."""
     best = recommended(advice, run)
     current = current_split(advice, run)
-    has_rates = best.learning_rate is not None
-    rate_heading = "  learning rate" if has_rates else ""
-    yield f"workers (N)  backups (b)  iteration time  progress/s  speedup{rate_heading}"
+    yield "workers (N)  backups (b)  iteration time  progress/s  speedup  learning rate"
     rows = _rows(advice, run)
     for split in rows:
-        rate = f"{split.learning_rate:<13.3g}  " if has_rates else ""
         yield (
             f"{split.workers:>11} {split.backup_workers:>12} {seconds(split.iteration_seconds):>15} "
-            f"{split.progress:>11.3g} {split.speed:>8.2f}  {rate}{_marks(split, best, current)}"
+            f"{split.progress:>11.3g} {split.speed:>8.2f}  {split.learning_rate:<13.3g}  "
+            f"{_marks(split, best, current)}"
         ).rstrip()
     if omitted := len(advice.divisions) - len(rows):
         yield f"    … and {omitted} more splits; use -o json to list them all"
@@ -161,34 +157,19 @@ def _marks(row: object, best: object, current: object) -> str:
     return ", ".join(marks)
 
 
-def _chief(advice: Advice, run: TraceStats) -> Iterator[str]:
-    stats = run.stats
-    workers = recommended(advice, run).workers
-    yield (
-        f"\nThe chief takes {seconds(stats.chief_seconds)} of an iteration's "
-        f"{seconds(stats.iteration_seconds)} on average, for the script's optimizer, evaluation and saving."
-    )
-    if workers != run.job.spec.aggregation.workers:
-        yield (
-            f"N = {workers} changes the script's global batch size and its steps per epoch, so use it for a "
-            "new run, and tune the script's learning rate."
-        )
-
-
 def _failover(spec: JobSpec) -> Iterator[str]:
     """Yield advice on how a job with a sharded parameter server survives a lost machine.
 
     It suggests standby shards where they apply, and a stable node for the aggregator.
     """
     gets_mirrors = spec.aggregation.shards == "Auto" and spec.aggregation.mirror_shards is None
-    if not (spec.has_chief or spec.has_mirrors or gets_mirrors):
+    if not (spec.has_mirrors or gets_mirrors):
         yield (
             "\nWith aggregation.mirrorShards, a lost shard does not send the job back to a checkpoint. "
             "Mirrors double each shard's state, or triple it while a lost shard is replaced. They add about "
             "1/N to the traffic, which the times above omit."
         )
-    stable = "the aggregator and the chief" if spec.has_chief else "the aggregator"
-    yield f"\nIf the workers run on spot machines, keep {stable} on a stable node, with a nodeSelector."
+    yield "\nIf the workers run on spot machines, keep the aggregator on a stable node, with a nodeSelector."
 
 
 def _local_steps(advice: Advice, steps_advice: LocalStepsAdvice, run: TraceStats) -> Iterator[str]:

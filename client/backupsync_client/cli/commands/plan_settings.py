@@ -168,8 +168,8 @@ def _sizes(best: Split, spec: JobSpec) -> dict[str, object]:
 
 
 def _rate(best: Split, spec: JobSpec) -> dict[str, object]:
-    if spec.aggregation.steps > 1 or spec.has_chief:
-        return {}  # the rate does not depend on N, or the script sets it
+    if spec.aggregation.steps > 1:
+        return {}  # the rate does not depend on N
     if _needs_adaptive_scaling(spec.training):
         return {"training.scaling": Scaling.ADAPTIVE.value}
     fields: dict[str, object] = {"training.optimizer.lr": f"{best.learning_rate:.3g}"}

@@ -21,15 +21,12 @@ def trace(tmp_path):
         updates=200,
         aggregation=(),
         traffic=None,
-        chief=False,
         sections=(),
         labels=(),
         **training,
     ):
         spec = MANIFEST["spec"] | dict(sections) | {"training": MANIFEST["spec"]["training"] | training}
         spec["aggregation"] = spec["aggregation"] | dict(aggregation)
-        if chief:
-            spec |= {"program": {"script": "job.yaml", "chief": True}, "training": {}}
         manifest = MANIFEST | {"metadata": MANIFEST["metadata"] | {"labels": dict(labels)}, "spec": spec}
         (tmp_path / "job.yaml").write_text(json.dumps(manifest))
         path = tmp_path / "trace.jsonl"

@@ -39,7 +39,6 @@ RESTRICTED_JOBS = {
     "float64": {"aggregation": {"wire": {"dtype": "float64"}}},
     "processes": {"sections": {"worker": {"processes": 2}}, "accumulate": 2},
     "small rate": {"optimizer": {"name": "AdamW", "lr": 1e-7}},
-    "chief": {"chief": True},
 }
 """Jobs with fields that exclude other fields or values."""
 
@@ -63,7 +62,6 @@ def test_a_run_accepts_the_options_of_every_plan(trace, tmp_path, job):
     [
         ({}, True),
         ({"aggregation": {"adaptiveWait": False, "overlapForward": False}}, False),
-        ({"chief": True}, None),
     ],
 )
 def test_the_wait_and_the_overlap_are_recommended_where_a_job_can_use_them(trace, tmp_path, job, value):

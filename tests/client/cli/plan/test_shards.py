@@ -30,17 +30,14 @@ def test_shards_are_recommended_before_local_steps(trace, tmp_path):
         ({}, True),
         ({"aggregation": {"mirrorShards": False}}, True),
         ({"aggregation": {"shards": 2, "mirrorShards": False}}, False),
-        ({"chief": True}, None),
     ],
 )
-def test_shards_get_mirrors_unless_the_job_runs_shards_without_them_or_has_a_chief(
-    trace, tmp_path, job, mirrors
-):
+def test_shards_get_mirrors_unless_the_job_runs_shards_without_them(trace, tmp_path, job, mirrors):
     run = trace(exchanges_of(0.001), traffic=traffic_of(25, one_host=True), **job)
     result = call("--trace", run, "--link", 10, "--machines", 8)
     assert pasted(result, tmp_path / "job.yaml").spec.aggregation.mirror_shards is mirrors
     (placement,) = (line for line in result.stdout.splitlines() if "spot" in line)
-    assert "aggregator" in placement and ("chief" in placement) == ("chief" in job)
+    assert "aggregator" in placement
 
 
 def test_shards_and_local_steps_for_more_machines_are_in_one_line(trace, tmp_path):

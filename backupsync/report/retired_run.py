@@ -1,0 +1,63 @@
+"""Reads the figures that differ in the stored trace of a job with a chief, which no longer runs."""
+
+from typing import Final
+
+import msgspec
+from msgspec import UNSET, structs
+
+from backupsync import reasons
+from backupsync.report.model import Report
+from backupsync.report.stats import Histogram
+from backupsync.report.trace_totals import Totals
+from backupsync.spec.aggregation import DroppedBatches
+from backupsync.spec.features import value_of
+from backupsync.trace import Header, Iteration, Line, Summary, TraceError
+
+_ADVICE_ON_SPEED: Final = frozenset(
+    {reasons.EXCHANGE_BOTTLENECK, reasons.BACKUPS_WASTED, reasons.WAITING_FOR_PARAMETERS}
+)
+"""These warnings would blame the aggregator for the chief's time, or name settings that such a job lacked."""
+
+
+class RetiredRun:
+    """Corrects the report of a job in which a chief ran the script's own optimizer and evaluations."""
+
+    def __init__(self, header: Header) -> None:
+        self._seconds = Histogram()
+        self._wrong_reasons = set(_ADVICE_ON_SPEED)
+        if value_of(header.manifest["spec"], "aggregation.droppedBatches") != DroppedBatches.DISCARD:
+            self._wrong_reasons.add(reasons.DATA_NEVER_APPLIED)  # late mini-batches were always retried
+
+    def take(self, line: Line) -> None:
+        """Record the chief's time in one line of the trace. Raises TraceError for an invalid summary."""
+        if isinstance(line, Iteration) and line.chief_seconds is not UNSET:
+            self._seconds.extend([line.chief_seconds])
+        elif isinstance(line, Summary):
+            try:
+                self._seconds = msgspec.convert(
+                    line.sums.get("chief", {}), Histogram, strict=False, str_keys=True
+                )
+            except msgspec.ValidationError as error:
+                raise TraceError(
+                    f"the trace file's summary of the iterations up to {line.iteration} cannot be read: "
+                    f"{error}"
+                ) from error
+
+    def complete(self, report: Report, sums: Totals) -> Report:
+        """Return the `report` that was built from the trace's `sums`, with the figures that differ."""
+        breakdown = report.time_breakdown
+        if breakdown:
+            # The remedies for delays of all workers name settings that such a job lacked.
+            findings = tuple(
+                finding if finding.ranks else structs.replace(finding, remedy="")
+                for finding in breakdown.findings
+            )
+            breakdown = structs.replace(breakdown, findings=findings)
+        return structs.replace(
+            report,
+            iterations=sums.last.iteration if sums.last else 0,  # a resumed script began at a later step
+            chief_seconds=self._seconds.summary() or UNSET,
+            time_breakdown=breakdown,
+            final=report.final | sums.evaluated,  # the script decided when to evaluate
+            remarks=[remark for remark in report.remarks if remark.reason not in self._wrong_reasons],
+        )
