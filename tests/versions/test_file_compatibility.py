@@ -7,7 +7,7 @@ import pytest
 
 from backupsync.report import from_trace, read_report
 from backupsync.trace import Gradient, Header, Iteration, TraceWriter, read_trace
-from backupsync_client.simulate.sources import of_trace
+from backupsync_client.simulate.scenarios import trace_scenario
 
 DATA = Path(__file__).parent / "data"
 
@@ -52,7 +52,7 @@ def test_step_times_are_taken_from_a_trace_of_version_1(tmp_path):
     with TraceWriter(tmp_path / "t.jsonl") as writer:
         for line in (*lines, *whole):
             writer.write(line)
-    assert of_trace(tmp_path / "t.jsonl", range(2)).sizes == (2, 0)
+    assert trace_scenario(tmp_path / "t.jsonl", range(2)).sizes == (2, 0)
 
 
 @pytest.mark.parametrize("name", ["trace-1.jsonl", "report-1.json"])
