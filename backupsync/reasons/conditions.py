@@ -32,6 +32,14 @@ INVALID_SPEC = groups.ACCEPTED.declare(
     "`backupsync validate job.yaml` finds the same problems before you submit.",
     also=[groups.EVENTS],
 )
+UNSUPPORTED_JOB = groups.ACCEPTED.declare(
+    "UnsupportedJob",
+    "An earlier version created this job, and this version cannot run its kind of program. The operator "
+    "leaves the job alone: it starts, replaces and stops no pod, and does not update the rest of the status. "
+    "Pods that exist keep training unattended. The job keeps its quota, also in a Kueue queue.",
+    remedy="Fetch the job's files with `backupsync get-files`, and delete the job. Then submit the script "
+    "again as the message says; see [Upgrade](../advanced/upgrade.md).",
+)
 TEMPLATE_REFUSED = groups.ACCEPTED.declare(
     "TemplateRefused",
     "The API server rejects a pod or the PVC created from your templates, because of an unknown field "
