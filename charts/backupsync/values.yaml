@@ -74,9 +74,9 @@ aggregator:
         memory: 256Mi
 
 shard:
-  # -- Defaults for shard pods, which override jobs.podDefaults. Shards run the aggregator's image. Without mirrors or
-  # a chief, training stops when a shard is lost, so the defaults are the same as the aggregator's. Mirrored shards get
-  # the two annotations against autoscalers only if the workers' defaults have them too.
+  # -- Defaults for shard pods, which override jobs.podDefaults. Shards run the aggregator's image. Without mirrors,
+  # training stops when a shard is lost, so the defaults are the same as the aggregator's. Mirrored shards get the
+  # two annotations against autoscalers only if the workers' defaults have them too.
   podDefaults:
     annotations:
       cluster-autoscaler.kubernetes.io/safe-to-evict: "false"
@@ -86,20 +86,12 @@ shard:
         cpu: 100m
         memory: 256Mi
 
-chief:
-  # -- Defaults for chief pods, which override worker.podDefaults, because a chief runs the workers' script. Losing a
-  # chief can cost steps, so the defaults keep autoscalers from removing its node.
-  podDefaults:
-    annotations:
-      cluster-autoscaler.kubernetes.io/safe-to-evict: "false"
-      karpenter.sh/do-not-disrupt: "true"
-
 jobs:
   # -- Image pull policy for jobs that do not set one.
   imagePullPolicy: IfNotPresent
   # -- Defaults for all job pods, used where neither the job nor its pod template sets a value: labels, annotations,
   # priorityClassName, nodeSelector, tolerations, imagePullSecrets, topologySpreadConstraints, and resources of the
-  # worker, chief, aggregator or shard container. gpuRuntimeClassName is the runtimeClassName of the pods in which that
+  # worker, aggregator or shard container. gpuRuntimeClassName is the runtimeClassName of the pods in which that
   # container has a GPU limit; k3s needs nvidia.
   podDefaults: {}
 

@@ -393,8 +393,6 @@ spec:
           value: '{"annotations":{"cluster-autoscaler.kubernetes.io/safe-to-evict":"false","karpenter.sh/do-not-disrupt":"true"},"resources":{"requests":{"cpu":"100m","memory":"256Mi"}}}'
         - name: BACKUPSYNC_WORKER_PODS
           value: '{"topologySpreadConstraints":[{"maxSkew":1,"topologyKey":"kubernetes.io/hostname","whenUnsatisfiable":"ScheduleAnyway"}]}'
-        - name: BACKUPSYNC_CHIEF_PODS
-          value: '{"annotations":{"cluster-autoscaler.kubernetes.io/safe-to-evict":"false","karpenter.sh/do-not-disrupt":"true"}}'
         - name: BACKUPSYNC_IMAGE_PULL_POLICY
           value: IfNotPresent
         - name: BACKUPSYNC_LEASE_NAME

@@ -16,7 +16,6 @@ aggregator:
     tag: "1.4"
     digest: sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
   podDefaults: {annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict: null}, priorityClassName: high}
-chief: {podDefaults: {priorityClassName: chief}}
 shard:
   podDefaults: {nodeSelector: {pool: stable}}
 jobs:

@@ -71,8 +71,8 @@ def test_it_knows_the_annotation_that_the_installation_gives_each_role(helm):
     }
     variables = helm.template(values, *SERVED).one(POLICY)["spec"]["variables"]
     (expression,) = (variable["expression"] for variable in variables if variable["name"] == "changedClaims")
-    of_worker_aggregator_shard_and_chief = re.findall(rf"""orValue\("(\w*)"\) == '{KEEP}'""", expression)
-    assert of_worker_aggregator_shard_and_chief == ["Change", KEEP, KEEP, "Change"]
+    of_worker_aggregator_and_shard = re.findall(rf"""orValue\("(\w*)"\) == '{KEEP}'""", expression)
+    assert of_worker_aggregator_and_shard == ["Change", KEEP, KEEP]
 
 
 def test_it_covers_only_the_watched_namespaces(helm):

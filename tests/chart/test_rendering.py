@@ -127,9 +127,6 @@ def test_role_defaults_override_job_defaults(everything):
     assert worker.resources.limits == {"nvidia.com/gpu": 1}
     assert aggregator.resources.requests == {"memory": "256Mi", "cpu": "100m"}
     assert aggregator.annotations == {"example.com/owner": "training", "karpenter.sh/do-not-disrupt": "true"}
-    chief = settings.chief_pods
-    assert (chief.priority_class_name, chief.topology_spread_constraints) == ("chief", ())
-    assert (chief.resources, chief.tolerations) == (worker.resources, worker.tolerations)
 
 
 @pytest.mark.parametrize(

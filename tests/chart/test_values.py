@@ -62,7 +62,12 @@ def groups(reported: dict[str, Any], values: Any, path: str = ""):
 def test_the_schema_knows_no_other_values_and_refuses_them():
     for path, reported, values in groups(SCHEMA, VALUES):
         assert reported["additionalProperties"] is False, path
-        assert reported["properties"].keys() - {"global"} == values.keys(), path
+        assert reported["properties"].keys() - {"global", "chief"} == values.keys(), path
+
+
+def test_values_for_a_chief_still_install_and_change_nothing(helm):
+    of_an_old_release = {"chief": {"podDefaults": {"annotations": {"karpenter.sh/do-not-disrupt": "true"}}}}
+    assert list(helm.template(of_an_old_release)) == list(helm.template({}))
 
 
 def test_everything_on_sets_every_value_to_something_else():

@@ -25,13 +25,6 @@ true
 {{- printf "%s.%s" (include "backupsync.fullname" .) .Release.Namespace -}}
 {{- end -}}
 
-{{/* CEL for the volume mounts of a container: (list POD-SPEC CONTAINER-NAME). */}}
-{{- define "backupsync.celMounts" -}}
-({{ index . 0 }}.?containers.orValue([])
-  .filter(c, c.name == {{ index . 1 }} && has(c.volumeMounts) && c.volumeMounts != null)
-  .map(c, c.volumeMounts) + [dyn([])])[0]
-{{- end -}}
-
 {{/* CEL that normalizes an absolute path, and ends it with a slash. */}}
 {{- define "backupsync.celDirectory" -}}
 '/' + string({{ . }}).split('/').filter(part, part != '' && part != '.').map(part, part + '/').join('')
@@ -53,16 +46,13 @@ true
 {{- $role := index . 1 -}}
 {{- $pod := printf "variables.%sPod" $role -}}
 {{- $key := "backupsync.dev/volume-permissions" -}}
-{{- $sections := ternary (list "chief" "worker") (list $role) (eq $role "chief") -}}
 {{- $default := "" -}}
-{{- range append $sections "jobs" -}}
+{{- range list $role "jobs" -}}
   {{- $default = $default | default (get (default dict ((get $values . | default dict).podDefaults).annotations) $key) -}}
 {{- end -}}
 {{- $writable := "!m.?readOnly.orValue(false) && !v.persistentVolumeClaim.?readOnly.orValue(false)" -}}
 ({{ $pod }}.?securityContext.?fsGroup.hasValue() ||
-  {{- range $sections }}
-  variables.spec.?{{ . }}.?template.?metadata.?annotations[?'{{ $key }}'].or(
-  {{- end }}
-  dyn(object).metadata.?annotations[?'{{ $key }}']{{ repeat (len $sections) ")" }}.orValue({{ toJson $default }}) == 'Keep' ? [] :
+  variables.spec.?{{ $role }}.?template.?metadata.?annotations[?'{{ $key }}'].or(
+  dyn(object).metadata.?annotations[?'{{ $key }}']).orValue({{ toJson $default }}) == 'Keep' ? [] :
   {{- include "backupsync.celClaims" (list $pod $writable) | nindent 2 }})
 {{- end -}}

@@ -27,30 +27,16 @@ spec:
     - name: inObjectStore
       expression: object.spec.?checkpoint.?path.orValue('').contains('://')
     - name: writer
-      expression: |-
-        variables.spec.program.?ddp.orValue(false) ? 'worker' :
-        variables.spec.program.?chief.orValue(false) ? 'chief' : 'aggregator'
-    - name: ownPod
+      expression: "variables.spec.program.?ddp.orValue(false) ? 'worker' : 'aggregator'"
+    - name: writerPod
       expression: dyn(variables.spec[?variables.writer].?template.?spec.orValue({}))
-    # A chief's template is merged over the workers'.
-    - name: inheritedPod
-      expression: "dyn(variables.writer == 'chief' ? variables.spec.?worker.?template.?spec.orValue({}) : {})"
-    - name: ownMounts
-      expression: |-
-        {{- include "backupsync.celMounts" (list "variables.ownPod" "variables.writer") | nindent 8 }}
-    - name: inheritedMounts
-      expression: |-
-        {{- include "backupsync.celMounts" (list "variables.inheritedPod" "'worker'") | nindent 8 }}
     - name: mounts
       expression: |-
-        variables.ownMounts +
-        variables.inheritedMounts.filter(m, !variables.ownMounts.exists(own, own.mountPath == m.mountPath))
-    - name: ownVolumes
-      expression: variables.ownPod.?volumes.orValue([])
+        (variables.writerPod.?containers.orValue([])
+          .filter(c, c.name == variables.writer && has(c.volumeMounts) && c.volumeMounts != null)
+          .map(c, c.volumeMounts) + [dyn([])])[0]
     - name: volumes
-      expression: |-
-        variables.ownVolumes +
-        variables.inheritedPod.?volumes.orValue([]).filter(v, !variables.ownVolumes.exists(own, own.name == v.name))
+      expression: variables.writerPod.?volumes.orValue([])
     - name: path
       expression: |-
         variables.spec.?checkpoint.?path.orValue('').startsWith('/') ?
@@ -74,23 +60,12 @@ spec:
     - name: {{ $role }}Pod
       expression: dyn(variables.spec.?{{ $role }}.?template.?spec.orValue({}))
     {{- end }}
-    - name: chiefPod
-      expression: |-
-        dyn(variables.writer != 'chief' ? {} : {
-          'securityContext': dyn(variables.ownPod.?securityContext.orValue(
-            variables.inheritedPod.?securityContext.orValue({}))),
-          'volumes': dyn(variables.volumes),
-          'containers': dyn([dyn({'volumeMounts': variables.mounts})] + variables.ownPod.?containers.orValue([])),
-          'initContainers': dyn(variables.ownPod.?initContainers.orValue(
-            variables.inheritedPod.?initContainers.orValue([])))
-        })
     # The claims to which a pod applies the default fsGroup.
     - name: changedClaims
       expression: |-
         {{- include "backupsync.celChangedClaims" (list $ "worker") | nindent 8 }} +
         {{- include "backupsync.celChangedClaims" (list $ "aggregator") | nindent 8 }} +
-        {{- include "backupsync.celChangedClaims" (list $ "shard") | nindent 8 }} +
-        {{- include "backupsync.celChangedClaims" (list $ "chief") | nindent 8 }}
+        {{- include "backupsync.celChangedClaims" (list $ "shard") | nindent 8 }}
     # A policy cannot read access modes, so a claim counts as shared if several workers mount it.
     - name: workersClaims
       expression: |-

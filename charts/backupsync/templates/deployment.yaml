@@ -72,10 +72,6 @@ spec:
             - name: BACKUPSYNC_{{ $role }}_PODS
               value: {{ merge (deepCopy (default dict $values.podDefaults)) (default dict $.Values.jobs.podDefaults) | toJson | quote }}
             {{- end }}
-            {{- $ofWorkers := omit (default dict .Values.worker.podDefaults) "topologySpreadConstraints" }}
-            {{- $ofChiefs := default dict (default dict .Values.chief).podDefaults }}
-            - name: BACKUPSYNC_CHIEF_PODS
-              value: {{ merge (deepCopy $ofChiefs) (deepCopy $ofWorkers) (default dict .Values.jobs.podDefaults) | toJson | quote }}
             - name: BACKUPSYNC_IMAGE_PULL_POLICY
               value: {{ .Values.jobs.imagePullPolicy }}
             - name: BACKUPSYNC_LEASE_NAME

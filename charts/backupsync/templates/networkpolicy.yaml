@@ -59,8 +59,7 @@ spec:
       {{- include "backupsync.jobSelectorLabels" $ | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    # Workers connect to their aggregator and its shards, shards and chiefs to their aggregator, and shards to
-    # each other.
+    # Workers connect to their aggregator and its shards, and shards to their aggregator and to each other.
     # The workers of a DDP job connect to each other, on ports that gloo and NCCL choose.
     - from:
         - podSelector:
