@@ -1,6 +1,6 @@
 """Where a job's checkpoints are stored on a cluster: a PVC, a user's volume, a bucket or an emptyDir.
 
-In a job with a chief, that place is the chief's working directory, and in a DDP job the workers'.
+In a DDP job, that place is the workers' working directory.
 """
 
 import posixpath
@@ -86,10 +86,10 @@ def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
 def run_directory(job: BackupSyncJob, uid: str) -> str:
     """Return the name of the job's directory on its checkpoint PVC.
 
-    That is its UID, unless `checkpoint.resumeFrom` names an earlier job. If the script writes the
-    checkpoints, `checkpoint.runDirectory` overrides both.
+    That is its UID, unless `checkpoint.resumeFrom` names an earlier job. In a DDP job,
+    `checkpoint.runDirectory` overrides both.
     """
-    if job.spec.script_owns_state and job.spec.checkpoint.run_directory:
+    if job.spec.is_ddp and job.spec.checkpoint.run_directory:
         return job.spec.checkpoint.run_directory
     return job.spec.checkpoint.resume_from or uid
 
@@ -107,16 +107,15 @@ def training_uid(job: BackupSyncJob, uid: str) -> str:
 def aggregator_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
     """Return where the aggregator writes its files, such as the trace and any checkpoints.
 
-    If the user's script writes the checkpoints instead, the aggregator shares their volume only if any node
+    In a DDP job, the script writes the checkpoints. The aggregator then shares their volume only if any node
     can mount it, so that either pod can be replaced alone. If not, it uses an emptyDir.
     """
     place = checkpoint_location(job, uid)
     if place.role == "aggregator":
         return place
     if can_share(job, place, "aggregator"):
-        own_uid = training_uid(job, uid)
-        has_earlier_trace = job.spec.checkpoint.run_directory or own_uid != run_directory(job, uid)
-        below = own_uid if has_earlier_trace else ""
+        has_earlier_trace = job.spec.checkpoint.run_directory or uid != run_directory(job, uid)
+        below = uid if has_earlier_trace else ""
         return place._replace(directory=_join(place.directory, OWN_DIRECTORY, below), role="aggregator")
     return CheckpointLocation("Scratch", SCRATCH_DIRECTORY, False, "")
 
@@ -155,7 +154,7 @@ def shards_can_write(job: BackupSyncJob, place: CheckpointLocation) -> bool:
 def writes_checkpoints(job: BackupSyncJob, role: Role) -> bool:
     """Whether the pods of `role` write to the job's checkpoint storage, and so need access to it.
 
-    That includes an aggregator that stores its own files beside the checkpoints of the user's script.
+    That includes an aggregator that stores its own files beside the checkpoints of a DDP job's script.
     """
     place = checkpoint_location(job, "")
     if role == "shard":
@@ -165,9 +164,7 @@ def writes_checkpoints(job: BackupSyncJob, role: Role) -> bool:
 
 def _writer(job: BackupSyncJob) -> Role:
     """Return the role that writes the checkpoints."""
-    if job.spec.is_ddp:
-        return "worker"
-    return "chief" if job.spec.has_chief else "aggregator"
+    return "worker" if job.spec.is_ddp else "aggregator"
 
 
 def requested_size(claim: Mapping[str, Any]) -> str:
@@ -340,7 +337,6 @@ def sharing_problem(job: BackupSyncJob) -> str | None:
 _NOT_DURABLE = {
     "worker": "cannot be read once the workers have exited, so the script's results are lost",
     "aggregator": "is deleted with the aggregator's pod, so training cannot resume if that pod is lost",
-    "chief": "cannot be read once the chief has exited, so the script's checkpoints and results are lost",
 }
 
 

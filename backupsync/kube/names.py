@@ -62,8 +62,7 @@ SCRATCH_DIRECTORY: Final = "/var/run/backupsync/scratch"
 """The mount path of an emptyDir for files that must survive a container restart, such as the trace and the
 count of the container's starts."""
 WORKING_DIRECTORY: Final = f"{SCRATCH_DIRECTORY}/work"
-"""The workers' working directory, in an emptyDir, if the job's script runs its own optimizer in a separate
-pod (`program.chief`), or if the code was uploaded. DDP workers do not use it."""
+"""The workers' working directory, in an emptyDir, if the code was uploaded. DDP workers do not use it."""
 INSTALLER_DIRECTORY: Final = f"{SCRATCH_DIRECTORY}/installer"
 """Where the init container puts BackupSync's wheels for an image that does not contain them."""
 CHECKPOINT_VOLUME: Final = "backupsync-checkpoint"
@@ -87,16 +86,16 @@ PLACEHOLDER_MOUNTS: Final = "/var/run/backupsync/volumes"
 
 _ROLES: Final[dict[str, Role]] = {role: role for role in get_args(Role)}
 _WORKER_OR_SHARD: Final = re.compile(r".+-(worker|shard)-([0-9]+)-([0-9]+)")
-_AGGREGATOR_OR_CHIEF: Final = re.compile(r".+-(aggregator|chief)-([0-9]+)")
+_AGGREGATOR: Final = re.compile(r".+-aggregator-([0-9]+)")
 _PLACEHOLDER: Final = re.compile(r".+-placeholder-([0-9]+)")
 
 
 def pod_name(job: str, replica: ReplicaId) -> str:
-    """Return `JOB-worker-RANK-ATTEMPT`, `JOB-shard-INDEX-ATTEMPT`, or else `JOB-ROLE-ATTEMPT`.
+    """Return `JOB-worker-RANK-ATTEMPT`, `JOB-shard-INDEX-ATTEMPT`, or `JOB-aggregator-ATTEMPT`.
 
     ATTEMPT is a number that rises with each replacement, so a new pod never has its predecessor's name.
     """
-    if replica.role in ("aggregator", "chief"):
+    if replica.role == "aggregator":
         return f"{job}-{replica.role}-{replica.attempt}"
     return f"{job}-{replica.role}-{replica.rank}-{replica.attempt}"
 
@@ -105,8 +104,8 @@ def replica_named(pod: str) -> ReplicaId | None:
     """Return the replica that a pod name identifies, or None. Unlike labels, a name cannot be edited."""
     if match := _WORKER_OR_SHARD.fullmatch(pod):
         return ReplicaId(_ROLES[match[1]], int(match[2]), int(match[3]))
-    if match := _AGGREGATOR_OR_CHIEF.fullmatch(pod):
-        return ReplicaId(_ROLES[match[1]], 0, int(match[2]))
+    if match := _AGGREGATOR.fullmatch(pod):
+        return ReplicaId("aggregator", 0, int(match[1]))
     return None
 
 

@@ -32,9 +32,6 @@ _NO_WORKER: Final = {
 }
 """The errors that Python and the container runtimes print when an image cannot run a worker at all. Each
 regular expression maps to a text with the cause and the remedy."""
-_IMAGE_FROM: Final = {"shard": ("aggregator",), "chief": ("worker",)}
-"""For each kind of pod that inherits its container image, the kinds from whose pod templates it does so. An
-error message about an image lists these templates."""
 
 
 class WaitingReason(NamedTuple):
@@ -106,7 +103,7 @@ def unsuitable_image(role: Role, container: Status) -> str:
     """
     text = termination_message(state(container, "terminated"))
     image = container.get("image") or "of this container"
-    if role in ("worker", "chief"):
+    if role == "worker":
         for pattern, cause in _NO_WORKER.items():
             if re.search(pattern, text):
                 return f"the image {image} {cause}"
@@ -127,7 +124,9 @@ def outdated_image(role: Role, container: Status) -> str:
         return ""
     image = container.get("image") or "of this container"
     unknown = " and ".join(fields)
-    templates = " or ".join(f"spec.{source}.template" for source in (role, *_IMAGE_FROM.get(role, ())))
+    templates = f"spec.{role}.template"
+    if role == "shard":  # it inherits the aggregator's image
+        templates += " or spec.aggregator.template"
     return (
         f"the image {image} has an older BackupSync that does not support {unknown}; in {templates}, use an "
         f"image with the same BackupSync version as the operator, or remove {unknown}"

@@ -5,13 +5,13 @@ it gives every file that group, and makes it writable for the group. `readOnly` 
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, get_args
+from typing import Any, Final
 
 from backupsync import reasons
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import checkpoint_location, writes_checkpoints
 from backupsync.kube.security_context import USER
-from backupsync.kube.template_validation import effective_template, pod_spec_of
+from backupsync.kube.template_validation import pod_spec_of, template_of
 from backupsync.lifecycle.types import Role
 from backupsync.reasons import Remark
 from backupsync.spec import BackupSyncJob
@@ -21,6 +21,7 @@ PERMISSIONS_ANNOTATION: Final = f"{names.GROUP}/volume-permissions"
 KEEP: Final = "Keep"
 """The value of the annotation `volume-permissions` that keeps the file permissions on a user's PVC. A pod
 that writes to such a PVC then gets no default `fsGroup`."""
+_ROLES: Final[tuple[Role, ...]] = ("aggregator", "shard", "worker")
 _KEEP_SETTING: Final = f"`{PERMISSIONS_ANNOTATION}: {KEEP}`"
 
 
@@ -42,7 +43,7 @@ def omits_fs_group(job: BackupSyncJob, role: Role, default_annotations: Mapping[
     `default_annotations`, the operator's defaults for the role. Pods that write to no PVC of the user's keep
     the `fsGroup`, because a new volume is usually writable only with it.
     """
-    of_template = value_at(effective_template(job, role), "metadata", "annotations") or {}
+    of_template = value_at(template_of(job, role), "metadata", "annotations") or {}
     annotations = {**default_annotations, **job.metadata.annotations, **of_template}
     return annotations.get(PERMISSIONS_ANNOTATION) == KEEP and bool(_claims_at_risk(job, role))
 
@@ -52,7 +53,7 @@ def claims_at_risk(job: BackupSyncJob) -> list[str]:
 
     A caller reads these PVCs for `permission_warnings`, which needs their access modes.
     """
-    return sorted({claim for role in _roles(job) for claim in _claims_at_risk(job, role)})
+    return sorted({claim for role in _ROLES for claim in _claims_at_risk(job, role)})
 
 
 def permission_warnings(
@@ -70,8 +71,8 @@ def permission_warnings(
     that the operator gives each role's pods. The job's templates must be well-formed.
     """
     defaults = default_annotations or {}
-    roles_without = [role for role in _roles(job) if omits_fs_group(job, role, defaults.get(role, {}))]
-    roles_with = [role for role in _roles(job) if role not in roles_without]
+    roles_without = [role for role in _ROLES if omits_fs_group(job, role, defaults.get(role, {}))]
+    roles_with = [role for role in _ROLES if role not in roles_without]
     for claim in claims_at_risk(job):
         writers = [role for role in roles_with if claim in _claims_at_risk(job, role)]
         access_modes = list_at((claims or {}).get(claim), "spec", "accessModes")
@@ -117,10 +118,6 @@ def _is_shared(job: BackupSyncJob, claim: str, access_modes: Sequence[str]) -> b
     if access_modes:
         return "ReadWriteMany" in access_modes or "ReadOnlyMany" in access_modes
     return job.spec.aggregation.total > 1 and claim in _mounted_claims(pod_spec_of(job, "worker"))
-
-
-def _roles(job: BackupSyncJob) -> list[Role]:
-    return [role for role in get_args(Role) if role != "chief" or job.spec.has_chief]
 
 
 def _claims_at_risk(job: BackupSyncJob, role: Role) -> set[str]:

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
-from backupsync.kube.chief_template import chief_template
 from backupsync.kube.device_warnings import capability_warnings, claimed_gpu_warnings
 from backupsync.lifecycle.types import Role
 from backupsync.reasons import Remark
@@ -22,7 +21,7 @@ Kubernetes field."""
 _REJECTED_SIMILARITY: Final = 0.6
 """The `difflib` similarity, from 0 to 1, from which a known field is suggested for one that the API server
 has rejected. It can be low, as the name is then certain to be wrong."""
-_ROLES: Final[tuple[Role, ...]] = ("worker", "aggregator", "shard", "chief")
+_ROLES: Final[tuple[Role, ...]] = ("worker", "aggregator", "shard")
 _MAPPINGS: Final = ("securityContext", "resources")
 _LISTS: Final = ("env", "ports", "volumeMounts")
 _USER_FIELDS: Final = ("runAsUser", "runAsGroup", "runAsNonRoot", "fsGroup", "supplementalGroups")
@@ -193,8 +192,7 @@ def template_warnings(job: BackupSyncJob) -> Iterator[Remark]:
         return
     yield from claimed_gpu_warnings(job.spec, container_of(job, "worker"))
     for role in _ROLES:
-        own_container = _container(_spec(template_of(job, role)), role)  # the chief repeats no warning
-        yield from capability_warnings(role, own_container, user_of(job, role).get("runAsUser"))
+        yield from capability_warnings(role, container_of(job, role), user_of(job, role).get("runAsUser"))
         if suspects := _misnamed(job, role):
             yield Remark(
                 reasons.CONTAINER_MISNAMED,
@@ -204,7 +202,7 @@ def template_warnings(job: BackupSyncJob) -> Iterator[Remark]:
                 f"rename it to `{role}`; if it really is a sidecar, add a container `{role}` with its own "
                 "resources",
             )
-        if role != "aggregator" and _spec(template_of(job, role)).get("dnsPolicy") == "Default":
+        if role != "aggregator" and pod_spec_of(job, role).get("dnsPolicy") == "Default":
             yield Remark(
                 reasons.NO_CLUSTER_DNS,
                 f"spec.{role}.template.spec.dnsPolicy = 'Default': {role}s use their node's DNS resolver, "
@@ -219,8 +217,8 @@ def _misnamed(job: BackupSyncJob, role: Role) -> list[str]:
     The main container must be named after the role. Any other runs as a sidecar.
     """
     template = template_of(job, role)
-    main_container = _container(_spec(template), role)
-    others = [c["name"] for c in _spec(template).get("containers") or () if c["name"] != role]
+    main_container = container_of(job, role)
+    others = [c["name"] for c in pod_spec_of(job, role).get("containers") or () if c["name"] != role]
     if main_container.keys() - {"name", "volumeMounts"}:
         return []
     if with_training_names := [name for name in others if name in _TRAINING_NAMES]:
@@ -240,35 +238,22 @@ def template_problems(job: BackupSyncJob) -> Iterator[Problem]:
 
 
 def template_of(job: BackupSyncJob, role: Role) -> Mapping[str, Any]:
-    """Return a role's pod template as the user wrote it; empty if the manifest has none."""
+    """Return a role's pod template; empty if the manifest has none."""
     section: RoleSpec | None = getattr(job.spec, role)
     if section is None:
         return {}
     return section.template or {}
 
 
-def effective_template(job: BackupSyncJob, role: Role) -> Mapping[str, Any]:
-    """Return the template of a role's pods.
-
-    For the chief, the pod that runs the script's optimizer, it includes what is inherited from the workers.
-    """
-    return chief_template(job.spec) if role == "chief" else template_of(job, role)
-
-
 def pod_spec_of(job: BackupSyncJob, role: Role) -> Mapping[str, Any]:
-    """Return the PodSpec of a role's pod template; empty if there is none.
-
-    For the chief, the pod that runs the script's optimizer, it includes what is inherited from the workers.
-    """
-    return _spec(effective_template(job, role))
+    """Return the PodSpec of a role's pod template; empty if there is none."""
+    return template_of(job, role).get("spec") or {}
 
 
 def container_of(job: BackupSyncJob, role: Role) -> Mapping[str, Any]:
-    """Return the main container of a role's pod template, which is named after the role; empty if none.
-
-    For the chief, the pod that runs the script's optimizer, it includes what is inherited from the workers.
-    """
-    return _container(pod_spec_of(job, role), role)
+    """Return the main container of a role's pod template, which is named after the role; empty if none."""
+    containers: list[Mapping[str, Any]] = pod_spec_of(job, role).get("containers") or []
+    return next((container for container in containers if container.get("name") == role), {})
 
 
 def user_of(job: BackupSyncJob, role: Role) -> dict[str, Any]:
@@ -281,17 +266,6 @@ def user_of(job: BackupSyncJob, role: Role) -> dict[str, Any]:
         context = section.get("securityContext") or {}
         user |= {key: value for key, value in context.items() if key in _USER_FIELDS}
     return user
-
-
-def _spec(template: Mapping[str, Any]) -> Mapping[str, Any]:
-    return template.get("spec") or {}
-
-
-def _container(spec: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    container: Mapping[str, Any] = next(
-        (c for c in spec.get("containers") or () if c.get("name") == name), {}
-    )
-    return container
 
 
 def _check_pod_template(at: str, template: Mapping[str, Any]) -> Iterator[Problem]:

@@ -50,8 +50,7 @@ class Settings(BaseModel):
     namespaces: Annotated[tuple[str, ...], BeforeValidator(_comma_list)] = ()
     """Namespaces to watch; empty for the whole cluster."""
     worker_image: str = Field(min_length=1)
-    """Default image for workers whose template specifies none, and for their chief, the pod that runs the
-    script's optimizer."""
+    """Default image for workers whose template specifies none."""
     aggregator_image: str = Field(min_length=1)
     """Default image for aggregators whose template specifies none, and for their shards, the pods that each
     hold a part of the parameters."""
@@ -67,8 +66,6 @@ class Settings(BaseModel):
     """Defaults for aggregator pods, as a JSON object."""
     shard_pods: _Pods = PodDefaults()
     """Defaults for shard pods, which each hold a part of the parameters, as a JSON object."""
-    chief_pods: _Pods = PodDefaults()
-    """Defaults for chief pods, which run a script's own optimizer, as a JSON object."""
     annotate_nodes: bool = False
     """Annotate the nodes that jobs find slow, for jobs that request it; requires watching the whole
     cluster."""
@@ -145,12 +142,7 @@ class Settings(BaseModel):
     @property
     def pod_defaults(self) -> dict[Role, PodDefaults]:
         """The defaults for the pods of each role."""
-        return {
-            "worker": self.worker_pods,
-            "aggregator": self.aggregator_pods,
-            "shard": self.shard_pods,
-            "chief": self.chief_pods,
-        }
+        return {"worker": self.worker_pods, "aggregator": self.aggregator_pods, "shard": self.shard_pods}
 
     @property
     def notes_nodes(self) -> bool:

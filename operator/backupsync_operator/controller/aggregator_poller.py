@@ -306,7 +306,6 @@ def relevant_fields(status: AggregatorStatus | None) -> tuple[Any, ...] | None:
         status.timing if status.timing and status.timing.cause else None,  # a slowdown's cost decides a move
         status.parts,
         status.shard_silence and structs.replace(status.shard_silence, seconds=0.0),
-        status.chief and (status.chief.attempt, status.chief.state),
         tuple((refusal.peer, refusal.code) for refusal in status.refusals),
         status.evaluation_problem,
         tuple(remark.reason for remark in status.remarks),

@@ -257,19 +257,17 @@ def _workers_before_shards(context: render.JobContext) -> int:
 
 
 def _stages(replicas: list[ReplicaId], needed: int) -> tuple[list[ReplicaId], ...]:
-    """Split the pods to create into batches: chief, aggregator, `needed` workers, shards, other workers.
+    """Split the pods to create into batches: aggregator, `needed` workers, shards, other workers.
 
-    Backup workers thus get only the rest of a quota, and the scheduler places pods in this order too. A
-    chief, which runs the script's optimizer, may need a GPU and its volume, so it precedes the aggregator,
-    which can follow it anywhere. In the same way, the `needed` workers precede the shards. Shards that wait
-    for their workers' nodes come in a later reconcile; see `shard_room.py`.
+    Backup workers thus get only the rest of a quota, and the scheduler places pods in this order too. Shards
+    that wait for their workers' nodes come in a later reconcile; see `shard_room.py`.
     """
-    chiefs, aggregators, shards, workers = (
+    aggregators, shards, workers = (
         [replica for replica in replicas if replica.role == role]
-        for role in ("chief", "aggregator", "shard", "worker")
+        for role in ("aggregator", "shard", "worker")
     )
     workers_before_shards = needed if shards else len(workers)
-    return chiefs, aggregators, workers[:workers_before_shards], shards, workers[workers_before_shards:]
+    return aggregators, workers[:workers_before_shards], shards, workers[workers_before_shards:]
 
 
 def _managed_fields(spec: Object) -> Object:

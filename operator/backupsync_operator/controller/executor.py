@@ -238,7 +238,7 @@ def _grace_seconds(action: Stop, context: JobContext) -> float | None:
         return 0.0
     if action.grace_seconds <= 0:
         return _SHORTEST_GRACE_SECONDS
-    if action.replica.role == context.kind.script_role:
+    if action.replica.role == "worker" and context.job.spec.is_ddp:
         # Its script saves, and suspendGraceSeconds may have changed since the pod was created.
         return math.ceil(action.grace_seconds)
     return None

@@ -20,7 +20,6 @@ _NO_CONFIG_MAP: Final = re.compile(
     r'for volume "(?P<volume>[^"]+)" : .*configmap "(?P<name>[^"]+)" not found'
 )
 """Matches the kubelet's message in a pod's FailedMount event if a volume's ConfigMap does not exist."""
-_INHERITS_FROM: Final[dict[Role, Role]] = {"chief": "worker", "shard": "aggregator"}
 
 
 def explain_config_map(replica: Replica, spec: Object, namespace: str) -> Replica:
@@ -49,7 +48,8 @@ def _config_map_field(spec: Object, role: Role, volume: str, config_map: str) ->
     """
     if value_at(spec, "program", "configMap") == config_map:
         return "spec.program.configMap"
-    for source in (role, _INHERITS_FROM.get(role, role)):
+    sources = ("shard", "aggregator") if role == "shard" else (role,)  # a shard inherits volumes
+    for source in sources:
         volumes = value_at(spec, source, "template", "spec", "volumes") or ()
         if any(value_at(entry, "name") == volume for entry in volumes):
             return f"the volume {volume} in spec.{source}.template"

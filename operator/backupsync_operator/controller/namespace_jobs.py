@@ -40,8 +40,7 @@ def share_of(job: NamespaceJob, memory: JobStatus | None) -> int:
         return job.pods
     workers = sum(not member.candidate for member in memory.members)
     shards = sum(not shard.candidate for shard in memory.shards)
-    aggregator_and_chief = 1 if memory.chief is None else 2
-    return max(job.pods, workers + shards + aggregator_and_chief)
+    return max(job.pods, workers + shards + 1)  # with the aggregator
 
 
 def _is_interrupted(memory: JobStatus) -> bool:

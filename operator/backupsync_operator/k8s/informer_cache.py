@@ -264,8 +264,7 @@ def strip_unused_fields(kind: Kind, resource: Object) -> Object:
 def _container_resources(pod: Object) -> Iterator[Object]:
     """Yield the name and resources of a pod's main container, for the cached copy of the pod.
 
-    Of a pod that runs the user's script (a worker or chief), only the memory limit is kept, because nothing
-    else is used and workers are many.
+    Of a worker, only the memory limit is kept, because nothing else is used and workers are many.
     """
     for container in (pod.get("spec") or {}).get("containers") or ():
         name = container.get("name")
@@ -273,7 +272,7 @@ def _container_resources(pod: Object) -> Iterator[Object]:
         memory_limit = (resources.get("limits") or {}).get("memory")
         if name in ("aggregator", "shard") and resources:
             yield {"name": name, "resources": resources}
-        elif name in ("worker", "chief") and memory_limit:
+        elif name == "worker" and memory_limit:
             yield {"name": name, "resources": {"limits": {"memory": memory_limit}}}
 
 

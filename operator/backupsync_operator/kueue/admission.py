@@ -225,7 +225,7 @@ def unready_patch(workload: Mapping[str, Any], now: float) -> dict[str, Any]:
 
     That starts Kueue's `waitForPodsReady.recoveryTimeout`.
     """
-    text = "The job lacks its aggregator, its chief or a shard, or has fewer workers than an iteration needs"
+    text = "The job lacks its aggregator or a shard, or has fewer workers than an iteration needs"
     return {"conditions": _with_conditions(workload, [("PodsReady", "False", _RECOVERING, text)], now)}
 
 

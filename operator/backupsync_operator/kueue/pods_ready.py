@@ -40,7 +40,7 @@ def _needed_pods(context: JobContext, workload: Mapping[str, Any], now: float) -
     workers = min(_needed_workers(context, workload, now), admitted_workers(workload))
     if context.job.spec.is_ddp:
         return {"worker": workers}
-    return {"aggregator": 1, "worker": workers, "shard": context.shards, "chief": context.kind.chiefs}
+    return {"aggregator": 1, "worker": workers, "shard": context.shards}
 
 
 def _needed_workers(context: JobContext, workload: Mapping[str, Any], now: float) -> int:

@@ -22,7 +22,6 @@ stored spec has defaults filled in, and cannot be compared."""
 KEPT_ANNOTATION: Final = "backupsync.dev/kept-in-queue"
 """The annotation that marks a Workload whose job stays in its queue, although its queue label was changed or
 removed while it was admitted."""
-ROLES: Final[tuple[Role, ...]] = ("aggregator", "worker", "shard", "chief")
 _POD: Final = (
     "nodeSelector",
     "affinity",
@@ -92,17 +91,13 @@ def requested_priority(resource: Mapping[str, Any], pod_sets: list[dict[str, Any
 
 
 def pod_sets(context: JobContext) -> list[dict[str, Any]]:
-    """Return the pod sets of a job's Kueue Workload: an aggregator, N + b workers, and any shards.
-
-    A job with a chief, the extra pod that runs the script's own optimizer, has a set for that too.
-    """
-    spec = context.job.spec
-    counts = {"aggregator": 1, "worker": spec.aggregation.total, "shard": context.shards}
-    counts["chief"] = context.kind.chiefs
+    """Return the pod sets of a job's Kueue Workload: an aggregator, N + b workers, and any shards."""
+    workers = context.job.spec.aggregation.total
+    counts: dict[Role, int] = {"aggregator": 1, "worker": workers, "shard": context.shards}
     return [
-        {"name": role, "count": counts[role], "template": {"spec": _scheduling_spec(context, role)}}
-        for role in ROLES
-        if counts[role]
+        {"name": role, "count": count, "template": {"spec": _scheduling_spec(context, role)}}
+        for role, count in counts.items()
+        if count
     ]
 
 

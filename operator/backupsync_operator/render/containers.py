@@ -37,12 +37,9 @@ from backupsync_operator.render.objects import ports_of, wire_port
 
 _MODULES: Final = {
     "worker": "backupsync_worker",
-    "chief": "backupsync_worker",
     "aggregator": "backupsync_aggregator",
     "shard": "backupsync_aggregator.shard",
 }
-_PROGRAM_ROLES: Final = ("worker", "chief")
-"""The roles that run the user's program."""
 _GPU_SHARES: Final = ("nvidia.com/mig-", "nvidia.com/gpu.shared")
 """Prefixes of the resources for MIG instances and time-sliced GPUs."""
 _SHM_PATH: Final = "/dev/shm"  # noqa: S108  a mount point
@@ -63,11 +60,8 @@ def environment(
 
     `threads` is the number of intra-op threads for each role, and `gpus` the container's number of GPUs.
     """
-    if replica.role in _PROGRAM_ROLES:
-        if replica.role == "chief":
-            launch = _chief(context, replica, threads["chief"])
-        else:
-            launch = _worker(context, replica, threads["worker"])
+    if replica.role == "worker":
+        launch = _worker(context, replica, threads["worker"])
         launched = to_environment(structs.replace(launch, gpus=gpus or UNSET))
         launched |= {HASH_SEED_VARIABLE: HASH_SEED} | installer.variables(context)
     elif replica.role == "shard":
@@ -157,22 +151,11 @@ def _worker(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaun
     if context.job.spec.aggregation.redistributes:
         # Only the aggregator reads the policy, and a worker with an older image would refuse this value.
         del launch.manifest["spec"]["aggregation"]["belowQuorum"]["policy"]
-    if project.runs_upload(context, replica.role):
+    if project.runs_upload(context):
         launch = structs.replace(launch, upload=context.uid, working_directory=names.WORKING_DIRECTORY)
     if context.job.spec.is_ddp and context.job.spec.checkpoint.resume_from:
         launch = structs.replace(launch, resume=True)
     return context.kind.complete_launch(launch, context.status)
-
-
-def _chief(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaunch:
-    return structs.replace(
-        _worker(context, replica, threads),
-        chief=True,
-        resume=context.status.begun or bool(context.job.spec.checkpoint.resume_from),
-        restart_in_place="exit",
-        metrics_port=None,
-        working_directory=context.place.directory,
-    )
 
 
 def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]) -> AggregatorLaunch:
@@ -334,7 +317,6 @@ def _first_desired(context: JobContext) -> Desired:
         workers=aggregation.workers,
         backup_workers=aggregation.backup_workers,
         shards=tuple(DesiredShard(index, 1) for index in range(context.shards)),
-        chief=context.kind.chiefs,
     )
 
 
@@ -344,12 +326,11 @@ OUR_VOLUMES = (_KEY, _SCRATCH, _TMP, names.CHECKPOINT_VOLUME, _WARM_START, _SHM)
 def _exits_zero_on_stop(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> bool:
     """Whether the role's process should exit with code 0 when it is stopped, as by SIGTERM.
 
-    That applies to the pods whose exit decides whether the job has succeeded: a DDP worker, or the chief,
-    which runs a script's own optimizer. Their termination message then tells a stop from success. A pod with
-    a RuntimeClass is excluded, because a sandboxed runtime may not pass that message on.
+    That applies to a DDP worker, whose exit decides whether the job has succeeded. Its termination message
+    then tells a stop from success. A pod with a RuntimeClass is excluded, because a sandboxed runtime may not
+    pass that message on.
     """
-    decides_success = role == "chief" or (role == "worker" and context.job.spec.is_ddp)
-    return decides_success and not pod_spec.get("runtimeClassName")
+    return role == "worker" and context.job.spec.is_ddp and not pod_spec.get("runtimeClassName")
 
 
 def complete_container(
@@ -363,7 +344,7 @@ def complete_container(
 
     That includes the image, command, environment `variables`, ports, mounts and security context.
     """
-    image = context.images.worker if role in _PROGRAM_ROLES else context.images.aggregator
+    image = context.images.worker if role == "worker" else context.images.aggregator
     result: dict[str, Any] = {
         "command": _command(context, role),
         "terminationMessagePolicy": "FallbackToLogsOnError",
@@ -383,10 +364,10 @@ def complete_container(
     result["env"] = _merged_environment(variables, container.get("env") or ())
     result["ports"] = _ports(context, role, container.get("ports") or [])
     result["volumeMounts"] = _mounts(context, role, container.get("volumeMounts") or [])
-    if role in _PROGRAM_ROLES and not _has_shared_memory(result["volumeMounts"], pod_spec):
+    if role == "worker" and not _has_shared_memory(result["volumeMounts"], pod_spec):
         result["volumeMounts"].append({"name": _SHM, "mountPath": _SHM_PATH})
     result["securityContext"] = _security(context, container.get("securityContext") or {}, pod_spec)
-    if role in _PROGRAM_ROLES and any(_holds_program(m) for m in container.get("volumeMounts") or ()):
+    if role == "worker" and any(_holds_program(m) for m in container.get("volumeMounts") or ()):
         result.setdefault("workingDir", names.PROGRAM_DIRECTORY)
     if role == "aggregator":  # it detects a frozen worker or shard by their heartbeats
         for name, probe in _probes().items():
@@ -395,7 +376,7 @@ def complete_container(
 
 
 def _command(context: JobContext, role: Role) -> list[str]:
-    if _installs(context, role):
+    if role == "worker" and context.job.spec.installs_packages:
         return [*installer.COMMAND]
     # -P keeps a user's file such as `statistics.py` from shadowing a standard module.
     return ["python3", "-P", "-m", _MODULES[role]]
@@ -428,17 +409,13 @@ def init_containers(context: JobContext, role: Role, pod_spec: dict[str, Any]) -
 
     The main container in `pod_spec` must already be complete.
     """
-    if role not in _PROGRAM_ROLES or not context.job.spec.needs_init_container:
+    if role != "worker" or not context.job.spec.needs_init_container:
         return []
     main = next(c for c in pod_spec["containers"] if c.get("name") == role)
     user = {key: value for key, value in main["securityContext"].items() if key.startswith("runAs")}
     installing = installer.init_container(context, main, _security(context, user, pod_spec))
     unpacking = project.init_containers(context, main, installing)
-    return [installing, *unpacking] if _installs(context, role) else unpacking
-
-
-def _installs(context: JobContext, role: Role) -> bool:
-    return role in _PROGRAM_ROLES and context.job.spec.installs_packages
+    return [installing, *unpacking] if context.job.spec.installs_packages else unpacking
 
 
 def volumes(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[dict[str, Any]]:

@@ -43,7 +43,7 @@ pod, Argo CD's tracking, or a copy of the whole manifest.
 class Images:
     """A job's container images, which are pinned when it starts.
 
-    Shards run the aggregator's image. A chief, the pod that runs the script's optimizer, runs the workers'.
+    Shards run the aggregator's image.
     """
 
     worker: str
@@ -88,10 +88,7 @@ class JobContext:
 
     @cached_property
     def kind(self) -> JobKind:
-        """The rules for building this job's pods and Services, which depend on the kind of job.
-
-        The kinds are a plain parameter server, one whose script runs its optimizer in an extra pod, and DDP.
-        """
+        """The rules for building this job's pods and Services, which differ in DDP mode."""
         return job_kind(self.job, self.namespace, self.place)
 
     @property
@@ -132,7 +129,7 @@ class JobContext:
     def aggregator_place(self) -> CheckpointLocation:
         """Where the aggregator writes its files, such as the trace.
 
-        That is the checkpoint location, unless the user's script writes the checkpoints itself.
+        That is the checkpoint location, except in a DDP job, whose script writes the checkpoints.
         """
         return aggregator_location(self.job, self.run_uid)
 

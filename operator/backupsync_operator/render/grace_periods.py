@@ -7,10 +7,9 @@ from backupsync.launch_config import PodGracePeriods
 from backupsync.lifecycle.types import Role
 from backupsync_operator.render.context import JobContext
 
-_GRACE_SECONDS = {"worker": 30, "aggregator": 60, "shard": 60, "chief": 60}
-"""The default termination grace period of each role's pods. In it, an aggregator or a chief (which runs the
-script's own optimizer) saves a checkpoint, and a parameter server shard hands over its part of the parameters
-and optimizer state, so that it is not lost."""
+_GRACE_SECONDS = {"worker": 30, "aggregator": 60, "shard": 60}
+"""The default termination grace period of each role's pods. In it, an aggregator saves a checkpoint, and a
+parameter server shard hands over its part of the parameters and optimizer state, so that it is not lost."""
 _FIELD = "terminationGracePeriodSeconds"
 _KUBERNETES_GRACE_SECONDS = 30
 """Kubernetes' default termination grace period, which a pod gets if its template sets
@@ -20,11 +19,11 @@ _KUBERNETES_GRACE_SECONDS = 30
 def default_grace_seconds(context: JobContext, role: Role) -> int:
     """Return the default `terminationGracePeriodSeconds` for a role's pods.
 
-    Parameter server shards, and pods whose script saves a checkpoint when it is terminated, get at least the
-    job's `runPolicy.suspendGraceSeconds`.
+    Parameter server shards, and DDP workers, whose script may save a checkpoint when it is terminated, get at
+    least the job's `runPolicy.suspendGraceSeconds`.
     """
     needed = math.ceil(context.job.spec.run_policy.suspend_grace_seconds)
-    saves = role in ("shard", context.kind.script_role)
+    saves = role == "shard" or (role == "worker" and context.job.spec.is_ddp)
     return max(_GRACE_SECONDS[role], needed if saves else 0)
 
 

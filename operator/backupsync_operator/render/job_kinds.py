@@ -1,4 +1,4 @@
-"""How the pods, Services and disruption budgets differ between the three kinds of job."""
+"""How the pods, Services and disruption budgets differ between a parameter server job and a DDP job."""
 
 from typing import Any, ClassVar
 
@@ -14,18 +14,11 @@ from backupsync.spec import BackupSyncJob
 
 
 class JobKind:
-    """The rules for building the pods, Services and disruption budgets of a plain parameter server job.
+    """The rules for building the pods, Services and disruption budgets of a parameter server job.
 
-    In such a job, the aggregator holds the training state. Subclasses override what differs for a job whose
-    script runs its own optimizer (in the chief's pod), and for a DDP job.
+    In such a job, the aggregator holds the training state. A subclass overrides what differs for a DDP job.
     """
 
-    chiefs = 0
-    script_role: Role | None = None
-    """The role whose pods run a user's script that saves the checkpoints, and so needs time when terminated;
-    None if the aggregator saves them."""
-    partners: ClassVar[dict[Role, Role]] = {}
-    """Maps a role to the other role on whose node its pod prefers to run, because they exchange much data."""
     extra_services: tuple[Role, ...] = ()
     worker_ports: ClassVar[dict[str, int]] = {"metrics": names.METRICS_PORT}
 
@@ -52,27 +45,16 @@ class JobKind:
         """Return `minAvailable` for the PodDisruptionBudget of `role`; 0 if a drain may evict all its pods.
 
         A job with backup workers keeps as many workers as an update needs, and one without any protects none.
-        While the job is `training`, the pod that writes its checkpoints blocks a drain if they would be lost
-        with it, as the drain would end the job. An evicted shard passes on its state during its grace period.
+        While the job is `training`, the aggregator blocks a drain if the checkpoints would be lost with it,
+        as the drain would end the job. An evicted shard passes on its state during its grace period.
         """
         aggregation = self._job.spec.aggregation
         if role == "worker":
             return aggregation.workers if aggregation.backup_workers else 0
-        return int(training and role == self._place.role and not self._place.durable)
-
-
-class _ChiefJob(JobKind):
-    chiefs = 1
-    script_role = "chief"
-    # These exchange the whole model twice in each iteration.
-    partners: ClassVar[dict[Role, Role]] = {"aggregator": "chief", "chief": "aggregator"}
-
-    def complete_launch(self, launch: WorkerLaunch, status: JobStatus) -> WorkerLaunch:  # noqa: ARG002
-        return structs.replace(launch, working_directory=names.WORKING_DIRECTORY)
+        return int(training and role == "aggregator" and not self._place.durable)
 
 
 class _DdpJob(JobKind):
-    script_role = "worker"
     extra_services = ("worker",)  # gives the pods their DNS names
     worker_ports = JobKind.worker_ports | {"rendezvous": names.RENDEZVOUS_PORT}
 
@@ -116,11 +98,8 @@ class _DdpJob(JobKind):
 def job_kind(job: BackupSyncJob, namespace: str, place: CheckpointLocation) -> JobKind:
     """Return the rules for building the pods and Services of `job`, which depend on its kind.
 
-    The kinds are a plain parameter server, one whose script runs its optimizer in an extra pod, and DDP.
     `place` is where the job's checkpoints are stored.
     """
     if job.spec.is_ddp:
         return _DdpJob(job, namespace, place)
-    if job.spec.has_chief:
-        return _ChiefJob(job, namespace, place)
     return JobKind(job, namespace, place)

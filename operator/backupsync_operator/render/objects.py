@@ -63,8 +63,6 @@ def ports_of(context: JobContext, role: Role) -> dict[str, int]:
     """Return the ports on which a role listens, by name."""
     if role == "worker":
         return context.kind.worker_ports
-    if role == "chief":
-        return {}
     if role == "shard":
         return {"wire": names.SHARD_WIRE_PORT}
     for_shards = {"shards": names.SHARD_CONTROL_PORT} if context.shards else {}
@@ -115,7 +113,7 @@ def claim(context: JobContext) -> dict[str, Any] | None:
 
 def budgets(context: JobContext) -> list[dict[str, Any]]:
     """Return the job's PodDisruptionBudgets."""
-    roles: tuple[Role, ...] = ("worker", "aggregator", "chief", "shard")
+    roles: tuple[Role, ...] = ("worker", "aggregator", "shard")
     by_role = (budget(context, role) for role in roles)
     return [body for body in by_role if body is not None]
 

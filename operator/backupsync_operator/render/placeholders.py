@@ -6,7 +6,7 @@ role label, no named port and never becomes ready, so that nothing takes it for 
 
 import math
 from collections.abc import Iterator, Mapping
-from typing import Any, Final, get_args
+from typing import Any, Final
 
 from backupsync.kube import names
 from backupsync.kube.security_context import container_security
@@ -124,11 +124,10 @@ def _implied_anti_affinity(context: JobContext, role: Role, replica: Object) -> 
     """
     labels = replica["metadata"]["labels"]
     siblings = {"matchLabels": {names.UID_LABEL: context.uid, names.PLACEHOLDER_LABEL: role}}
-    roles: tuple[Role, ...] = get_args(Role)
-    counts = {"chief": context.kind.chiefs, "shard": context.shards}
+    roles: tuple[Role, ...] = (
+        ("aggregator", "shard", "worker") if context.shards else ("aggregator", "worker")
+    )
     for other in roles:
-        if not counts.get(other, 1):
-            continue
         affinity = pod(context, ReplicaId(other, 0, 1))["spec"].get("affinity") or {}
         for term in (affinity.get("podAntiAffinity") or {}).get(_REQUIRED) or ():
             if _selects(term.get("labelSelector"), labels):

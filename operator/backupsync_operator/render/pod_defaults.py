@@ -10,8 +10,6 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict
 from pydantic.alias_generators import to_camel
 
-from backupsync.kube.chief_template import merged_resources
-
 _UNMERGED_FIELDS = ("priority_class_name", "node_selector", "tolerations", "image_pull_secrets")
 
 
@@ -76,5 +74,13 @@ def apply_runtime_class(spec: dict[str, Any], defaults: PodDefaults, *, has_gpus
 
 
 def resources_with_defaults(given: Mapping[str, Any] | None, defaults: PodDefaults) -> dict[str, Any]:
-    """Return a container's `given` requests and limits, completed from the operator-wide pod defaults."""
-    return merged_resources(defaults.resources.model_dump(), given or {})
+    """Return a container's `given` requests and limits, completed from the operator-wide pod defaults.
+
+    A resource with only a limit or only a request gets no default, which might contradict the given value.
+    """
+    merged = dict(given or {})
+    given_names = {*(merged.get("requests") or ()), *(merged.get("limits") or ())}
+    for kind, default_amounts in defaults.resources.model_dump().items():
+        if added := {name: amount for name, amount in default_amounts.items() if name not in given_names}:
+            merged[kind] = {**added, **(merged.get(kind) or {})}
+    return merged

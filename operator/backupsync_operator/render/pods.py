@@ -1,4 +1,4 @@
-"""Renders the pod of a worker, chief, shard or aggregator from the user's template.
+"""Renders the pod of a worker, shard or aggregator from the user's template.
 
 The template takes precedence, except for restartPolicy (a new attempt is a new pod), the operator's labels,
 volumes and mounts, and the BACKUPSYNC_* variables. The operator's defaults fill in the rest.
@@ -12,11 +12,10 @@ from typing import Any, NamedTuple
 from backupsync.kube import names
 from backupsync.kube.security_context import pod_security, without_fs_group
 from backupsync.kube.shared_claims import attach_read_only, omits_fs_group
-from backupsync.kube.template_validation import container_of, effective_template, pod_spec_of, user_of
+from backupsync.kube.template_validation import container_of, pod_spec_of, template_of, user_of
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync_operator.k8s.nodes import tolerated_nodes
 from backupsync_operator.render import project, shard_placement, shards
-from backupsync_operator.render.colocation import place_apart, place_beside
 from backupsync_operator.render.containers import (
     complete_container,
     environment,
@@ -44,11 +43,6 @@ from backupsync_operator.render.scheduling import (
     weaken_spread,
 )
 
-_PARTNER_WEIGHT = 100
-"""The weight of the pod affinity between a job's aggregator and its chief, the pod that runs the script's
-optimizer. It is the highest that Kubernetes allows, because the two exchange the whole model in every
-iteration."""
-
 
 class _Avoidance(NamedTuple):
     """The nodes that a new pod should keep off, because they are suspected or its predecessors leave them."""
@@ -64,7 +58,7 @@ class _Avoidance(NamedTuple):
 
 def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     """Return the Kubernetes Pod for one of a job's processes, such as a worker, a shard or the aggregator."""
-    template = copy.deepcopy(dict(effective_template(context.job, replica.role)))
+    template = copy.deepcopy(dict(template_of(context.job, replica.role)))
     spec: dict[str, Any] = template.get("spec") or {}
     container = _main_container(spec, replica.role)
     if replica.role == "shard":
@@ -101,13 +95,10 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
         if len(suspected) > 1 and not planned.left:
             # The first is the node that it has just left. If all are suspected, any other is still better.
             spec["affinity"] = avoid_nodes(spec.get("affinity"), suspected[:1])
-    if replica.role == "shard":
+        if context.status.nodes_without_gpu:
+            spec["affinity"] = avoid_nodes(spec.get("affinity"), context.status.nodes_without_gpu)
+    elif replica.role == "shard":
         shard_placement.place(context, spec, replica)
-    elif replica.role in ("worker", "chief") and context.status.nodes_without_gpu:
-        # Such a chief does not prefer the aggregator's node, which may be one of them.
-        spec["affinity"] = avoid_nodes(spec.get("affinity"), context.status.nodes_without_gpu)
-    elif partner := context.kind.partners.get(replica.role):
-        place_beside(context, spec, replica.role, partner, weight=_PARTNER_WEIGHT)
     body = {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -206,18 +197,15 @@ def _avoid_vacated_nodes(context: JobContext, spec: dict[str, Any], role: Role, 
     """
     spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes, overrides=True)
     _weaken_default_spread(context, role, spec)
-    partner = context.kind.partners.get(role)
-    if partner and any(other.role == partner and node in nodes for other, node in context.pod_nodes.items()):
-        place_apart(context, spec, partner, _PARTNER_WEIGHT)
 
 
 def _pod_security(context: JobContext, role: Role, given: dict[str, Any]) -> dict[str, Any]:
     """Return a pod's security context: the `given` one, with the operator's defaults added.
 
-    An aggregator that writes to the volume on which the user's script saves runs as that script's user.
+    An aggregator that writes to the volume on which a DDP job's script saves runs as the workers' user.
     """
-    shares = role == "aggregator" and role != context.place.role and context.writes_checkpoints(role)
-    user = user_of(context.job, context.place.role) if shares else {}
+    shares = role == "aggregator" and context.job.spec.is_ddp and context.writes_checkpoints(role)
+    user = user_of(context.job, "worker") if shares else {}
     security = pod_security(user | given, openshift=context.openshift)
     if not context.openshift and omits_fs_group(context.job, role, context.defaults[role].annotations):
         return without_fs_group(security)
@@ -300,7 +288,7 @@ def _nodes_to_avoid(status: JobStatus, replica: ReplicaId) -> _Avoidance:
 
 
 def _threads(context: JobContext, role: Role) -> int:
-    if role in ("worker", "chief") and context.job.spec.training.threads:
+    if role == "worker" and context.job.spec.training.threads:
         return context.job.spec.training.threads
     if role == "shard":
         return shard_threads(context.job.spec.central_optimizer, _resources(context, role))

@@ -6,7 +6,7 @@ from backupsync.kube import names
 from backupsync.kube.security_context import pod_security
 from backupsync.kube.template_validation import container_of, pod_spec_of
 from backupsync.lifecycle.types import Role
-from backupsync.spec.pods import has_program_volume, value_at
+from backupsync.spec.pods import value_at
 from backupsync_operator.render.context import JobContext
 
 Object = dict[str, Any]
@@ -19,9 +19,9 @@ _CLAIM_SIZE: Final = "1Gi"
 _UPLOAD_RESOURCES: Final = {"cpu": "500m", "memory": "256Mi"}
 
 
-def runs_upload(context: JobContext, role: Role) -> bool:
-    """Whether a role's pods run files that `backupsync submit` uploaded, as an archive or a ConfigMap."""
-    directory = container_of(context.job, role).get("workingDir") or names.PROGRAM_DIRECTORY
+def runs_upload(context: JobContext) -> bool:
+    """Whether the workers run files that `backupsync submit` uploaded, as an archive or a ConfigMap."""
+    directory = container_of(context.job, "worker").get("workingDir") or names.PROGRAM_DIRECTORY
     if str(directory).rstrip("/") != names.PROGRAM_DIRECTORY:
         return False
     return context.job.spec.program.archive is not None or any(
@@ -78,22 +78,20 @@ def add_volumes(context: JobContext, role: Role, spec: Object, main: Object) -> 
     if role == "aggregator" and (claim := archive_claim(context)):
         volumes = [{"name": _ARCHIVE, "persistentVolumeClaim": {"claimName": claim["metadata"]["name"]}}]
         mount: Object = dict(_ARCHIVE_MOUNT)
-    elif role in ("worker", "chief") and archive is not None:
+    elif role == "worker" and archive is not None:
         volumes = [{"name": _FILES, "emptyDir": {}}]
         if archive.config_map:
             volumes.append({"name": _ARCHIVE, "configMap": {"name": archive.config_map}})
         # pip builds a local package in its own directory.
         read_only = not context.job.spec.program.requirements
         mount = {"name": _FILES, "mountPath": names.PROGRAM_DIRECTORY, "readOnly": read_only}
-    elif role in ("worker", "chief") and config_map is not None:
-        is_overridden = has_program_volume({"spec": spec})  # by the chief's own template
-        volumes = [] if is_overridden else [{"name": _FILES, "configMap": {"name": config_map}}]
+    elif role == "worker" and config_map is not None:
+        volumes = [{"name": _FILES, "configMap": {"name": config_map}}]
         mount = {"name": _FILES, "mountPath": names.PROGRAM_DIRECTORY, "readOnly": True}
     else:
         return
     spec["volumes"] = [*(spec.get("volumes") or ()), *volumes]
     mounts = main.get("volumeMounts") or ()
-    # A chief may have its own program at that path.
     if all(existing.get("mountPath") != mount["mountPath"] for existing in mounts):
         main["volumeMounts"] = [*mounts, mount]
 

@@ -4,19 +4,16 @@ Beside the workers, shards need no machines of their own, and their traffic is s
 These are preferences, except for a move that the job can do without.
 """
 
-from collections.abc import Mapping
+import copy
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from backupsync.kube import names
-from backupsync.kube.template_validation import pod_spec_of, template_of
+from backupsync.kube.template_validation import container_of, pod_spec_of, template_of
 from backupsync.lifecycle.types import ReplicaId, Role, ShardIntent
-from backupsync_operator.render.colocation import (
-    inherit_tolerations,
-    is_placed_by_template,
-    on_the_same_node,
-    place_beside,
-)
 from backupsync_operator.render.context import JobContext
+from backupsync_operator.render.pod_defaults import resources_with_defaults
 from backupsync_operator.render.scheduling import HOSTNAME_LABEL, Placement, prefer, require, weaken_spread
 
 _SPREAD_WEIGHT: Final = 100
@@ -34,6 +31,7 @@ for nodes that run a worker. Free nodes of the workers' pool get neither, and so
 _MAX_NAMED_NODES: Final = 8
 """The most nodes that a shard's affinity names. Each node needs a term of its own. Workers are alike, so if
 this many nodes are full, the rest are too."""
+_PLACEMENT_FIELDS: Final = ("affinity", "nodeSelector", "nodeName")
 _INSTANCE_TYPE_LABEL: Final = "node.kubernetes.io/instance-type"
 _GANG_KEYS: Final = ("pod-group", "task-group", "group-name", "gang.")
 """Substrings of the label and annotation keys with which gang schedulers group pods."""
@@ -44,11 +42,15 @@ def follows_workers(context: JobContext) -> bool:
 
     That is not so if a template or Kueue places the shards elsewhere, or a gang scheduler may wait for them.
     """
-    if not context.shards or is_placed_by_template(context, "shard"):
+    if not context.shards or _is_placed_by_template(context):
         return False
     if "topologySpreadConstraints" in pod_spec_of(context.job, "shard") or _may_be_gang_scheduled(context):
         return False
     return _node_selector(context, "shard").items() <= _node_selector(context, "worker").items()
+
+
+def _is_placed_by_template(context: JobContext) -> bool:
+    return any(field in pod_spec_of(context.job, "shard") for field in _PLACEMENT_FIELDS)
 
 
 def _may_be_gang_scheduled(context: JobContext) -> bool:
@@ -82,9 +84,47 @@ def place(context: JobContext, spec: dict[str, Any], replica: ReplicaId) -> None
     given = pod_spec_of(context.job, "shard")
     if "affinity" not in given and "topologySpreadConstraints" not in given:
         _avoid_other_shards(context, spec, replica.rank)
-    place_beside(context, spec, "shard", "worker", BESIDE_WEIGHT)
+    if not _is_placed_by_template(context):
+        _prefer_any_worker(context, spec)
     if given.get("nodeSelector"):  # it may well select the workers' pool
-        inherit_tolerations(context, spec, "shard", "worker")
+        _inherit_tolerations(context, spec)
+
+
+def _prefer_any_worker(context: JobContext, spec: dict[str, Any]) -> None:
+    """Make a shard's pod prefer the workers' nodes, without knowing which those are."""
+    with suppress(AttributeError, TypeError):  # the API server explains a malformed field better
+        term = _on_the_same_node(context.selector("worker"), BESIDE_WEIGHT)
+        spec["affinity"] = prefer(spec.get("affinity"), "podAffinity", term)
+        default_labels = context.defaults["worker"].node_selector
+        labels = pod_spec_of(context.job, "worker").get("nodeSelector", default_labels)
+        if labels and isinstance(labels, Mapping):  # this applies before any worker is scheduled
+            wanted = [{"key": key, "operator": "In", "values": [value]} for key, value in labels.items()]
+            _prefer_nodes(spec, {"matchExpressions": wanted}, BESIDE_WEIGHT)
+        _inherit_tolerations(context, spec)
+
+
+def _inherit_tolerations(context: JobContext, spec: dict[str, Any]) -> None:
+    """Add the workers' tolerations to a shard's pod `spec`, unless its template sets `tolerations`."""
+    if "tolerations" in pod_spec_of(context.job, "shard"):
+        return
+    with suppress(AttributeError, TypeError):
+        own = list(spec.get("tolerations") or ())
+        if added := [toleration for toleration in _worker_tolerations(context) if toleration not in own]:
+            spec["tolerations"] = [*own, *copy.deepcopy(added)]
+
+
+def _worker_tolerations(context: JobContext) -> Iterator[Any]:
+    """Yield the workers' tolerations, including those that they get for requesting GPUs.
+
+    The admission controller ExtendedResourceToleration adds those only to pods that request the resource.
+    """
+    defaults = context.defaults["worker"]
+    given = pod_spec_of(context.job, "worker").get("tolerations", defaults.tolerations)
+    yield from given if isinstance(given, list | tuple) else ()
+    resources = resources_with_defaults(container_of(context.job, "worker").get("resources"), defaults)
+    for name in resources.get("limits") or ():  # an extended resource always has a limit
+        if "/" in name:
+            yield {"key": name, "operator": "Exists", "effect": "NoSchedule"}
 
 
 def _place_among_workers(
@@ -96,7 +136,7 @@ def _place_among_workers(
     then other workers' nodes, then nodes that no worker can use. With `shard.requires_target`, the chosen
     node is required. If that node has no worker, the pod only avoids other shards and the workers' node pool.
     """
-    inherit_tolerations(context, spec, "shard", "worker")
+    _inherit_tolerations(context, spec)
     _prefer_other_pools(context, spec, next(iter(workers.values())))
     neighbours = [worker for worker, node in workers.items() if node == shard.target]
     if not neighbours:
@@ -105,7 +145,7 @@ def _place_among_workers(
     worker = min(neighbours, key=lambda worker: worker.rank != shard.index)
     # Without the attempt, this also draws a restarted worker back to its shard.
     labels = context.selector("worker") | {names.RANK_LABEL: str(worker.rank)}
-    spec["affinity"] = prefer(spec.get("affinity"), "podAffinity", on_the_same_node(labels, BESIDE_WEIGHT))
+    spec["affinity"] = prefer(spec.get("affinity"), "podAffinity", _on_the_same_node(labels, BESIDE_WEIGHT))
     if shard.requires_target:
         selector = {"matchLabels": labels | {names.ATTEMPT_LABEL: str(worker.attempt)}}
         term = {"labelSelector": selector, "topologyKey": HOSTNAME_LABEL}
@@ -160,13 +200,19 @@ def _avoid_paired_shard(context: JobContext, spec: dict[str, Any], index: int) -
     push them off a node with many workers.
     """
     other = index - 1 if index % 2 else index + 1
-    term = on_the_same_node(context.selector("shard") | {names.RANK_LABEL: str(other)}, _PAIR_WEIGHT)
+    term = _on_the_same_node(context.selector("shard") | {names.RANK_LABEL: str(other)}, _PAIR_WEIGHT)
     spec["affinity"] = prefer(spec.get("affinity"), "podAntiAffinity", term)
 
 
 def _avoid_other_shards(context: JobContext, spec: dict[str, Any], index: int) -> None:
-    term = on_the_same_node(context.selector("shard"), _SPREAD_WEIGHT)
+    term = _on_the_same_node(context.selector("shard"), _SPREAD_WEIGHT)
     # The scheduler also counts the pod that this one replaces, whose node is about to have no shard.
     others = {"key": names.RANK_LABEL, "operator": "NotIn", "values": [str(index)]}
     term["podAffinityTerm"]["labelSelector"]["matchExpressions"] = [others]
     spec["affinity"] = prefer(spec.get("affinity"), "podAntiAffinity", term)
+
+
+def _on_the_same_node(labels: dict[str, str], weight: int) -> dict[str, Any]:
+    """Return a weighted pod (anti-)affinity term for sharing a node with the pods that have these labels."""
+    term = {"labelSelector": {"matchLabels": labels}, "topologyKey": HOSTNAME_LABEL}
+    return {"weight": weight, "podAffinityTerm": term}

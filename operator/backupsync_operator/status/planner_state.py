@@ -15,7 +15,7 @@ from backupsync.control_api import Desired, DesiredMember, DesiredShard
 from backupsync.kube import names
 from backupsync.kube.job_status import finite
 from backupsync.lifecycle import strip_metrics
-from backupsync.lifecycle.types import JobKey, JobStatus, Role
+from backupsync.lifecycle.types import JobKey, JobStatus
 from backupsync.lifecycle.types.stored_status import flatten_aggregator, nest_aggregator
 
 _FIRST_CONDITIONS: Final = frozenset(
@@ -143,19 +143,10 @@ def restored_state(memory: JobStatus, uid: str, origin: str, pods: Iterable[str]
     process can join. `pods` names the pods that were created before the backup tool restored the status, and
     that must not be mistaken for replicas of the restored job.
     """
-    replicas = list(filter(None, map(names.replica_named, pods)))
-
-    def unused_attempt(role: Role, stored: int) -> int:
-        taken = [replica.attempt for replica in replicas if replica.role == role]
-        return max(stored, *taken) + 1 if taken else stored
-
-    epoch = unused_attempt("aggregator", memory.aggregator.attempt)
+    replicas = filter(None, map(names.replica_named, pods))
+    taken = [replica.attempt for replica in replicas if replica.role == "aggregator"]
+    epoch = max(memory.aggregator.attempt, *taken) + 1 if taken else memory.aggregator.attempt
     history = structs.replace(memory.aggregator.history, lost_since=None)
-    chief = memory.chief
-    if chief is not None:
-        chief = structs.replace(
-            chief, attempt=unused_attempt("chief", chief.attempt), seen=True, followers=()
-        )
     finished = memory.phase in ("Succeeded", "Failed")
     scripts = memory.scripts
     if scripts is not None and scripts.failure is None:
@@ -175,7 +166,6 @@ def restored_state(memory: JobStatus, uid: str, origin: str, pods: Iterable[str]
         aggregator=structs.replace(memory.aggregator, attempt=epoch, seen=True, history=history),
         members=(),
         shards=(),
-        chief=chief,
         restarts=(),
         moves=(),
         relocations=(),

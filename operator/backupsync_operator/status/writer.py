@@ -32,7 +32,7 @@ from backupsync_operator.status.builder import (
     status_of,
 )
 
-_POD_FIELDS: Final = ("workers", "aggregator", "chief", "ranks", "shards", "slow", "stragglerRule")
+_POD_FIELDS: Final = ("workers", "aggregator", "ranks", "shards", "slow", "stragglerRule")
 """The status fields about pods and stragglers. A change in them needs no write of its own, and is stored with
 the next progress update or when the job ends."""
 TICK_SECONDS: Final = 0.5

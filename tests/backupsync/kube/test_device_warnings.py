@@ -12,7 +12,6 @@ from backupsync.lifecycle.types import ReplicaId
 WORKER = ReplicaId("worker", 0, 1)
 IPC_LOCK = {"capabilities": {"add": ["IPC_LOCK"]}}
 ROOT = {"runAsUser": 0}
-WITH_CHIEF = {"program": {"script": "train.py", "chief": True}, "training": {}}
 
 
 def section(role, main, **pod):
@@ -68,9 +67,3 @@ def test_a_capability_is_warned_of_unless_the_rendered_container_runs_as_root(as
 @pytest.mark.parametrize("security", [{"privileged": False}, {"capabilities": {"add": ["SYS_PTRACE"]}}])
 def test_other_settings_are_not_warned_of(security):
     assert warnings({"worker": section("worker", {"securityContext": security})}) == []
-
-
-@pytest.mark.parametrize("role", ["worker", "chief"])
-def test_a_job_with_a_chief_warns_of_the_template_that_has_the_capability(role):
-    (warning,) = warnings(WITH_CHIEF | {role: section(role, {"securityContext": IPC_LOCK})})
-    assert mentions(warning.message, f"spec.{role}.template", "IPC_LOCK")

@@ -23,8 +23,7 @@ def unmounted(role, message=NO_CONFIG_MAP):
         ("worker", {"program": {"configMap": "my-code"}}, "spec.program.configMap"),
         ("worker", {"program": {"configMap": "other"}, "worker": MOUNTING}, "spec.worker.template"),
         ("aggregator", {"worker": MOUNTING, "aggregator": MOUNTING}, "spec.aggregator.template"),
-        ("chief", {"worker": MOUNTING}, "spec.worker.template"),
-        ("chief", {"worker": MOUNTING, "chief": MOUNTING}, "spec.chief.template"),
+        ("shard", {"aggregator": MOUNTING, "shard": MOUNTING}, "spec.shard.template"),
         ("shard", {"aggregator": MOUNTING}, "spec.aggregator.template"),
     ],
 )
@@ -58,9 +57,9 @@ class NoEvents:
 
 def test_many_starting_shards_do_not_delay_the_events_of_the_first_worker():
     ids = [ReplicaId(role, rank, 1) for role in ("shard", "worker") for rank in range(128)]
-    ids = [ReplicaId("aggregator", 0, 1), ReplicaId("chief", 0, 1), *ids]
+    ids = [ReplicaId("aggregator", 0, 1), *ids]
     replicas = [Replica(id=id_, phase="Pending", node="a", pod=f"{id_.role}-{id_.rank}") for id_ in ids]
     pods = {replica.pod: {"metadata": {"namespace": "team", "uid": replica.pod}} for replica in replicas}
     api = NoEvents()
     asyncio.run(PodEvents().refresh(api, replicas, pods, EVENT_READ_SECONDS))
-    assert api.requested == ["aggregator-0", "chief-0", "shard-0", "worker-0"]
+    assert api.requested == ["aggregator-0", "shard-0", "worker-0", "shard-1"]

@@ -17,7 +17,6 @@ IN_A_STORE = forever() | {"checkpoint": {"path": "s3://bucket/digits"}}
 SHARED_CLAIM = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
 KINDS = {
     "aggregator": ON_A_CLAIM,
-    "chief": ON_A_CLAIM | {"program": {"script": "train.py", "chief": True}, "training": {}},
     "ddp": {
         "program": {"script": "train.py", "ddp": True, "resumes": True},
         "training": {},

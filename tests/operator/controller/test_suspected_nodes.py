@@ -18,7 +18,6 @@ PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 SPREAD = {"maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "ScheduleAnyway"}
 WORKER = ReplicaId("worker", 0, 1)
 DDP = {"program": {"module": "a.b", "ddp": True}, "training": {}}
-CHIEF = {"program": {"module": "a.b", "chief": True}, "training": {}}
 
 
 def suspicion(node: str, job: str = "a", at: float = 0.0) -> StoredSuspicion:
@@ -56,8 +55,6 @@ def test_no_node_is_named_where_that_would_keep_karpenter_from_adding_one():
         ({"aggregation": {"workers": 2, "shards": 2}}, "shard"),
         (DDP, "worker"),
         (DDP, "aggregator"),
-        (CHIEF, "worker"),
-        (CHIEF, "chief"),
     ],
 )
 def test_every_first_pod_gets_one_more_preference_and_nothing_else(spec, role):

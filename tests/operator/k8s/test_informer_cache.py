@@ -156,9 +156,8 @@ def test_a_late_response_does_not_resurrect_a_deleted_object() -> None:
     assert store.put(PODS, child("p", 3, uid="its successor")) == (KEY,)
 
 
-@pytest.mark.parametrize("role", ["worker", "chief"])
-def test_a_cached_pod_keeps_the_memory_limit_that_an_oom_kill_is_reported_with(role):
-    container = {"name": role, "image": "i", "resources": {"limits": {"memory": "700Mi", "cpu": "2"}}}
+def test_a_cached_pod_keeps_the_memory_limit_that_an_oom_kill_is_reported_with():
+    container = {"name": "worker", "image": "i", "resources": {"limits": {"memory": "700Mi", "cpu": "2"}}}
     cached = strip_unused_fields(PODS, {"metadata": {"name": "p"}, "spec": {"containers": [container]}})
-    assert ContainerMemory.of(cached, role).limit == "700Mi"
+    assert ContainerMemory.of(cached, "worker").limit == "700Mi"
     assert "cpu" not in str(cached)

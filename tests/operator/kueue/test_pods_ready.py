@@ -16,12 +16,11 @@ from ..fake_kueue import TIME
 AGGREGATION = {"workers": 3, "backupWorkers": 1}
 PLAIN = {"aggregation": AGGREGATION}
 SHARDED = {"aggregation": AGGREGATION | {"shards": 2}}
-CHIEF = PLAIN | {"program": {"script": "train.py", "chief": True}, "training": {}}
 DDP = PLAIN | {"program": {"script": "train.py", "ddp": True}, "training": {}}
 
 
 def running(**counts: int) -> list[Replica]:
-    roles: tuple[Role, ...] = ("aggregator", "worker", "shard", "chief")
+    roles: tuple[Role, ...] = ("aggregator", "worker", "shard")
     ids = [ReplicaId(role, rank, 1) for role in roles for rank in range(counts.get(role, 0))]
     return [Replica(id=id_, phase="Running") for id_ in ids]
 
@@ -44,10 +43,9 @@ def is_ready(
     [
         (PLAIN, running(aggregator=1, worker=3)),
         (SHARDED, running(aggregator=1, worker=3, shard=2)),
-        (CHIEF, running(aggregator=1, worker=3, chief=1)),
         (DDP, running(worker=4)),
     ],
-    ids=["plain", "sharded", "chief", "ddp"],
+    ids=["plain", "sharded", "ddp"],
 )
 def test_exactly_the_pods_that_training_needs_must_run(spec: dict[str, Any], needed: list[Replica]) -> None:
     assert is_ready(spec, needed)

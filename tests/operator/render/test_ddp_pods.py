@@ -8,7 +8,7 @@ from kubernetes_fakes.pod_rendering import container, context_of, environment, r
 
 from backupsync import reasons
 from backupsync.kube import names
-from backupsync.launch_config import WorkerLaunch
+from backupsync.launch_config import AggregatorLaunch, WorkerLaunch
 from backupsync.lifecycle.types import JobStatus, MemberIntent, Replacement, ReplicaId, WorkerGroup
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.job_spec import InvalidSpec, job_of
@@ -83,6 +83,26 @@ def test_the_shared_volume_may_come_from_the_template():
     spec = on_volume(nfs={"server": "s", "path": "/"})
     job_of(resource(spec))
     assert environment(render(SECOND, spec), WorkerLaunch).working_directory == "/runs/a"
+
+
+def test_the_aggregator_writes_to_a_shared_claim_as_the_workers_user():
+    worker = {"template": {"spec": {"securityContext": {"runAsUser": 1000}}}}
+    shared = render(AGGREGATOR, with_ddp("ReadWriteMany") | {"worker": worker})
+    trace = environment(shared, AggregatorLaunch).trace_file
+    assert trace.startswith(f"{names.CHECKPOINT_DIRECTORY}/u-1/.backupsync/")
+    assert shared["spec"]["securityContext"]["runAsUser"] == 1000
+    alone = render(AGGREGATOR, with_ddp("ReadWriteOnce") | {"worker": worker})
+    assert environment(alone, AggregatorLaunch).trace_file.startswith(names.SCRATCH_DIRECTORY)
+    assert "runAsUser" not in alone["spec"]["securityContext"]
+
+
+@pytest.mark.parametrize(
+    ("path", "message"),
+    [("/elsewhere", "container `worker` in spec.worker.template"), ("s3://a/b", "must be on a volume")],
+)
+def test_a_working_directory_that_is_on_no_volume_is_refused(path, message):
+    with pytest.raises(InvalidSpec, match=message):
+        job_of(resource(with_ddp() | {"checkpoint": {"path": path}}))
 
 
 def test_only_a_job_that_cannot_resume_blocks_a_drain():

@@ -12,8 +12,8 @@ from backupsync.runtime import clean_stop
 from backupsync_operator.render import pod
 from backupsync_operator.render.pod_defaults import PodDefaults
 
-WORKER, CHIEF = ReplicaId("worker", 0, 1), ReplicaId("chief", 0, 1)
-WITH_CHIEF = {"program": {"script": "train.py", "chief": True}, "training": {}}
+WORKER = ReplicaId("worker", 0, 1)
+DDP = {"program": {"script": "train.py", "ddp": True}, "training": {}}
 PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 
 
@@ -42,26 +42,18 @@ def test_gpus_from_the_operators_defaults_count():
     assert environment(pod(context, WORKER), WorkerLaunch).gpus == 1
 
 
-@pytest.mark.parametrize(("own", "gpus"), [({}, 1), ({"nvidia.com/gpu": 0}, UNSET)])
-def test_a_chief_is_told_of_its_own_gpus(own, gpus):
-    worker = template("worker", {"nvidia.com/gpu": 4}) | {"processes": "Auto"}
-    made = render(CHIEF, WITH_CHIEF | {"worker": worker, "chief": template("chief", own)})
-    assert environment(made, WorkerLaunch).gpus == gpus
-
-
 def with_gpu_runtime(spec, replica):
     """Render a pod under an operator whose defaults for all roles name a RuntimeClass for GPUs."""
     given = PodDefaults.model_validate({"gpuRuntimeClassName": "nvidia"})
-    defaults = dict.fromkeys(("worker", "chief", "aggregator"), given)
+    defaults = dict.fromkeys(("worker", "aggregator"), given)
     return pod(dataclasses.replace(context_of(spec), defaults=defaults), replica)
 
 
 def test_only_pods_with_gpus_get_the_default_runtime_class():
-    spec = WITH_CHIEF | {"worker": template("worker", {"nvidia.com/gpu": 1})}
+    spec = {"worker": template("worker", {"nvidia.com/gpu": 1})}
     assert with_gpu_runtime(spec, WORKER)["spec"]["runtimeClassName"] == "nvidia"
-    assert with_gpu_runtime(spec, CHIEF)["spec"]["runtimeClassName"] == "nvidia"
     assert "runtimeClassName" not in with_gpu_runtime(spec, ReplicaId("aggregator", 0, 1))["spec"]
-    assert "runtimeClassName" not in with_gpu_runtime(WITH_CHIEF, WORKER)["spec"]
+    assert "runtimeClassName" not in with_gpu_runtime({}, WORKER)["spec"]
     assert "runtimeClassName" not in render(WORKER, spec)["spec"]
 
 
@@ -73,17 +65,17 @@ def test_the_runtime_class_of_a_template_takes_precedence(own, expected):
 
 
 def test_the_default_runtime_class_may_be_a_sandbox_that_loses_the_termination_message():
-    made = with_gpu_runtime(WITH_CHIEF | {"worker": template("worker", {"nvidia.com/gpu": 1})}, CHIEF)
-    variables = [variable["name"] for variable in container(made, "chief")["env"]]
+    made = with_gpu_runtime(DDP | {"worker": template("worker", {"nvidia.com/gpu": 1})}, WORKER)
+    variables = [variable["name"] for variable in container(made, "worker")["env"]]
     assert clean_stop.VARIABLE not in variables
 
 
-def test_workers_and_the_chief_prefer_nodes_that_have_not_failed_them():
-    context = context_of(WITH_CHIEF, status=JobStatus(nodes_without_gpu=("old",)))
+def test_workers_prefer_nodes_that_have_not_failed_them():
+    context = context_of(status=JobStatus(nodes_without_gpu=("old",)))
     elsewhere = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": ["old"]}]}
     expected = {"nodeAffinity": {PREFERRED: [{"weight": 100, "preference": elsewhere}]}}
-    assert [pod(context, replica)["spec"]["affinity"] for replica in (WORKER, CHIEF)] == [expected] * 2
-    assert "old" not in str(pod(context, ReplicaId("aggregator", 0, 1))["spec"]["affinity"])
+    assert pod(context, WORKER)["spec"]["affinity"] == expected
+    assert "affinity" not in pod(context, ReplicaId("aggregator", 0, 1))["spec"]
 
 
 def shared_memory(made, role="worker"):
@@ -96,7 +88,6 @@ def shared_memory(made, role="worker"):
 
 def test_every_pod_that_runs_the_program_gets_shared_memory():
     assert shared_memory(render(WORKER)) == [{"medium": "Memory"}]
-    assert shared_memory(render(CHIEF, WITH_CHIEF), "chief") == [{"medium": "Memory"}]
     assert shared_memory(render(ReplicaId("aggregator", 0, 1)), "aggregator") == []
 
 

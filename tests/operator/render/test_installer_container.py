@@ -13,8 +13,7 @@ from backupsync_operator.render import Images, pod
 from backupsync_worker.bootstrap import REQUIREMENTS_VARIABLE
 
 DEFAULTS = Images(worker="worker:2", aggregator="aggregator:2", installer="operator:2")
-WITH_CHIEF = {"program": {"script": "train.py", "chief": True}, "training": {}}
-WORKER, AGGREGATOR, CHIEF = ReplicaId("worker", 0, 1), ReplicaId("aggregator", 0, 1), ReplicaId("chief", 0, 1)
+WORKER, AGGREGATOR = ReplicaId("worker", 0, 1), ReplicaId("aggregator", 0, 1)
 
 
 def own_image(pod_fields=None, **fields):
@@ -50,10 +49,8 @@ def test_the_init_container_has_the_workers_user_and_resources_but_no_gpu_or_pri
     assert not {"privileged", "runAsNonRoot"} & init["securityContext"].keys()
 
 
-def test_the_chief_installs_too_and_the_aggregator_does_not():
-    spec = own_image() | {"program": {"script": "train.py", "chief": True}, "training": {}}
-    assert [one["image"] for one in render(CHIEF, spec)["spec"]["initContainers"]] == ["operator:2"]
-    assert "initContainers" not in render(AGGREGATOR, spec)["spec"]
+def test_the_aggregator_installs_nothing():
+    assert "initContainers" not in render(AGGREGATOR, own_image())["spec"]
 
 
 def test_a_custom_image_alone_gets_no_init_container():
@@ -101,9 +98,9 @@ def test_a_running_job_keeps_its_installer_across_an_operator_upgrade():
     assert pinned_images(job_of(resource()), running, None, DEFAULTS).installer == ""
 
 
-@pytest.mark.parametrize("role", ["worker", "chief", "aggregator", "shard"])
+@pytest.mark.parametrize("role", ["worker", "aggregator", "shard"])
 def test_on_openshift_no_pod_or_init_container_sets_an_id(role):
-    context = context_of(own_image() | WITH_CHIEF | {"aggregation": {"workers": 2, "shards": 2}})
+    context = context_of(own_image() | {"aggregation": {"workers": 2, "shards": 2}})
     for openshift, expected in ((False, {"runAsUser", "runAsGroup", "fsGroup"}), (True, set())):
         spec = pod(replace(context, openshift=openshift), ReplicaId(role, 0, 1))["spec"]
         parts = (spec, *spec["containers"], *spec.get("initContainers", ()))

@@ -19,7 +19,6 @@ from backupsync_operator.render.pod_defaults import PodDefaults
 WORKER = ReplicaId("worker", 0, 1)
 AGGREGATOR = ReplicaId("aggregator", 0, 1)
 KEEPS = {"annotations": {PERMISSIONS_ANNOTATION: KEEP}}
-CHIEF = {"program": {"script": "train.py", "chief": True}, "training": {}}
 DDP = {"program": {"script": "train.py", "ddp": True}, "training": {}}
 SHARDED = {"aggregation": {"workers": 2, "shards": 2}}
 ONE_WORKER = {"aggregation": {"workers": 1}}
@@ -28,8 +27,6 @@ STORAGE = {"checkpoint": {"storage": "1Gi"}}
 ROLES = [
     pytest.param("worker", "worker", {}, id="worker"),
     pytest.param("worker", "worker", DDP, id="DDP worker"),
-    pytest.param("chief", "worker", CHIEF, id="chief that inherits the mount"),
-    pytest.param("chief", "chief", CHIEF, id="chief"),
     pytest.param("aggregator", "aggregator", {}, id="aggregator"),
     pytest.param("shard", "shard", SHARDED, id="shard"),
 ]

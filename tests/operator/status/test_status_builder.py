@@ -19,7 +19,6 @@ from backupsync.lifecycle.state.plan_builder import with_condition
 from backupsync.lifecycle.types import (
     AggregatorIntent,
     AggregatorMove,
-    ChiefIntent,
     CrashNode,
     Downtime,
     JobCondition,
@@ -192,7 +191,6 @@ MEMORIES = some(
     quota_wait=st.none() | some(QuotaWait, since=TIME, **times_of(QuotaWait)),
     scripts=st.none() | some(ScriptWait, since=TIME, **times_of(ScriptWait)),
     aggregator=some(AggregatorIntent, history=st.builds(RankHistory, rank=st.just(0), retry_at=TIME)),
-    chief=st.none() | some(ChiefIntent, history=some(RankHistory, **times_of(RankHistory))),
     group=some(
         WorkerGroup,
         replacement=st.none() | some(Replacement, since=TIME, pods=st.just((NEW_POD,))),
