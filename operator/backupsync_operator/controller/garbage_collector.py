@@ -13,13 +13,14 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from backupsync.kube import names
-from backupsync_operator.controller import checkpoint_claims
+from backupsync.spec.retired import is_retired
+from backupsync_operator.controller import checkpoint_claims, retired_jobs
 from backupsync_operator.controller.child_objects import ChildObjects
 from backupsync_operator.controller.workqueue import MAX_DOUBLINGS, WorkQueue
-from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import Api, ApiError, Invalid, NotFound
 from backupsync_operator.k8s.informer_cache import InformerCache, Object, key_of
 from backupsync_operator.k8s.kinds import CHILDREN, CLAIMS, JOBS, NODES, PODS, WORKLOADS, Key, Kind
+from backupsync_operator.k8s.nodes import node_state
 
 SELECTOR: Final = f"{names.MANAGED_BY_LABEL}={names.MANAGED_BY}"
 LIST_SECONDS: Final = 300.0
@@ -161,7 +162,11 @@ class GarbageCollector:
         for claim in list(self._store.objects(CLAIMS)):
             meta = claim["metadata"]
             labels = checkpoint_claims.tracking_labels(claim)
-            if labels and meta["uid"] not in self._patched_claims:
+            if (
+                labels
+                and meta["uid"] not in self._patched_claims
+                and not is_retired(self._job_of(CLAIMS, claim))
+            ):
                 patch = {"metadata": {"labels": dict.fromkeys(labels)}}
                 with _ignore_rejection(), contextlib.suppress(NotFound):
                     await self._api.patch(CLAIMS, meta["namespace"], meta["name"], patch)
@@ -175,23 +180,23 @@ class GarbageCollector:
     def _is_ownerless(self, pod: Object) -> bool:
         meta = pod["metadata"]
         is_placeholder = names.placeholder_number(meta["name"]) is not None
-        is_replica = names.replica_named(meta["name"]) is not None
-        is_ours = bool(_uid_of_job(pod)) and (is_placeholder or is_replica)
+        is_ours = bool(_uid_of_job(pod)) and (is_placeholder or _is_replica(pod))
         if not is_ours or meta.get("ownerReferences") or _is_deleting(pod):
             return False
         return self._job_is_deleted(pod)
 
+    def _job_of(self, kind: Kind, child: Object) -> Object | None:
+        key = key_of(kind, child)
+        return None if key is None else self._store.job(key)
+
     def _job_is_deleted(self, pod: Object) -> bool:
-        key: Key | None = key_of(PODS, pod)
-        job = None if key is None else self._store.job(key)
+        job = self._job_of(PODS, pod)
         return job is None or _is_deleting(job) or job["metadata"]["uid"] != _uid_of_job(pod)
 
     def _is_on_lost_node(self, pod: Object) -> bool:
         nodes = self._store.nodes if self._cluster_wide else None
-        replicas = pod_observer.replicas(
-            [pod], None, nodes, self._clock(), LOST_SECONDS, self._store.deleted_nodes
-        )
-        return any(replica.node_lost for replica in replicas)
+        node = node_state(pod, nodes, self._clock(), LOST_SECONDS, self._store.deleted_nodes)
+        return node.lost and _is_replica(pod)
 
 
 @contextlib.contextmanager
@@ -204,6 +209,11 @@ def _ignore_rejection() -> Iterator[None]:
         yield
     except Invalid as error:
         _log.warning("garbage collection failed: %s", error)
+
+
+def _is_replica(pod: Object) -> bool:
+    name = pod["metadata"]["name"]
+    return names.replica_named(name) is not None or retired_jobs.is_retired_pod(name)
 
 
 def _is_deleting(cached: Object) -> bool:

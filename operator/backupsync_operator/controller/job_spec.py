@@ -17,6 +17,7 @@ from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob, Transport
 from backupsync.spec.manifest import ManifestError, check_manifest
 from backupsync.spec.short_forms import auto_shard_count, with_claim_template, with_shards
+from backupsync_operator.controller import retired_jobs
 from backupsync_operator.render import Images, JobContext
 from backupsync_operator.settings import Settings
 from backupsync_operator.status.writer import JobRecord
@@ -41,7 +42,7 @@ def job_of(resource: Mapping[str, Any]) -> BackupSyncJob:
         "apiVersion": resource.get("apiVersion"),
         "kind": resource.get("kind"),
         "metadata": {key: metadata[key] for key in _METADATA if metadata.get(key) is not None},
-        "spec": resource.get("spec"),
+        "spec": retired_jobs.without_unused_fields(resource.get("spec")),
     }
     try:
         job = check_manifest(document, "the custom resource")

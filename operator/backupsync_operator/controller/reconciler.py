@@ -33,8 +33,9 @@ from backupsync.lifecycle import is_idle, plan
 from backupsync.lifecycle.plan import MANAGER
 from backupsync.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, Start
 from backupsync.spec import BackupSyncJob, suggestions
+from backupsync.spec.retired import is_retired
 from backupsync_operator.clock import loop_time
-from backupsync_operator.controller import suspected_nodes
+from backupsync_operator.controller import retired_jobs, suspected_nodes
 from backupsync_operator.controller.aggregator_poller import AggregatorPollers
 from backupsync_operator.controller.child_objects import ChildObjects
 from backupsync_operator.controller.claim_permissions import claim_warnings
@@ -170,6 +171,8 @@ class Reconciler:
             self._namespaces.update(key, None)
             return None
         try:
+            if is_retired(resource):
+                return await self._leave_alone(key, resource)
             return await self._reconcile(self._record(key, resource), resource)
         except StatusConflict as error:
             return await self._reload(key, error)
@@ -182,6 +185,18 @@ class Reconciler:
             self._events.emit(key, resource["metadata"]["uid"], "Warning", reasons.MEMORY_UNREADABLE, message)
             self._namespaces.update(key, None)
             return RESYNC_SECONDS
+
+    async def _leave_alone(self, key: Key, resource: Object) -> float | None:
+        """Report a job of a kind that only earlier versions could run, and return when to check it again."""
+        self._forget(key)
+        self._namespaces.update(key, None)  # it takes no turn for a quota, but its pods count
+        state = resource["status"].get("state") or "Pending"
+        self._metrics.state(key, state)
+        if state in ("Succeeded", "Failed"):
+            return None
+        self._metrics.each_job.refused(key, reasons.UNSUPPORTED_JOB)
+        await retired_jobs.mark_unsupported(self._api, self._cache, key, resource, self._clock())
+        return RESYNC_SECONDS  # a status that someone else overwrites causes no reconcile
 
     async def _reconcile(self, record: JobRecord, resource: Object) -> float | None:
         removed_pods = self._cache.removed_pods(record.key)
@@ -285,7 +300,7 @@ class Reconciler:
         if await self._writer.refuse(record, generation, reasons.INVALID_SPEC, message):
             self._events.emit(record.key, record.uid, "Warning", reasons.INVALID_SPEC, message)
         self._metrics.state(record.key, str(record.base["state"]))
-        self._metrics.each_job.refused(record.key)
+        self._metrics.each_job.refused(record.key, reasons.INVALID_SPEC)
 
     async def _note_edit(self, record: JobRecord, job: BackupSyncJob, generation: int) -> None:
         """Handle a new or edited spec: reset the job's backoffs, and emit warning events about the spec.

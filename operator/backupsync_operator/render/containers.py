@@ -246,12 +246,11 @@ def _manifest(context: JobContext) -> dict[str, Any]:
     spec["worker"] = {"processes": processes} if processes > 1 else {}
     spec["aggregator"].pop("template", None)
     spec.pop("shard", None)
-    spec.pop("chief", None)
     for name in ("requirements", "archive", "configMap"):
         spec["program"].pop(name, None)
-    for name in ("chief", "ddp", "resumes", "savesOnSigterm"):
+    for name in ("ddp", "resumes", "savesOnSigterm"):
         if not spec["program"].get(name):
-            spec["program"].pop(name, None)  # older images reject even `chief: false`
+            spec["program"].pop(name, None)  # older images reject even `ddp: false`
     spec["aggregation"].pop("shards", None)  # older images reject even `shards: 1`
     if context.shards:
         spec["aggregation"]["shards"] = context.shards

@@ -106,14 +106,11 @@ class JobMetrics(Collector):
             self._jobs[key].time = job_time(memory, now)
             self._jobs[key].breakdown = memory.progress.time_breakdown if memory.progress else None
 
-    def refused(self, key: Key) -> None:
-        """Export the condition Accepted=False for a job whose spec is invalid, and keep its other metrics."""
+    def refused(self, key: Key, reason: reasons.Reason) -> None:
+        """Export the condition Accepted=False for a job that cannot run, and keep its other metrics."""
         values = self._jobs.setdefault(key, JobValues())
         others = (condition for condition in values.conditions if condition.type != "Accepted")
-        values.conditions = (
-            *others,
-            JobCondition(type="Accepted", status="False", reason=reasons.INVALID_SPEC),
-        )
+        values.conditions = (*others, JobCondition(type="Accepted", status="False", reason=reason))
 
     def failed(self, key: Key, reason: str) -> None:
         """Count a Prometheus query that gave no usable samples, under the label `reason`.

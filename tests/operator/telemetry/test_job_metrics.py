@@ -6,6 +6,7 @@ import pytest
 from kubernetes_fakes.pod_rendering import resource
 from msgspec import structs
 
+from backupsync import reasons
 from backupsync.lifecycle.types import (
     JobCondition,
     JobStatus,
@@ -207,10 +208,10 @@ def test_the_time_of_a_job_grows_between_its_plans(metrics: OperatorMetrics) -> 
 
 
 def test_a_rejected_job_has_metrics_too(metrics: OperatorMetrics) -> None:
-    metrics.each_job.refused(KEY)
+    metrics.each_job.refused(KEY, reasons.INVALID_SPEC)
     assert read(metrics, "backupsync_job_condition", type="Accepted", status="False") == 1
     planned(metrics)
-    metrics.each_job.refused(KEY)
+    metrics.each_job.refused(KEY, reasons.INVALID_SPEC)
     assert read(metrics, "backupsync_job_condition", type="Accepted", status="False") == 1
     assert read(metrics, "backupsync_job_condition", type="MetricsAvailable", status="Unknown") == 1
 

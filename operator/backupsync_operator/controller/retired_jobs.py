@@ -1,0 +1,74 @@
+"""What the operator does with the jobs with a chief that an earlier version has left in the cluster.
+
+It leaves such a job's objects alone, and never parses its spec or rebuilds its status, which would lose the
+fields that it does not know. It only sets one condition, and helps to remove the pods of a deleted job.
+"""
+
+import logging
+import re
+from typing import Any, Final
+
+from backupsync import reasons
+from backupsync.kube.job_status import condition_json
+from backupsync.lifecycle.types import JobCondition
+from backupsync.spec.retired import UPGRADE_STEP
+from backupsync_operator.k8s.api import Api, Conflict, NotFound
+from backupsync_operator.k8s.informer_cache import InformerCache, Object
+from backupsync_operator.k8s.kinds import JOBS, Key
+from backupsync_operator.status.writer import StatusConflict, generation_of
+
+_MESSAGE: Final = (
+    "spec.program.chief = true: the operator no longer manages this job, so any pods that it has keep "
+    "training unattended, and the rest of its status is not updated. Fetch its files with "
+    f"`backupsync get-files`, and then delete it. The reason is that {UPGRADE_STEP}"
+)
+_CHIEF_POD: Final = re.compile(r".+-chief-[0-9]+")
+
+_log = logging.getLogger(__name__)
+
+
+async def mark_unsupported(api: Api, cache: InformerCache, key: Key, resource: Object, now: float) -> None:
+    """Set the condition Accepted=False that says why the operator leaves a job alone, unless it is set.
+
+    Raises StatusConflict or ApiError.
+    """
+    conditions = {condition["type"]: condition for condition in resource["status"].get("conditions") or ()}
+    if conditions.get("Accepted", {}).get("reason") == reasons.UNSUPPORTED_JOB:
+        return
+    unsupported = JobCondition(
+        type="Accepted",
+        status="False",
+        reason=reasons.UNSUPPORTED_JOB,
+        message=_MESSAGE,
+        last_transition_time=now,
+    )
+    conditions["Accepted"] = condition_json(unsupported, generation_of(resource))
+    patch = {
+        "metadata": {"resourceVersion": resource["metadata"]["resourceVersion"]},
+        "status": {"conditions": list(conditions.values())},
+    }
+    try:
+        cache.put_patched(JOBS, await api.patch(JOBS, key.namespace, key.name, patch, "status"))
+    except (Conflict, NotFound) as error:
+        raise StatusConflict(str(error)) from error
+    _log.warning("job %s: %s", key, _MESSAGE)
+
+
+def is_retired_pod(name: str) -> bool:
+    """Whether a pod has the name of a chief, which `names.replica_named` does not recognize."""
+    return _CHIEF_POD.fullmatch(name) is not None
+
+
+def without_unused_fields(spec: Any) -> Any:
+    """Return the stored spec of a job that has no chief, without the fields for one.
+
+    An earlier version accepted and ignored `spec.chief` in such a job, which must keep running. The pods'
+    images may be too old to accept even `program.chief: false`.
+    """
+    if not isinstance(spec, dict):
+        return spec
+    kept = {name: value for name, value in spec.items() if name != "chief"}
+    program = kept.get("program")
+    if isinstance(program, dict) and not program.get("chief"):
+        kept["program"] = {name: value for name, value in program.items() if name != "chief"}
+    return kept
