@@ -19,12 +19,8 @@ NOT_PATCHES = {
     # The state of a process.
     *("sys.argv", "setattr(sys, name", "tempfile.tempdir", "torch.backends.cudnn.benchmark"),
     "torch._functorch.config.donated_buffer",
-    *("multiprocessing.process._parent_process", "torch_worker._worker_info", 'vars(main)["__builtins__"]'),
-    # The data of the script's objects.
-    *("setattr(self.original, name", 'replaced(self._inner, "persistent_workers"'),
-    *("setattr(metric, name", "setattr(callback, attribute", 'replaced(self, "_job_loop"'),
-    "setattr(self._loader, name",
-    *('replaced(trainer, "current_gradient_accumulation_steps"', 'replaced(trainer.args, "save_only_model"'),
+    *("multiprocessing.process._parent_process", 'vars(main)["__builtins__"]'),
+    "setattr(self._loader, name",  # the data of the script's loader
 }
 
 
@@ -64,11 +60,11 @@ def test_the_reference_lists_exactly_the_patches():
 
 
 def test_only_a_listed_name_is_patched_and_closing_restores_it():
-    base = type("Base", (), {"log": "original"})
+    base = type("Base", (), {"excepthook": "original"})
     for owner in (base, base(), type("Derived", (base,), {})):
         before = dict(vars(owner))
-        with Patch.TRAINER.replace(owner, "log", "patched"):
-            assert owner.log == "patched"
-        with pytest.raises(LookupError, match="log"):
-            Patch.SEEDING.replace(owner, "log", "patched")
+        with Patch.DEBUG_TRACEBACK.replace(owner, "excepthook", "patched"):
+            assert owner.excepthook == "patched"
+        with pytest.raises(LookupError, match="excepthook"):
+            Patch.SEEDING.replace(owner, "excepthook", "patched")
         assert vars(owner) == before
