@@ -3,16 +3,21 @@
     python examples/hf_trainer.py
     backupsync run --workers 2 --backup-workers 1 examples/hf_trainer.py
 
-Only the import of `Trainer` differs from a script for torchrun.
+It is an ordinary script for torchrun, and runs in DDP mode.
 """
 
 import argparse
 from pydoc_data.topics import topics
 
 import torch
-from transformers import EarlyStoppingCallback, GPT2Config, GPT2LMHeadModel, TrainingArguments, set_seed
-
-from backupsync.transformers import Trainer
+from transformers import (
+    EarlyStoppingCallback,
+    GPT2Config,
+    GPT2LMHeadModel,
+    Trainer,
+    TrainingArguments,
+    set_seed,
+)
 
 LENGTH = 32
 HELD_OUT = 64
@@ -36,6 +41,7 @@ def main() -> None:
     sizes = {"vocab_size": 256, "n_positions": LENGTH, "n_embd": 64, "n_layer": 2, "n_head": 4}
     args = TrainingArguments(
         output_dir=options.out,
+        use_cpu=not torch.cuda.is_available(),  # without it, ranks on CPUs form no process group
         max_steps=options.steps,
         per_device_train_batch_size=8,
         gradient_accumulation_steps=2,

@@ -1,4 +1,4 @@
-"""A Lightning script whose only change for BackupSync is `strategy="backupsync"`.
+"""An ordinary Lightning script, which runs in DDP mode.
 
 Run it alone with `python lightning_digits.py`, or with backup workers:
 `backupsync run --workers 2 --backup-workers 1 lightning_digits.py`. It needs the extras `lightning` and
@@ -6,6 +6,7 @@ Run it alone with `python lightning_digits.py`, or with backup workers:
 """
 
 import argparse
+import os
 
 import lightning
 import torch
@@ -33,7 +34,9 @@ class Classifier(lightning.LightningModule):
         loss = nn.functional.cross_entropy(logits, labels)
         accuracy = self.accuracy[f"{stage}_accuracy"]
         accuracy(logits, labels)
-        self.log_dict({f"{stage}_loss": loss, f"{stage}_accuracy": accuracy}, on_step=False, on_epoch=True)
+        # The scheduler must see the same validation loss in all ranks.
+        metrics = {f"{stage}_loss": loss, f"{stage}_accuracy": accuracy}
+        self.log_dict(metrics, on_step=False, on_epoch=True, sync_dist=True)
         return loss
 
     def training_step(self, batch):
@@ -63,8 +66,11 @@ def main():
     digits = TensorDataset(torch.tensor(images / 16, dtype=torch.float32), torch.tensor(labels))
     train, val, test = random_split(digits, [0.7, 0.15, 0.15])
 
+    devices = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
     trainer = lightning.Trainer(
-        strategy="backupsync",
+        strategy="ddp",
+        devices=devices,
+        num_nodes=int(os.environ.get("WORLD_SIZE", "1")) // devices,
         max_epochs=options.epochs,
         gradient_clip_val=1.0,
         logger=CSVLogger(options.out, name="lightning-digits"),
