@@ -250,7 +250,7 @@ def with_exchange(computing: StepStats, seconds: float, machines: int) -> StepSt
     workers.
     """
     exchange = seconds * len(computing.times) / machines
-    return structs.replace(computing, iteration_seconds=computing.busy_seconds + exchange)
+    return structs.replace(computing, iteration_seconds=computing.working_seconds + exchange)
 
 
 def exchange_seconds(stats: StepStats, machines: int) -> float:

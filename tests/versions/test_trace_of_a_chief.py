@@ -4,6 +4,8 @@ The script began at step 100, left each epoch after four steps, and ended at ste
 """
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -30,10 +32,6 @@ from backupsync_client.simulate.scenarios import trace_scenario
 DATA = Path(__file__).parent / "data" / "chief"
 TRACE = DATA / "trace.jsonl"
 REPORT = DATA / "report.json"
-
-
-def call(*arguments):
-    return CliRunner().invoke(app, [str(argument) for argument in arguments])
 
 
 def test_every_line_of_the_trace_is_read():
@@ -106,7 +104,7 @@ def test_runs_differ_by_the_options_of_their_script():
 
 
 def test_the_trace_and_the_report_are_plotted(tmp_path):
-    result = call("plot", TRACE, REPORT, "-o", tmp_path / "plot.svg")
+    result = CliRunner().invoke(app, ["plot", str(TRACE), str(REPORT), "-o", str(tmp_path / "plot.svg")])
     assert result.exit_code == 0, result.output
     assert (tmp_path / "plot.svg").stat().st_size
 
@@ -120,6 +118,7 @@ def test_the_step_times_can_be_simulated(tmp_path):
 
 
 def test_plan_refuses_the_trace_with_the_upgrade_step():
-    result = call("plan", "--trace", TRACE)
-    assert result.exit_code == 2
+    command = [sys.executable, "-m", "backupsync", "plan", "--trace", str(TRACE)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 2
     assert mentions(" ".join(result.stderr.split()), "trace.jsonl", UPGRADE_STEP)
