@@ -28,8 +28,8 @@ from backupsync_aggregator.checkpoints.ownership import epoch_to_claim, nothing_
 from backupsync_aggregator.ddp.service import serve_ddp_job
 from backupsync_aggregator.memory_reporter import MemoryReporter
 from backupsync_aggregator.network.transport import CannotBind
-from backupsync_aggregator.service.base import CannotWrite, Claim
-from backupsync_aggregator.service.manifest import ManifestService
+from backupsync_aggregator.service.saved_state import Claim
+from backupsync_aggregator.service.service import CannotWrite, Service
 
 _log = logging.getLogger(__name__)
 
@@ -76,7 +76,7 @@ def _serve(launch: AggregatorLaunch) -> int:
         require_open_files(job.spec.aggregation.total, per_worker=1)
     torch.set_num_threads(1)  # an update uses launch.threads threads of its own
     claim = _claim(launch, job.spec)
-    service = ManifestService(_with_trace_of(launch, claim), job.spec, claim, MemoryReporter(job))
+    service = Service(_with_trace_of(launch, claim), job.spec, claim, MemoryReporter(job))
     try:
         return service.run()
     finally:

@@ -53,9 +53,8 @@ class ReceivedState:
 class HandshakeCallbacks(NamedTuple):
     """The callbacks through which the handshake reaches the rest of the aggregator."""
 
-    begin: Callable[[ReceivedState], None] | None
-    """Called when a worker has sent all of the model's initial weights. If None, no worker is asked for
-    them."""
+    begin: Callable[[ReceivedState], None]
+    """Called when a worker has sent all of the model's initial weights."""
     feed: Callable[[events.Event], None]
     """Passes an event to the aggregator's training state machine."""
     apply_desired: Callable[[], None]
@@ -172,7 +171,6 @@ class Handshake:
         If they are unusable, this raises Rejected, and another worker is asked for them.
         """
         state = self._initial_state_from(peer)
-        assert self._callbacks.begin is not None
         self._forget_provider()
         try:
             self._callbacks.begin(
@@ -280,7 +278,7 @@ class Handshake:
 
     def _needs_initial(self) -> bool:
         unfilled = self._executor.store is None and self._executor.finished is None
-        return unfilled and self._provider is None and self._callbacks.begin is not None
+        return unfilled and self._provider is None
 
     def _ask(self, peer: Peer, schema: Schema) -> None:
         """Choose this worker to send the model's initial weights.

@@ -1,1 +1,1 @@
-"""Assembles the aggregator of a job with a chief, or with the manifest's optimizer."""
+"""Assembles the aggregator of a job that is not in DDP mode, from a checkpoint or from the start."""

@@ -214,7 +214,7 @@ class ShardState:
         """
         schema = self.model.schema
         dtype = DTYPES[self._spec.aggregation.wire.gradient_dtype]
-        gradients = [gradient_of(schema, dtype, *term) for term in zip(terms, chunks, strict=True)]
+        gradients = [_gradient_of(schema, dtype, *term) for term in zip(terms, chunks, strict=True)]
         self._mean = GradientMean(schema, gradients)
 
     def flatten_mean(self, send: Callable[[Buffer, bool], None]) -> torch.Tensor:
@@ -308,7 +308,7 @@ def transfer_pieces(data: Buffer) -> list[tuple[int, int]]:
     return list(split_bytes(len(data), shard.TRANSFER_BYTES)) or [(0, 0)]
 
 
-def gradient_of(
+def _gradient_of(
     schema: Schema, dtype: torch.dtype, term: shard.MeanTerm, chunks: Sequence[torch.Tensor]
 ) -> WeightedGradient:
     """Build the shard's slice of an accepted gradient from its `chunks`, in the layout of `schema`.

@@ -6,11 +6,10 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count, repeat
-from typing import Final, Literal, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple
 
 from msgspec import UNSET
 
-from backupsync.spec import JobSpec
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer, Rejected
 from backupsync.wire.messages import (
@@ -31,26 +30,13 @@ from backupsync_aggregator.round.effects import Apply, Contribution
 from backupsync_aggregator.round.events import GradientResent, MemberId, Prepared
 from backupsync_aggregator.store.incoming_gradients import IncomingGradient, IncomingGradients
 from backupsync_aggregator.store.shard_parts import Part, PartMoved, ShardParts
-from backupsync_aggregator.tensors.buffer_mean import BufferState
+from backupsync_aggregator.store.sharded_model import ShardedModel
 
 _RETRY_TIMEOUTS: Final = 3
 """The time, as a multiple of `wire.timeoutSeconds`, within which a worker that still cannot reach a shard
 reports that again. After a longer pause, its earlier reports no longer count."""
 
 _log = logging.getLogger(__name__)
-
-
-class PartitionedModel(Protocol):
-    """What the aggregator knows of a model whose parameters are on shards.
-
-    That is its tensors and their division among the shards, its buffers, and the number of updates so far.
-    """
-
-    spec: JobSpec
-    schema: Schema
-    partition: Partition
-    buffers: BufferState
-    updates: int
 
 
 class _Failures(NamedTuple):
@@ -66,7 +52,7 @@ class WorkerConnections:
     It tells workers where the shards are, and the shards which parameters to send to which worker.
     """
 
-    def __init__(self, parts: ShardParts, model: PartitionedModel) -> None:
+    def __init__(self, parts: ShardParts, model: ShardedModel) -> None:
         self.notify: Callable[[MemberId, ShardMoved], bool] = lambda *_: False
         """Tells a worker that another shard now serves a part of the model. Returns False if the worker is
         not connected, or its protocol version is too old for that message."""
@@ -226,7 +212,7 @@ class ShardedGradients(IncomingGradients):
     Only their scalars, such as the loss, and the model's buffers reach the aggregator.
     """
 
-    def __init__(self, parts: ShardParts, model: PartitionedModel, workers: WorkerConnections) -> None:
+    def __init__(self, parts: ShardParts, model: ShardedModel, workers: WorkerConnections) -> None:
         super().__init__(model.schema, model.spec.aggregation.wire, model.buffers.are_valid)
         self._links = parts.links
         self._model = model
@@ -239,7 +225,6 @@ class ShardedGradients(IncomingGradients):
         self._resending: dict[MemberId, IncomingGradient] = {}
         """By worker, the gradients that had been accepted when a shard failed over, and whose slice the
         worker must send again to the new shard."""
-        parts.on_report = self.on_report
         parts.on_moved = self._on_moved
 
     def expect(

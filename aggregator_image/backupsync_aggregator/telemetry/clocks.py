@@ -100,7 +100,7 @@ class BusyClock:
 class UpdateStats(NamedTuple):
     """The statistics of one optimizer step, such as its learning rate and gradient norm, for the trace."""
 
-    learning_rate: float | None
+    learning_rate: float
     scale: float = 1.0
     """The factor by which clipping scaled the mean gradient; 1 if it was not clipped."""
     noise: NoiseSample | None = None

@@ -216,10 +216,6 @@ class Recorder:
         self.logged = dict([*older, *mean.items()][-_MAX_LOGGED:])
         return mean
 
-    def show_logged(self, metrics: _Values) -> None:
-        """Put the script's logged metrics into the job's status now, not at the next optimizer step."""
-        self.logged = dict([*(self.logged | metrics).items()][-_MAX_LOGGED:])
-
     def rate(self, now: float) -> float:
         """Return the recent iterations per second, or 0 if that is unknown or training has paused.
 

@@ -137,7 +137,7 @@ class GradientMean:
         ]
         self._dtype = sum_dtype(next((part.dtype for part in gradients[0].flat), torch.float32))
         self._is_wide = all(part.dtype is self._dtype for part in gradients[0].flat)
-        self._absent_in_all = absent_in_all(gradients)
+        self._absent_in_all = _absent_in_all(gradients)
         whole = all(gradient.scale == 1 and not gradient.absent for gradient in gradients)
         self._is_pair = whole and len(gradients) == 2 and any(self._weights)
         self.scale = 1.0
@@ -179,7 +179,7 @@ class GradientMean:
         flat: torch.Tensor,
         pool: Executor,
         threads: int,
-        on_progress: Callable[[int], None] = lambda _: None,
+        on_progress: Callable[[int], None],
     ) -> None:
         """Write the whole mean gradient into `flat`, with up to `threads` threads of `pool`.
 
@@ -246,7 +246,7 @@ class GradientMean:
             yield start, stop
 
 
-def absent_in_all(gradients: Sequence[WeightedGradient]) -> set[int]:
+def _absent_in_all(gradients: Sequence[WeightedGradient]) -> set[int]:
     """Return the indexes of the trainable tensors for which every worker's `.grad` was None."""
     return set.intersection(*(set(gradient.absent) for gradient in gradients))
 

@@ -12,7 +12,7 @@ from backupsync.launch_config import AggregatorLaunch
 from backupsync.trace import Ended, Header, Resumed
 from backupsync.wire.partition import FEWEST_SHARDS_FOR_GROUPS
 from backupsync.wire.shard_messages import GradientChunk
-from backupsync_aggregator.service import base
+from backupsync_aggregator.service.service import Service
 
 SHARDS = FEWEST_SHARDS_FOR_GROUPS
 ROUNDED = {"wire": {"compression": "Int8"}, "training": {"iterations": 3, "clipMeanNorm": 0.5}}
@@ -48,10 +48,10 @@ def final_digest(job: ShardedJob) -> str:
 
 def as_before_groups(patch: pytest.MonkeyPatch) -> None:
     """Make aggregators divide the model, and write checkpoints, like a version without groups."""
-    progress = base.Service._progress
-    patch.setattr(base, "_groups_tensors", lambda *_: False)
+    progress = Service._progress
+    patch.setattr("backupsync_aggregator.service.service.groups_tensors", lambda *_: False)
     patch.setattr(
-        base.Service,
+        Service,
         "_progress",
         lambda service: {key: value for key, value in progress(service).items() if key != "groups_tensors"},
     )

@@ -37,7 +37,7 @@ def test_iterations_follow_each_other_without_gap_or_overlap():
 )
 def test_an_arrival_counts_from_the_update_before(iteration, arrival, counted):
     clock = UpdateClock()
-    clock.applied(0, 0.5, UpdateStats(None), {})
+    clock.applied(0, 0.5, UpdateStats(0.1), {})
     assert clock.gradient(gradient(iteration, arrival)).arrival_seconds == counted
 
 
@@ -48,7 +48,7 @@ def test_an_update_that_was_not_made_here_stays_as_it_is():
 def test_the_history_of_updates_is_bounded():
     clock = UpdateClock()
     for iteration in range(1000):
-        clock.applied(iteration, 0.5, UpdateStats(None), {})
+        clock.applied(iteration, 0.5, UpdateStats(0.1), {})
     assert len(clock._updates) <= 128
     assert clock.gradient(gradient(999, 3.0)).arrival_seconds == 2.5
     assert clock.gradient(gradient(5, 3.0)).arrival_seconds == 3.0

@@ -24,7 +24,7 @@ from backupsync.wire.frames import decode, encode
 from backupsync.zmq_client import ConnectionLost
 from backupsync_aggregator import event_loop
 from backupsync_aggregator.network.transport import PeerUnreachable
-from backupsync_aggregator.service import base as service
+from backupsync_aggregator.service import service
 from backupsync_aggregator.shard import main as shard_main
 from backupsync_aggregator.store import copied_parts
 from backupsync_worker.connection import join, shard_connections

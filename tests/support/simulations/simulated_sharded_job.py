@@ -19,8 +19,7 @@ from backupsync.spec.short_forms import with_shards
 from backupsync.trace import read_trace
 from backupsync.wire.shard_messages import GradientChunk
 from backupsync_aggregator import main
-from backupsync_aggregator.service import base
-from backupsync_aggregator.service.manifest import ManifestService
+from backupsync_aggregator.service import service
 from backupsync_aggregator.shard import main as shard_main
 from backupsync_aggregator.shard.server import ShardServer
 from backupsync_worker.connection.membership import Membership, ModelInfo
@@ -123,8 +122,8 @@ class ShardedJob:
         self.on_service = lambda _: None
         self.epoch, self._starts, self.service = 0, Counter(), None
         self.network.on_sent = lambda _, message: isinstance(message, GradientChunk) and self.network.pause()
-        self._patches.setattr(base, "ControlServer", lambda *_: SimpleNamespace(close=lambda: None))
-        self._patches.setattr(main, "ManifestService", self._create_service)
+        self._patches.setattr(service, "ControlServer", lambda *_: SimpleNamespace(close=lambda: None))
+        self._patches.setattr(main, "Service", self._create_service)
         self._patches.setattr(shard_main, "ShardServer", self._create_server)
 
     def __enter__(self) -> "ShardedJob":
@@ -265,7 +264,7 @@ class ShardedJob:
         return {"job": "simulated", "uid": "uid", "manifest": manifest, "key_file": key, "endpoint": endpoint}
 
     def _create_service(self, *arguments):
-        self.service = ManifestService(*arguments)
+        self.service = service.Service(*arguments)
         self.on_service(self.service)
         return self.service
 

@@ -108,7 +108,7 @@ class TicketAllocator:
             return self.available
         return bool(self._returned) and self._returned[0] < end
 
-    def restart(self, first: int, returned: Iterable[int] = ()) -> None:
+    def restart(self, first: int, returned: Iterable[int]) -> None:
         """Reset the job's position in its data, so that the next new mini-batch has the index `first`.
 
         Only the indices in `returned` wait to be assigned again, and all failure counts are forgotten.

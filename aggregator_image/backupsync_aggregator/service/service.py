@@ -1,19 +1,27 @@
-"""Assembles the components that an aggregator has with and without a chief."""
+"""Assembles the aggregator of a job that is not in DDP mode, and starts or resumes its training."""
 
+import logging
 import math
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from contextlib import closing as closing_
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
+import torch
 
-from backupsync.checkpoints.layout import BEST
+from backupsync.best_and_mean_metrics import Best
+from backupsync.checkpoints.layout import BEST, NOT_WRITTEN
+from backupsync.checkpoints.object_store import StoreError
+from backupsync.checkpoints.state_dict_keys import has_legacy_names
 from backupsync.control_api import CheckpointIntervals, LiveSettings
-from backupsync.errors import BackupSyncError
+from backupsync.errors import BackupSyncError, CheckpointError
+from backupsync.inject import Profile
 from backupsync.launch_config import AggregatorLaunch, control_token
+from backupsync.report.trace_history import History
 from backupsync.run_warnings import RunCounters
 from backupsync.runtime.cpu_usage import CpuCounters, cpu_limit
 from backupsync.runtime.exit_codes import Exit
@@ -23,20 +31,28 @@ from backupsync.spec import JobSpec, Mode
 from backupsync.spec.job import AUTO_SHARDS_LABEL
 from backupsync.spec.pods import value_at
 from backupsync.spec.resume import FixedSettings, check_fixed_settings
-from backupsync.trace import Header, Noticed, read_trace
-from backupsync.trace.files import TraceError, decode
+from backupsync.trace import Header, Noticed, Resumed, read_trace
 from backupsync.waiting.parameter_server import GradientWaits
 from backupsync.wire.auth import derive_key
 from backupsync.wire.messages import Hello
 from backupsync.wire.partition import FEWEST_SHARDS_FOR_GROUPS
 from backupsync.wire.shared_memory import AVAILABLE
 from backupsync_aggregator.backup_advisor import BackupAdvisor
+from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, LoadedCheckpoint, NoSpace
+from backupsync_aggregator.checkpoints.file_sizes import file_sizes
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker
 from backupsync_aggregator.checkpoints.ownership import saved_settings
+from backupsync_aggregator.checkpoints.rollback import abandoned_best_warning
+from backupsync_aggregator.checkpoints.saved_evaluations import saved_evaluations
 from backupsync_aggregator.checkpoints.saver import Checkpoints, SaveHooks, Saver
-from backupsync_aggregator.checkpoints.warm_start import StartingWeights, WarmStartSource
+from backupsync_aggregator.checkpoints.volume import Skipped, Volume
+from backupsync_aggregator.checkpoints.warm_start import (
+    StartingWeights,
+    choice_warning,
+    load_warm_start,
+)
 from backupsync_aggregator.control_server import ControlServer, Mailbox, served_project
-from backupsync_aggregator.event_loop import Components, EventLoop
+from backupsync_aggregator.event_loop import Components, EventLoop, desired_state_event
 from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.handlers import data_loading
 from backupsync_aggregator.handlers.handshake import (
@@ -60,15 +76,25 @@ from backupsync_aggregator.network.admission import RefusalHandler, RefusalLog
 from backupsync_aggregator.network.peers import Peers
 from backupsync_aggregator.network.shard_links import ShardLinks, link_wire
 from backupsync_aggregator.network.transport import Link, Sender
-from backupsync_aggregator.round import AnyRound, Origin, Round, VirtualRound
-from backupsync_aggregator.round.data.data_position import Batching, Remainder
+from backupsync_aggregator.round import AnyRound, ReplayRound, Round, VirtualRound
 from backupsync_aggregator.round.data.tickets import GivenUp
-from backupsync_aggregator.round.events import Event
-from backupsync_aggregator.round.features.evaluation.evaluation_state import Plateau, SavedEvaluations
-from backupsync_aggregator.round.features.streams.stream_states import SavedStream
-from backupsync_aggregator.round.state import Conclusion
+from backupsync_aggregator.round.events import DataLength, Event
+from backupsync_aggregator.service.saved_state import (
+    Claim,
+    earlier_header,
+    groups_tensors,
+    load_checkpoint,
+    load_earlier_model,
+    origin_from_progress,
+    replayed_header,
+    rollback_of,
+    skipped_warning,
+    start_in_trace,
+    with_batching,
+)
 from backupsync_aggregator.status import JobIdentity, StatusPublisher, StatusSources
 from backupsync_aggregator.store.factory import Store, StoreFactory
+from backupsync_aggregator.store.in_process import InProcessStore
 from backupsync_aggregator.store.lr_schedule_position import SchedulePosition
 from backupsync_aggregator.telemetry.clocks import Clock, VirtualClock
 from backupsync_aggregator.telemetry.metrics import Metrics
@@ -77,47 +103,64 @@ from backupsync_aggregator.telemetry.slowdown_monitor import SlowdownMonitor
 from backupsync_aggregator.telemetry.traffic import traffic_of
 from backupsync_aggregator.worker_messenger import Messenger
 
+_log = logging.getLogger(__name__)
+
 
 class CannotWrite(BackupSyncError):  # noqa: N818 -- what happened
     """The checkpoint directory cannot be written."""
 
 
-class Claim(NamedTuple):
-    """The checkpoint directory that this aggregator has taken over as its only writer, if the job has one."""
-
-    directory: Checkpoints | None
-    followed: bool
-    """Whether an earlier aggregator had already claimed the checkpoint directory for writing."""
-    epoch: int = 0
-    """The number under which this aggregator has claimed the checkpoint directory. It is its attempt number,
-    which rises each time the job's aggregator is replaced; 0 without a directory."""
-
-
-class Service(ABC):
+class Service:
     """Builds the components of one aggregator process, connects them, and runs its event loop.
 
-    `main.py` creates one subclass, which provides the state machine and the parameters: that of
-    `service/manifest.py` if the manifest declares the optimizer, or that of `service/chief.py` if the script
-    runs its own. It calls `run` on the main thread, and `close` in any case. The constructor binds the
-    sockets, and raises CannotBind if it cannot.
+    Training resumes from a checkpoint, or starts from the first worker's parameters or from given weights.
+    `main.py` calls `run` on the main thread, and `close` in any case. The constructor binds the sockets, and
+    raises CannotBind if it cannot.
     """
 
-    def __init__(
+    def __init__(self, launch: AggregatorLaunch, spec: JobSpec, claim: Claim, memory: MemoryReporter) -> None:
+        self._rollback = rollback_of(launch, spec, claim)
+        loaded = load_checkpoint(launch, spec, claim, memory, self._rollback)
+        self._source = None if loaded else load_warm_start(spec, launch.checkpoint_directory)
+        self._unmigrated: InProcessStore | None = None
+        """The parameters from a checkpoint in the oldest format, which names tensors differently. They wait
+        here until a worker supplies the current names."""
+        progress = with_batching(loaded.progress, launch, spec) if loaded else {}
+        evaluations = saved_evaluations(progress, spec)
+        earlier = evaluations.earlier
+        earlier_model = load_earlier_model(earlier, loaded, spec, claim)
+        if earlier is not None and earlier_model is None:
+            evaluations = replace(evaluations, due=True, earlier=None)
+        progress["evaluations"] = msgspec.to_builtins(evaluations)
+        self._unwritten_best: Best | None = None
+        """The evaluation score of the parameters in the checkpoint that the job resumes from, if they were
+        the best so far but have not been saved as the best model; else None."""
+        self._create_components(launch, spec, claim.directory, progress, memory)
+        self._closing = ExitStack()
+        try:
+            self._loop = self._assemble(launch.key(), claim.directory)
+            if isinstance(claim.directory, CheckpointDirectory):
+                field = launch.storage_field or None
+                self._saver.volume = Volume(claim.directory, spec, field, self._recorder.trace)
+            if earlier is not None:
+                self._restore_evaluation(earlier, earlier_model)
+            if loaded is not None:
+                self._resume(loaded)
+        except BaseException:
+            self.close()
+            raise
+
+    def _create_components(
         self,
         launch: AggregatorLaunch,
         spec: JobSpec,
         directory: Checkpoints | None,
         progress: dict[str, Any],
         memory: MemoryReporter,
-        source: WarmStartSource | None = None,
-        begin: Callable[[ReceivedState], None] | None = None,
     ) -> None:
-        """Build the aggregator's components, and bind its sockets.
+        """Create the components that need no socket.
 
-        `directory` holds the job's checkpoints, if it has any. `progress` is the non-tensor part of the
-        checkpoint to resume from, and empty for a new job. `source` is a checkpoint or model file with a new
-        job's starting weights. `begin` is called with the initial parameters from the first worker. If it is
-        None, no worker is asked for them.
+        `progress` is the non-tensor part of the checkpoint to resume from, and empty for a new job.
         """
         self._launch = launch
         self._spec = spec
@@ -126,21 +169,22 @@ class Service(ABC):
         if launch.resumed_by:
             self._check_resumable(directory)
         self._desired = desired_of(launch)
-        self._shares_memory = shares_memory(launch.endpoint, spec)
-        self._real_clock = Clock(progress.get("started") or _start_in_trace(launch))
+        self._shares_memory = spec.may_share_memory and launch.endpoint.startswith("ipc://") and AVAILABLE
+        """Whether workers exchange tensors with the aggregator through shared memory."""
+        self._real_clock = Clock(progress.get("started") or start_in_trace(launch))
         self._initial_digest: str = progress.get("initial_digest", "")
         self._batches_per_epoch: int | None = progress.get("batches_per_epoch")
         """The mini-batches per epoch with which this aggregator has started."""
-        self._groups_tensors = _groups_tensors(launch, progress)
-        self._data_loading = data_loading.DataLoading(progress, _replayed_header(launch))
-        self._weights = StartingWeights(spec, directory, source)
+        self._groups_tensors = groups_tensors(launch, progress)
+        self._data_loading = data_loading.DataLoading(progress, replayed_header(launch))
+        self._weights = StartingWeights(spec, directory, self._source)
         self._program = ProgramVersions(
             progress.get("program", {}),
             resumed_at=progress.get("iteration", 0),
-            starting_frozen_digest=None if source is None else source.frozen_digest,
+            starting_frozen_digest=None if self._source is None else self._source.frozen_digest,
         )
         self._schedule = SchedulePosition(spec, progress, launch.replay_file, self._current_batches)
-        grouping = choose_grouping(spec, progress, _replayed_header(launch) or earlier_header(launch))
+        grouping = choose_grouping(spec, progress, replayed_header(launch) or earlier_header(launch))
         self._order = JobOrder(progress, grouping)
         round_ = self._create_round(progress)
         self._round = round_
@@ -165,12 +209,6 @@ class Service(ABC):
                 CpuCounters().read, cpu_limit, is_async=spec.aggregation.mode is Mode.ASYNC
             ),
         )
-        self._closing = ExitStack()
-        try:
-            self._loop = self._assemble(launch.key(), directory, begin)
-        except BaseException:
-            self._closing.close()
-            raise
 
     def _check_resumable(self, directory: Checkpoints | None) -> None:
         """Raise BackupSyncError if the manifest changes a setting that must stay fixed when resuming.
@@ -182,12 +220,22 @@ class Service(ABC):
         start_over = "start over without spec.checkpoint.resumeFrom"
         check_fixed_settings(self._launch.job, self._spec, self._settings, best, start_over)
 
-    @abstractmethod
     def _create_round(self, progress: dict[str, Any]) -> AnyRound:
-        """Create the state machine that assigns mini-batches, and accepts or drops the gradients.
-
-        It starts from `progress`, the non-tensor part of a checkpoint, which is empty for a new job.
-        """
+        """Create the state machine that assigns mini-batches, and accepts or drops the gradients."""
+        now = self._real_clock.now()
+        if self._launch.replay_file is not None:
+            traced = History.read(read_trace(Path(self._launch.replay_file)))
+            self._order.follow_trace(traced.gradients)
+            done = progress.get("iteration", 0)
+            examples = progress.get("examples", 0)
+            return ReplayRound(traced.gradients, traced.iterations, now, iteration=done, examples=examples)
+        origin = origin_from_progress(progress, self._launch.epoch)
+        if self._launch.virtual:
+            profile = Profile.model_validate(self._launch.injection)
+            return VirtualRound(self._spec, origin, profile, self._desired.workers, progress.get("at", 0.0))
+        return Round(
+            self._spec, origin, desired_state_event(self._desired), now, prepares=self._spec.has_mirrors
+        )
 
     def _open_trace(self) -> None:
         self._recorder.open(self._header())
@@ -213,9 +261,7 @@ class Service(ABC):
         """Close the trace and the sockets after sending the queued messages."""
         self._closing.close()
 
-    def _assemble(
-        self, key: bytes, directory: Checkpoints | None, begin: Callable[[ReceivedState], None] | None
-    ) -> EventLoop:
+    def _assemble(self, key: bytes, directory: Checkpoints | None) -> EventLoop:
         launch = self._launch
         wire = self._spec.aggregation.wire
         closing = self._closing
@@ -275,7 +321,7 @@ class Service(ABC):
             launch.uid, key, launch.epoch, wire, self._shares_memory, self._shards is not None
         )
         callbacks = HandshakeCallbacks(
-            begin,
+            self._begin,
             self._feed,
             self._apply_desired,
             self._weights.message,
@@ -388,7 +434,162 @@ class Service(ABC):
                 )
             )
 
-    def _start(self, store: Store) -> None:
+    def _begin(self, initial: ReceivedState) -> None:
+        """Start training once the first worker has sent its model's initial parameters."""
+        if self._unmigrated is None:
+            store = self._create_store(initial)
+        else:
+            store = self._migrate(self._unmigrated, initial)
+        self._train(store)
+        self._handshake.enter_all()
+
+    def _migrate(self, store: InProcessStore, initial: ReceivedState) -> Store:
+        """Give the tensors from a checkpoint in the oldest format the names that a worker's model has.
+
+        This needs the whole model in this process.
+        """
+        warning = store.migrate_names(initial.state, self._clock.now())
+        self._unmigrated = None
+        if warning is not None:
+            self._recorder.write(warning)
+        return self._stores.from_migrated(store)
+
+    def _create_store(self, initial: ReceivedState) -> Store:
+        """Create a new job's `Store`, which holds and updates the parameters, and write checkpoint 0.
+
+        It starts from the first worker's model, `initial`, and from the weights in `checkpoint.from`, if any.
+        """
+        store = self._stores.from_worker(initial.state)
+        self._initial_digest = initial.digest
+        self._batches_per_epoch = initial.batches_per_epoch
+        notices: list[Noticed | None] = []
+        has_optimizer_state = False
+        if self._source is not None:
+            self._initial_digest, notice = store.warm_start(
+                self._source, self._clock.now(), loaded=initial.loaded
+            )
+            notices = [choice_warning(self._source, self._clock.now()), notice]
+            has_optimizer_state = bool(self._source.state) and notice is None
+            self._source = None
+        store.fill()
+        self._schedule.configure(store, self._batches_per_epoch)
+        self._check_volume(store, self._weights.file_bytes)
+        if not has_optimizer_state:
+            sizes = file_sizes(self._spec, store.parameters.schema)
+            self._saver.growth_after_first = sizes.checkpoint / sizes.first_checkpoint
+        self._write_first_files(store)
+        self._open_trace()
+        for notice in filter(None, notices):
+            self._recorder.write(notice)
+        _log.info("aggregator attempt %d starts at iteration 0", self._launch.epoch)
+        return store
+
+    def _check_volume(self, store: Store, starting_weights: int = 0) -> None:
+        """Warn if the checkpoint volume is too small for the job's checkpoints and models.
+
+        Raises CannotWrite if not even the model files fit. `starting_weights` is the size in bytes of a file
+        of initial weights that is about to be written.
+        """
+        if self._saver.volume is not None:
+            try:
+                self._saver.volume.check(store.parameters.schema, starting_weights)
+            except NoSpace as error:
+                raise CannotWrite(str(error)) from error
+
+    def _write_first_files(self, store: Store) -> None:
+        """Write the weights that training starts from, and checkpoint 0. Raises CannotWrite."""
+        volume = self._saver.volume
+        try:
+            with self._mailbox.writing():
+                if volume is None:
+                    self._weights.save()
+                else:
+                    volume.write_starting_weights(self._weights.save)
+            store.save_initial()
+        except Skipped as error:  # the model still fits, as it can be smaller than its master weights
+            self._saver.problem = f"checkpoint at iteration 0 {NOT_WRITTEN}{error}"
+        except CheckpointError as error:
+            raise CannotWrite(str(error)) from error
+
+    def _resume(self, loaded: LoadedCheckpoint) -> None:
+        """Resume from a checkpoint."""
+        self._saver.resumed_from(loaded.iteration)
+        if self._spec.aggregation.wire.packs and not self._spec.aggregation.shard_replicas:
+            self._executor.linear_levels = loaded.progress.get("linear_levels", True)
+        store = self._stores.from_checkpoint(loaded)
+        self._schedule.configure(store, self._batches_per_epoch)
+        self._check_volume(store)
+        rollback_warning = self._roll_back(loaded)
+        line = Resumed(
+            at=self._clock.now(),
+            epoch=self._launch.epoch,
+            iteration=loaded.iteration,
+            next_ticket=self._round.next_ticket,
+            pace=self._schedule.pace,
+        )
+        self._recorder.open(None if self._recorder.exists else self._header(), line)
+        if rollback_warning is not None:
+            self._recorder.write(rollback_warning)
+        unwritten = loaded.progress.get("unwritten_best")
+        if lost := self._saver.best.lost(unwritten, line.at):
+            if lost.iteration == loaded.iteration:
+                self._unwritten_best = msgspec.convert(unwritten, Best)
+            else:
+                self._recorder.write(lost)
+        if loaded.skipped:
+            self._recorder.write(skipped_warning(loaded, line.at))
+        _log.info("aggregator attempt %d resumes from iteration %d", self._launch.epoch, loaded.iteration)
+        if isinstance(store, InProcessStore) and has_legacy_names(store.parameters.schema):
+            self._unmigrated = store
+        elif self._shards is not None:
+            self._shards.when_connected = partial(self._train, store)
+        else:
+            self._train(store)
+
+    def _roll_back(self, loaded: LoadedCheckpoint) -> Noticed | None:
+        """Go back to the checkpoint that `checkpoint.resumeIteration` names, unless that was done before.
+
+        The files of later iterations are abandoned. Return a warning for the user, if there is one. Raises
+        CannotWrite.
+
+        This comes after all checks, so that a refused job changes nothing.
+        """
+        rollback = self._rollback
+        if rollback is None:
+            return None
+        if not rollback.is_due:
+            return rollback.already_used_warning(loaded.iteration, self._clock.now())
+        write_record = partial(rollback.write_record, loaded.key)
+        try:
+            abandoned_best = rollback.abandon_later_files(loaded.key)
+            if self._saver.volume is None:
+                write_record()
+            else:
+                self._saver.volume.write_record(write_record)
+        except StoreError:  # the next aggregator tries again
+            raise
+        except CheckpointError as error:
+            raise CannotWrite(str(error)) from error
+        if abandoned_best is None:
+            return None
+        self._saver.best.written = None
+        return abandoned_best_warning(abandoned_best, loaded.iteration, self._clock.now())
+
+    def _restore_evaluation(self, iteration: int, state_dict: dict[str, torch.Tensor] | None) -> None:
+        if state_dict is not None:
+            self._saver.best.restore(state_dict, iteration)
+        elif warning := self._saver.best.not_evaluated(iteration, self._clock.now()):
+            self._recorder.write(warning)
+
+    def _train(self, store: Store) -> None:
+        self._memory.on_schema(store.parameters.schema)
+        store.fill()
+        if self._unwritten_best is not None:
+            store.begin_evaluation(self._unwritten_best.iteration)
+            self._saver.best.record_score(self._unwritten_best)
+            self._saver.save_best()
+        if isinstance(store, InProcessStore) and self._shares_memory:
+            store.share()
         if store.shards is not None and self._shards is not None:
             self._shards.partition = store.shards.partition
             store.shards.notify = self._messenger.send_shard_moved
@@ -401,6 +602,9 @@ class Service(ABC):
         self._recorder.write(
             traffic_of(schema, aggregation, self._launch.endpoint, self._round.iteration, at)
         )
+        for notice in self._schedule.warnings(store, self._clock.now()):
+            self._recorder.write(notice)
+        self._loop.feed(DataLength(self._batches_per_epoch))
 
     def _progress(self) -> dict[str, Any]:
         """Return the part of a checkpoint that is not tensors."""
@@ -488,74 +692,3 @@ class Service(ABC):
             groups_tensors=(self._groups_tensors and has_many_shards) or msgspec.UNSET,
             grouping=self._order.grouping or msgspec.UNSET,
         )
-
-
-def shares_memory(endpoint: str, spec: JobSpec) -> bool:
-    """Whether workers exchange tensors with the aggregator through shared memory."""
-    return spec.may_share_memory and endpoint.startswith("ipc://") and AVAILABLE
-
-
-def origin_from_progress(progress: dict[str, Any], attempt: int) -> Origin:
-    """Return the iteration and data position at which to start, from a checkpoint's `progress`.
-
-    `progress` is the checkpoint's non-tensor part, and empty for a new job. `attempt` is this aggregator's
-    number, which rises each time the job's aggregator is replaced.
-    """
-    return Origin(
-        iteration=progress.get("iteration", 0),
-        examples=progress.get("examples", 0),
-        next_ticket=progress.get("next_ticket", 0),
-        next_offset=progress.get("next_offset", 0),
-        returned=tuple(progress.get("returned", ())),
-        epoch=attempt,
-        chosen=tuple(progress.get("chosen", ())),
-        plateau=msgspec.convert(progress.get("plateau", {}), Plateau),
-        batching=msgspec.convert(progress.get("batching"), Batching | None),
-        remainder=msgspec.convert(progress.get("remainder"), Remainder | None),
-        evaluations=msgspec.convert(progress.get("evaluations", {}), SavedEvaluations),
-        early_end=msgspec.convert(progress.get("early_end"), Conclusion | None),
-        stream=msgspec.convert(progress.get("stream", {}), SavedStream, str_keys=True),
-    )
-
-
-def _replayed_header(launch: AggregatorLaunch) -> Header | None:
-    """Return the header of the trace that this aggregator replays, if it does."""
-    if launch.replay_file is None:
-        return None
-    header = next(read_trace(Path(launch.replay_file)), None)
-    return header if isinstance(header, Header) else None
-
-
-def _groups_tensors(launch: AggregatorLaunch, progress: dict[str, Any]) -> bool:
-    """Whether the model's tensors may be grouped before they are divided among the parameter shards.
-
-    Each shard, a process that holds a part of the parameters, then has one slice of every group of
-    neighbouring tensors, instead of a slice of every large tensor. A run keeps its first choice, so that it
-    can be replayed.
-    """
-    if launch.replay_file is not None:
-        header = _replayed_header(launch)
-        return header is not None and header.groups_tensors is True
-    is_new_run = "iteration" not in progress
-    return bool(progress.get("groups_tensors", is_new_run))
-
-
-def _start_in_trace(launch: AggregatorLaunch) -> float | None:
-    """Return the Unix time of the job's first start from an earlier aggregator's trace; None without one.
-
-    It is needed if that aggregator has written no checkpoint.
-    """
-    header = earlier_header(launch)
-    return None if header is None else header.started
-
-
-def earlier_header(launch: AggregatorLaunch) -> Header | None:
-    """Return the header of the trace file that an earlier aggregator of this job has begun, or None."""
-    if launch.epoch == 1 or launch.trace_file is None:
-        return None
-    try:
-        with Path(launch.trace_file).open("rb") as file:
-            header = decode(file.readline())
-    except (OSError, UnicodeDecodeError, msgspec.MsgspecError, TraceError):
-        return None
-    return header if isinstance(header, Header) and header.uid == launch.uid else None

@@ -1,0 +1,218 @@
+"""Reads what an aggregator starts from: a checkpoint, an earlier aggregator's trace, or a trace to replay."""
+
+import logging
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import torch
+
+from backupsync import reasons
+from backupsync.checkpoints.resume_iteration import no_checkpoints_error
+from backupsync.errors import BackupSyncError
+from backupsync.launch_config import AggregatorLaunch
+from backupsync.runtime.exit_codes import NO_CHECKPOINT
+from backupsync.spec import JobSpec
+from backupsync.trace import Header, Noticed, read_trace
+from backupsync.trace.files import TraceError, decode
+from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint
+from backupsync_aggregator.checkpoints.evaluated_model import EvaluatedModelFile
+from backupsync_aggregator.checkpoints.ownership import nothing_to_resume
+from backupsync_aggregator.checkpoints.rollback import Rollback
+from backupsync_aggregator.checkpoints.saved_batching import saved_batching
+from backupsync_aggregator.checkpoints.saver import Checkpoints
+from backupsync_aggregator.memory_reporter import MemoryReporter
+from backupsync_aggregator.round import Origin
+from backupsync_aggregator.round.data.data_position import Batching, Remainder
+from backupsync_aggregator.round.features.evaluation.evaluation_state import Plateau, SavedEvaluations
+from backupsync_aggregator.round.features.streams.stream_states import SavedStream
+from backupsync_aggregator.round.state import Conclusion
+
+_log = logging.getLogger(__name__)
+
+
+class Claim(NamedTuple):
+    """The checkpoint directory that this aggregator has taken over as its only writer, if the job has one."""
+
+    directory: Checkpoints | None
+    followed: bool
+    """Whether an earlier aggregator had already claimed the checkpoint directory for writing."""
+    epoch: int = 0
+    """The number under which this aggregator has claimed the checkpoint directory. It is its attempt number,
+    which rises each time the job's aggregator is replaced; 0 without a directory."""
+
+
+def load_checkpoint(
+    launch: AggregatorLaunch, spec: JobSpec, claim: Claim, memory: MemoryReporter, rollback: Rollback | None
+) -> LoadedCheckpoint | None:
+    """Load the newest checkpoint, or the one that `checkpoint.resumeIteration` has yet to go back to.
+
+    `claim` holds the checkpoint directory, and `rollback` says whether going back is still due. In a job
+    without shards, `memory` is told the model's tensors, to estimate the memory needed.
+
+    Return None if the job starts from iteration 0. Raises BackupSyncError if that would silently lose
+    progress.
+    """
+    path = launch.checkpoint_directory
+    must_resume = _must_resume(launch, followed=claim.followed)
+    if claim.directory is None:
+        if must_resume:
+            raise BackupSyncError(
+                f"the restarted aggregator (attempt {launch.epoch}) cannot resume without "
+                "spec.checkpoint.path, so the training progress is lost; set that field, or start the job "
+                "again"
+            )
+        return None
+    # With shards, the tensors are only mapped here, and the estimate waits until their nodes are known.
+    on_schema = None if spec.aggregation.shard_replicas else memory.on_schema
+    if rollback is not None and rollback.is_due:
+        return rollback.load(spec, on_schema)
+    loaded = claim.directory.load_newest(spec, on_schema)
+    for skipped in loaded.skipped if loaded else ():
+        _log.warning("skipped a damaged checkpoint: %s", skipped)
+    if loaded is None and launch.resumed_by:
+        raise nothing_to_resume(launch.uid, str(path))
+    if loaded is None and must_resume:
+        raise BackupSyncError(
+            f"after a restart, aggregator attempt {launch.epoch} {NO_CHECKPOINT} {path}, so it stops "
+            "instead of training again from iteration 0. If a VolumeTooSmall warning came before, no "
+            "checkpoint had room there. Otherwise use the directory that the previous aggregator "
+            "wrote to, or start a new job. For checkpoints that are stored elsewhere, "
+            "spec.checkpoint.resumeFrom continues the training on a cluster, and spec.checkpoint.from takes "
+            "only the weights"
+        )
+    if loaded is None and launch.epoch > 1:
+        _log.warning(
+            "the restarted aggregator (attempt %d) starts from iteration 0, because no checkpoint was "
+            "written yet",
+            launch.epoch,
+        )
+    return loaded
+
+
+def _must_resume(launch: AggregatorLaunch, *, followed: bool) -> bool:
+    """Whether this aggregator needs a checkpoint, because an earlier one may have made progress.
+
+    The operator or `backupsync run` may have said whether training has started. If not, a restarted
+    aggregator assumes so, unless `followed` says that an earlier aggregator has used this same checkpoint
+    directory. An empty directory then shows that not even checkpoint 0 was written.
+    """
+    if launch.epoch <= 1:
+        return False
+    return not followed if launch.begun is None else launch.begun
+
+
+def rollback_of(launch: AggregatorLaunch, spec: JobSpec, claim: Claim) -> Rollback | None:
+    """Prepare the return to the earlier checkpoint that `checkpoint.resumeIteration` names; None if unset.
+
+    Raises BackupSyncError, for example if `claim` holds no checkpoint directory.
+    """
+    iteration = spec.checkpoint.resume_iteration
+    if iteration is None:
+        return None
+    if claim.directory is None:
+        raise no_checkpoints_error(iteration)
+    return Rollback(claim.directory, iteration, launch.resumed_by or launch.uid)
+
+
+def skipped_warning(loaded: LoadedCheckpoint, at: float) -> Noticed:
+    """Return the warning, with timestamp `at`, that the job resumed from a checkpoint before its newest."""
+    return Noticed(
+        at=at,
+        iteration=loaded.iteration,
+        reason=reasons.CHECKPOINT_SKIPPED,
+        fact=f"training resumed from iteration {loaded.iteration}, because {'; '.join(loaded.skipped)}",
+        remedy="the later iterations are trained again; check the checkpoint volume",
+    )
+
+
+def load_earlier_model(
+    iteration: int | None, loaded: LoadedCheckpoint | None, spec: JobSpec, claim: Claim
+) -> dict[str, torch.Tensor] | None:
+    """Load the state dict of `iteration`, whose evaluation was running when checkpoint `loaded` was written.
+
+    It may yet become the best model. Return None if the checkpoint directory in `claim` has no such state
+    dict, or the job has no `checkpoint.best`.
+    """
+    if iteration is None or loaded is None or claim.directory is None or spec.checkpoint.best is None:
+        return None
+    return EvaluatedModelFile(claim.directory).load(iteration, loaded.model_state.schema)
+
+
+def with_batching(progress: dict[str, Any], launch: AggregatorLaunch, spec: JobSpec) -> dict[str, Any]:
+    """Return a checkpoint's `progress` data with the batch size in which it counts its mini-batches.
+
+    That goes under the key "batching". An older checkpoint lacks it, so it is reconstructed. Raises
+    BackupSyncError.
+    """
+    header = earlier_header(launch)
+    first_batch_size = (
+        None if header is None else header.manifest.get("spec", {}).get("training", {}).get("batchSize")
+    )
+    return progress | {"batching": msgspec.to_builtins(saved_batching(progress, spec, first_batch_size))}
+
+
+def origin_from_progress(progress: dict[str, Any], attempt: int) -> Origin:
+    """Return the iteration and data position at which to start, from a checkpoint's `progress`.
+
+    `progress` is the checkpoint's non-tensor part, and empty for a new job. `attempt` is this aggregator's
+    number, which rises each time the job's aggregator is replaced.
+    """
+    return Origin(
+        iteration=progress.get("iteration", 0),
+        examples=progress.get("examples", 0),
+        next_ticket=progress.get("next_ticket", 0),
+        next_offset=progress.get("next_offset", 0),
+        returned=tuple(progress.get("returned", ())),
+        epoch=attempt,
+        chosen=tuple(progress.get("chosen", ())),
+        plateau=msgspec.convert(progress.get("plateau", {}), Plateau),
+        batching=msgspec.convert(progress.get("batching"), Batching | None),
+        remainder=msgspec.convert(progress.get("remainder"), Remainder | None),
+        evaluations=msgspec.convert(progress.get("evaluations", {}), SavedEvaluations),
+        early_end=msgspec.convert(progress.get("early_end"), Conclusion | None),
+        stream=msgspec.convert(progress.get("stream", {}), SavedStream, str_keys=True),
+    )
+
+
+def groups_tensors(launch: AggregatorLaunch, progress: dict[str, Any]) -> bool:
+    """Whether the model's tensors may be grouped before they are divided among the parameter shards.
+
+    Each shard, a process that holds a part of the parameters, then has one slice of every group of
+    neighbouring tensors, instead of a slice of every large tensor. A run keeps its first choice, so that it
+    can be replayed.
+    """
+    if launch.replay_file is not None:
+        header = replayed_header(launch)
+        return header is not None and header.groups_tensors is True
+    is_new_run = "iteration" not in progress
+    return bool(progress.get("groups_tensors", is_new_run))
+
+
+def start_in_trace(launch: AggregatorLaunch) -> float | None:
+    """Return the Unix time of the job's first start from an earlier aggregator's trace; None without one.
+
+    It is needed if that aggregator has written no checkpoint.
+    """
+    header = earlier_header(launch)
+    return None if header is None else header.started
+
+
+def earlier_header(launch: AggregatorLaunch) -> Header | None:
+    """Return the header of the trace file that an earlier aggregator of this job has begun, or None."""
+    if launch.epoch == 1 or launch.trace_file is None:
+        return None
+    try:
+        with Path(launch.trace_file).open("rb") as file:
+            header = decode(file.readline())
+    except (OSError, UnicodeDecodeError, msgspec.MsgspecError, TraceError):
+        return None
+    return header if isinstance(header, Header) and header.uid == launch.uid else None
+
+
+def replayed_header(launch: AggregatorLaunch) -> Header | None:
+    """Return the header of the trace that this aggregator replays, if it does."""
+    if launch.replay_file is None:
+        return None
+    header = next(read_trace(Path(launch.replay_file)), None)
+    return header if isinstance(header, Header) else None
