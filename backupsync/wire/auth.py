@@ -10,22 +10,18 @@ from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from backupsync.wire.chief_messages import SUPPORTED_CHIEF_PROTOCOLS, ChiefHello
 from backupsync.wire.ddp_messages import SUPPORTED_DDP_PROTOCOLS, RankHello
 from backupsync.wire.frames import Rejected
-from backupsync.wire.messages import CHIEF_STATE, PROTOCOL, SUPPORTED_PROTOCOLS, Challenge, Hello, RefusalCode
+from backupsync.wire.messages import PROTOCOL, SUPPORTED_PROTOCOLS, Challenge, Hello, RefusalCode
 from backupsync.wire.shard_messages import ShardHello
-from backupsync.wire.store_messages import ReaderHello
 
-AnyHello = Hello | ShardHello | ChiefHello | RankHello | ReaderHello
+AnyHello = Hello | ShardHello | RankHello
 H = TypeVar("H", bound=AnyHello)
 
 _ROLES: Final[dict[type, tuple[str, tuple[int, ...], str]]] = {
     Hello: ("worker", SUPPORTED_PROTOCOLS, "run the same BackupSync version on both"),
     ShardHello: ("shard", (PROTOCOL,), "use the aggregator's image in spec.shard.template"),
-    ChiefHello: ("chief", SUPPORTED_CHIEF_PROTOCOLS, "install the same version of BackupSync in both images"),
     RankHello: ("rank", SUPPORTED_DDP_PROTOCOLS, "run the same version of BackupSync on both"),
-    ReaderHello: ("worker", (CHIEF_STATE,), "run the same version of BackupSync on both"),
 }
 """For each type of hello message, which opens a connection: who sends it, the supported protocol versions,
 and the suggested fix for a peer with another version."""

@@ -59,12 +59,6 @@ SHARDS: Final = 6
 server."""
 DEVICES: Final = 7
 """First wire protocol version in which a worker tells the aggregator which devices hold its model."""
-CHIEF_STATE: Final = 8
-"""First wire protocol version in which the chief, which runs the script's optimizer, can pass values to the
-workers: with each step, and through a key-value store."""
-SKIPPING: Final = 8
-"""First wire protocol version in which a script that runs its own optimizer (`program.chief`) can skip a
-mini-batch, so that its worker sends no gradient."""
 FAILOVER: Final = 9
 """First wire protocol version in which a worker keeps its gradient when another shard of the parameter server
 takes over a portion of the parameters."""
@@ -518,13 +512,6 @@ class Commit(Message, tag="commit", frozen=True):
     metric_weights: Annotated[dict[Short, float], Meta(max_length=64)] | UnsetType = UNSET
     """The averaging weights of those `metrics` that belong to the previous gradient, but were logged after it
     was sent. The other metrics get this gradient's weight. Since version 5."""
-    outputs: tuple[tuple[bytes, float], ...] | UnsetType = UNSET
-    """For each micro-batch, an encoded value that its forward pass has produced, such as additions to the
-    script's running sums, and the micro-batch's weight in the average. They are passed on to the chief, the
-    copy of the script that runs the optimizer. Since version 6."""
-    skipped: Short | UnsetType = UNSET
-    """Why the worker's script skipped the mini-batch, so that there is no gradient; omitted if it did not.
-    Only for a script that runs its own optimizer (`program.chief`). Since version 8."""
     threads: ThreadLoads | UnsetType = UNSET
     """How busy the threads are that the user's program runs beside training, the busiest first. Idle ones are
     left out. Since version 13."""
@@ -655,9 +642,7 @@ class Heartbeat(Message, tag="heartbeat", frozen=True):
     """A counter that increases whenever the training thread finishes a gradient bucket, a micro-batch or a
     wait, so that a hang can be noticed."""
     phase: Short
-    """What the worker is doing: starting, waiting, data, compute, push, evaluate or after-loop. The process
-    that runs the script's optimizer sends `chief`, and while it is busy also a space and its script's current
-    line."""
+    """What the worker is doing: starting, waiting, data, compute, push, evaluate or after-loop."""
 
 
 class Goodbye(Message, tag="goodbye", frozen=True):
@@ -836,15 +821,6 @@ class Assign(Message, tag="assign", frozen=True):
     serial: Index | UnsetType = UNSET
     """With a sharded parameter server, the number that identifies this gradient in the worker's messages to
     the shards. Since version 6."""
-    loss: float | UnsetType = UNSET
-    """The mean loss of the previous iteration, in a job whose script runs its own optimizer
-    (`program.chief`). Since version 6."""
-    chief: Index | UnsetType = UNSET
-    """The generation of the chief, the process that runs the script's optimizer and has produced these
-    parameters. This number rises when the chief is replaced. Since version 8."""
-    state: dict[str, bytes] | UnsetType = UNSET
-    """Small encoded values, by key, that the chief (the copy of the script that runs the optimizer) passes to
-    the workers with this iteration's parameters, if any. Since version 8."""
     ranges: dict[Index, tuple[tuple[Index, Index], ...]] | UnsetType = UNSET
     """By ticket (a mini-batch's index), the [start, stop) ranges of shuffled examples that make up the
     mini-batch, where they do not follow from its index and the batch size. That applies to `ticket` and

@@ -30,9 +30,6 @@ from backupsync.wire.messages import (
 
 TRANSFER_BYTES: Final = 4 * 1024 * 1024
 """The maximum payload, in bytes, of a message between a shard and its aggregator."""
-MEAN_KEY: Final = "mean"
-"""The tensor key under which the aggregator reads a shard's portion of the mean gradient, in a job whose
-script runs its own optimizer."""
 
 # ---- between a worker and a shard ----------------------------------------------------------------------
 
@@ -257,23 +254,7 @@ class ReleaseSnapshot(Message, tag="release-snapshot", frozen=True):
     snapshot: Index
 
 
-class PublishParameters(Message, tag="publish-parameters", frozen=True):
-    """Tells a shard to start serving the new parameters that `WriteParameters` has delivered.
-
-    They come from the chief, the process that runs the script's own optimizer.
-    """
-
-
-Command = (
-    PublishParameters
-    | SendParameters
-    | Disconnect
-    | Discard
-    | Average
-    | Step
-    | TakeSnapshot
-    | ReleaseSnapshot
-)
+Command = SendParameters | Disconnect | Discard | Average | Step | TakeSnapshot | ReleaseSnapshot
 
 
 class Commands(Message, tag="commands", frozen=True):
@@ -303,40 +284,6 @@ class Write(Message, tag="write", frozen=True):
     tensor: TensorEntry
     """The tensor that the bytes belong to. Its `name` is the key under which the shard stores it."""
     offset: Index
-
-
-class Allocate(Message, tag="allocate", frozen=True):
-    """Tells a shard to allocate these tensors as its portion of the model.
-
-    It is used if the script runs its own optimizer, in a chief process. The values of both the trainable and
-    the frozen tensors follow in `WriteParameters`.
-    """
-
-    schema: tuple[TensorEntry, ...]
-
-
-class WriteParameters(Message, tag="write-parameters", frozen=True):
-    """A chunk of new parameters, which the aggregator passes on to the shard that serves them.
-
-    They come from the chief, the process that runs the script's own optimizer. The payload is the bytes of
-    the (offset, size) `ranges`, joined.
-    """
-
-    section: Literal["moving", "frozen"]
-    ranges: tuple[tuple[Index, Index], ...]
-
-
-class ComputeMean(Message, tag="compute-mean", frozen=True):
-    """Tells a shard to average these gradients, and keep the mean for the aggregator to `Read`.
-
-    The aggregator passes it on to the chief, the process that runs the script's own optimizer.
-    """
-
-    iteration: Index
-    terms: tuple[MeanTerm, ...]
-    schema: tuple[TensorEntry, ...] | None = None
-    """The shard's tensors, which give the layout of the mean gradient. It is None unless a worker has changed
-    which of them are trainable, as by unfreezing a parameter."""
 
 
 class Ping(Message, tag="ping", frozen=True):
@@ -460,20 +407,7 @@ class Drop(Message, tag="drop", frozen=True):
     """Tells a shard to free one portion of the model at once, and refuse the peers connected to it."""
 
 
-PartMessage = (
-    Serve
-    | Follow
-    | Replicate
-    | Drop
-    | Write
-    | Allocate
-    | WriteParameters
-    | PublishParameters
-    | ComputeMean
-    | CopyState
-    | ReleaseCopy
-    | Request
-)
+PartMessage = Serve | Follow | Replicate | Drop | Write | CopyState | ReleaseCopy | Request
 
 
 class ForPart(Message, tag="for-part", frozen=True):

@@ -20,7 +20,6 @@ COMMANDS = (
     shard.TakeSnapshot(snapshot=3, averaged=True),
     shard.ReleaseSnapshot(snapshot=3),
 )
-CHIEF_COMMANDS = (shard.PublishParameters(),)
 QUESTIONS = (
     shard.Ping(),
     shard.SquaredNorm(),
@@ -54,7 +53,6 @@ BY_DECODER = {
         "shard-welcome": shard.ShardWelcome(MAC),
         "commands": shard.Commands(COMMANDS),
         "commands/earlier-parameters": shard.Commands((shard.SendParameters(5, "ema", 3, written=True),)),
-        "commands/chief": shard.Commands(CHIEF_COMMANDS),
         "for-part": shard.ForPart(2, shard.Drop()),
     },
     Decoder(shard.MeanPiece): {"mean-piece": shard.MeanPiece(number=8, last=True)},
@@ -65,11 +63,7 @@ BY_DECODER = {
         "drop": shard.Drop(),
         "copy-state": shard.CopyState(),
         "release-copy": shard.ReleaseCopy(),
-        "publish-parameters": shard.PublishParameters(),
         "write": shard.Write(TENSOR, offset=16),
-        "allocate": shard.Allocate((TENSOR,)),
-        "write-parameters": shard.WriteParameters("moving", ((0, 16), (64, 8))),
-        "compute-mean": shard.ComputeMean(7, (shard.MeanTerm(41, 32, 1.0, None),), (TENSOR,)),
         **{f"request/{one.__struct_config__.tag}": shard.Request(3, one) for one in QUESTIONS},
     },
 }
@@ -79,7 +73,5 @@ DECODERS = {name: decoder for decoder, messages in BY_DECODER.items() for name i
 for decoder, messages in BY_DECODER.items():
     known = map(type, (*messages.values(), *EVERY.values()))
     assert set(get_args(decoder.type)) <= set(known), "every message needs an example"
-assert set(map(type, COMMANDS + CHIEF_COMMANDS)) == set(get_args(shard.Command)), (
-    "every command needs an example"
-)
+assert set(map(type, COMMANDS)) == set(get_args(shard.Command)), "every command needs an example"
 assert set(map(type, QUESTIONS)) == set(get_args(shard.Question)), "every question needs an example"

@@ -16,7 +16,6 @@ from backupsync.wire.auth import aggregator_proof, attach_proof, derive_key, wor
 from backupsync.wire.frames import decode, decode_from_aggregator, decode_from_worker, encode
 from backupsync.wire.schema import Schema
 
-from .chief_examples import CHIEF_DECODERS, CHIEF_MESSAGES
 from .shard_examples import DECODERS, NONCE, SHARD_MESSAGES
 from .wire_examples import CHALLENGE, EVERY, FROM_WORKER, HELLO, TENSORS
 
@@ -63,7 +62,6 @@ def now() -> dict[str, str]:
         **{name: bytes(encode(message)[0]).hex() for name, message in SHARD_MESSAGES.items()},
         "attach proof": attach_proof(KEY, "worker", NONCE, 5, KEY[::-1]).hex(),
         "attached proof": attach_proof(KEY, "shard", NONCE, 5, KEY[::-1]).hex(),
-        **{name: bytes(encode(message)[0]).hex() for name, message in CHIEF_MESSAGES.items()},
         **{f"ddp {one.__struct_config__.tag}": bytes(encode(one)[0]).hex() for one in DDP_MESSAGES},
     }
 
@@ -94,11 +92,6 @@ def test_the_frozen_bytes_still_read_as_the_message(name, golden):
 @pytest.mark.parametrize("name", SHARD_MESSAGES)
 def test_the_frozen_bytes_of_shards_still_read_as_the_message(name, golden):
     assert decode([bytes.fromhex(golden[name])], 0, DECODERS[name]) == (SHARD_MESSAGES[name], None)
-
-
-@pytest.mark.parametrize("name", CHIEF_MESSAGES)
-def test_the_frozen_bytes_of_a_chief_still_read_as_the_message(name, golden):
-    assert decode([bytes.fromhex(golden[name])], 0, CHIEF_DECODERS[name]) == (CHIEF_MESSAGES[name], None)
 
 
 @pytest.mark.parametrize("protocol", [4, 5])

@@ -116,10 +116,6 @@ FROM_WORKER: dict[str, FromWorker] = {
         epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.5, loss=2.25,
         metrics={"accuracy": 0.75}, metric_weights={"accuracy": 24.0},
     ),
-    "commit/outputs": Commit(
-        epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.5, loss=2.25,
-        outputs=((b"\x01", 32.0),),
-    ),
     "commit/keyed": Commit(
         epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.5, loss=2.25,
         keyed=True,
@@ -127,10 +123,6 @@ FROM_WORKER: dict[str, FromWorker] = {
     "commit/example-size": Commit(
         epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.5, loss=2.25,
         example_size=512.0,
-    ),
-    "commit/skipped": Commit(
-        epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.0, loss=0.0,
-        skipped="out of memory",
     ),
     "buffers": Buffers(iteration=7, ticket=42, offset=2097152),
     "roles": Roles(iteration=7, ticket=42, schema=GROWN),
@@ -180,8 +172,6 @@ FROM_AGGREGATOR: dict[str, FromAggregator] = {
     "assign/shared-blocks": Assign(2, 7, 42, None, True, shared_blocks=True),
     "assign/companded": Assign(2, 7, 42, None, True, companded=True),
     "assign/serial": Assign(2, 7, 42, None, True, serial=19),
-    "assign/state": Assign(2, 7, 42, None, True, chief=2, state={"phase": b"\x01"}),
-    "assign/loss": Assign(2, 7, 42, None, True, loss=2.25),
     "shard-moved": ShardMoved(1, ("tcp://10.0.0.7:5555", digest(0)), serial=41),
     "shards": Shards(
         4, (("tcp://10.0.0.7:5555", digest(0)), ("tcp://10.0.0.8:5555", digest(32))), {"w": (1, 0)}
