@@ -12,7 +12,7 @@ from backupsync.lifecycle.state.descriptions import can_detect
 from backupsync.reasons import groups
 from backupsync.spec.job import KIND
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec
-from backupsync.status_fields import Chief, Member, Progress, Shard
+from backupsync.status_fields import Member, Progress, Shard
 from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client import straggler_text
 from backupsync_client.formatting import explain_hang, job_time_lines, rule_text, without_repeated_ending
@@ -290,8 +290,6 @@ def _histories(job: Job) -> Iterator[str]:
         yield from _history(f"worker {member.rank}", member, member.crashes)
     for shard in job.shards:
         yield from _history(f"shard {shard.index}", shard)
-    if job.chief is not None:
-        yield from _history("the chief", job.chief)
     crashes = job.aggregator.crashes
     losses = job.aggregator.losses
     if crashes or losses:
@@ -301,7 +299,7 @@ def _histories(job: Job) -> Iterator[str]:
         )
 
 
-def _history(who: str, replica: Member | Shard | Chief, counted: int = 0) -> Iterator[str]:
+def _history(who: str, replica: Member | Shard, counted: int = 0) -> Iterator[str]:
     """Yield a line that counts the crashes, disruptions and evictions of a worker or other replica, if any.
 
     A disruption is, for example, a deleted pod or a lost node. `who` names the replica in the line, and

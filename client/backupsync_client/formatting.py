@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 from typing import Final
 
-from backupsync.control_api import AggregatorStatus, ChiefStatus
+from backupsync.control_api import AggregatorStatus
 from backupsync.formatting import percent
 from backupsync.runtime.logs import printable
 from backupsync.status_fields import AppliedRule, JobTime, TrainingMetrics
@@ -14,10 +14,6 @@ from backupsync.waiting.totals import Finding, TimeBreakdown
 
 _MAX_EXACT = 1e12
 """The limit below which a whole-numbered metric is shown with all its digits, rather than with four."""
-_MIN_WAIT_SECONDS = 2.0
-_LONG_WAIT_STEPS = 2
-"""The progress display reports that workers are waiting for the chief (the process that runs the script's
-optimizer) once the wait exceeds both `_MIN_WAIT_SECONDS` and this many of its usual step times."""
 AGGREGATOR_SILENT_TEXT: Final = "the aggregator is not responding"
 """What a progress line shows while the aggregator does not respond. It replaces the iteration rate and the
 number of live workers, which are then out of date."""
@@ -103,18 +99,6 @@ def evaluation_text(metrics: Mapping[str, float], evaluated: int | None, iterati
     """
     is_older = metrics and evaluated not in (None, iteration)
     return metrics_text(metrics) + (f" (iteration {count(evaluated)})" if is_older else "")
-
-
-def chief_wait(chief: ChiefStatus | None) -> str:
-    """Say how long workers have waited for the chief, the process that runs the script's optimizer.
-
-    Returns "" unless the chief is live and the wait is unusually long, as during an evaluation.
-    """
-    if chief is None or chief.state != "Live":
-        return ""
-    is_long = chief.busy_seconds > max(_MIN_WAIT_SECONDS, _LONG_WAIT_STEPS * (chief.step_seconds or 0.0))
-    where = f" ({chief.busy_at})" if chief.busy_at else ""
-    return f"workers have waited for the chief for {clock(chief.busy_seconds)}{where}" if is_long else ""
 
 
 def hang_text(progress: TrainingMetrics) -> str:

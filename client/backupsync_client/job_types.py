@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Struct, field
 
 from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
-from backupsync.status_fields import Aggregator, AppliedRule, Chief, JobTime, Member, Progress, Shard, Workers
+from backupsync.status_fields import Aggregator, AppliedRule, JobTime, Member, Progress, Shard, Workers
 
 JobState = Literal["Pending", "Queued", "Running", "Suspended", "Succeeded", "Failed"]
 
@@ -99,9 +99,6 @@ class Job(CamelCase, frozen=True, kw_only=True):
     """Warnings that do not stop training."""
     shards: tuple[Shard, ...] = ()
     """The parameter server shards. Empty unless `aggregation.shards` is Auto or above 1."""
-    chief: Chief | None = None
-    """The copy of the script that runs its optimizer. None unless `program.chief` is true and the job has
-    started."""
     ddp: bool = False
     """Whether this is a DDP job (`program.ddp`)."""
     checkpoint_path: str = ""
@@ -116,11 +113,6 @@ class Job(CamelCase, frozen=True, kw_only=True):
     def finished(self) -> bool:
         """Whether the job has succeeded or failed."""
         return self.state in ("Succeeded", "Failed")
-
-    @property
-    def has_chief(self) -> bool:
-        """Whether the job has started a chief, the copy of its script that runs the optimizer."""
-        return self.chief is not None
 
     def condition(self, kind: str) -> Condition | None:
         """Look up a condition.

@@ -145,11 +145,6 @@ def _condition(job: Job, kind: str, status: str) -> Condition | None:
     return condition if condition is not None and condition.status == status else None
 
 
-def _script_saves(job: Job) -> bool:
-    """Whether the script writes its own files, so that `get-model` has nothing to fetch."""
-    return job.ddp or job.has_chief
-
-
 def _position(job: Job) -> str:
     if job.progress is None or not job.progress.iteration:
         return ""
@@ -212,7 +207,7 @@ def _with_quorum_advice(answer: Answer, job: Job, condition: Condition) -> Answe
 
 def _how_to_get_results(job: Job, succeeded: Condition) -> str:
     """Say how to fetch the results of a job that has succeeded, naming its best model first if it has one."""
-    if _script_saves(job):
+    if job.ddp:
         return "the results are the files that its script has saved"
     if job.progress is not None and (best := job.progress.best):
         return (

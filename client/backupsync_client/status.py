@@ -1,6 +1,5 @@
 """Renders `backupsync status` and the live progress, for a local job and for one on a cluster."""
 
-from collections.abc import Iterator
 from typing import Final
 
 from msgspec import structs
@@ -8,12 +7,12 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, ChiefStatus
+from backupsync.control_api import AggregatorStatus
 from backupsync.formatting import format_count, name_workers
 from backupsync.kube.job_status import is_aggregator_silent, live_workers_if_known
 from backupsync.spec import Mode
-from backupsync.status_fields import Chief, ChiefMetrics, Member, Shard, values_of
-from backupsync_client.formatting import age, chief_wait, clock, count, seconds
+from backupsync.status_fields import Member, Shard
+from backupsync_client.formatting import age, clock, count
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Job
 from backupsync_client.largest_loss import recovery_remedy
@@ -24,7 +23,6 @@ from backupsync_client.status_view import (
     Title,
     WorkerRow,
     WorkerTable,
-    chief_line,
     device_line,
     hang_lines,
     metrics_line,
@@ -48,7 +46,10 @@ def render_status(details: JobDetails, rows: int = MAX_ROWS) -> RenderableType:
     job = details.job
     local = details.local
     workers = local.aggregator.members if local is not None and local.aggregator else job.ranks
-    parts = [render_progress(details, rows), *device_line(workers), *_server_pods(details), Text()]
+    parts = [render_progress(details, rows), *device_line(workers)]
+    if local is None and job.aggregator.epoch:
+        parts.append(_aggregator(job))
+    parts.append(Text())
     parts += render_job_time(job.job_time, details.breakdown, job.straggler_rule, recovery_remedy(details))
     parts += [Text(f"{remark.reason}: {remark.message}", style="yellow") for remark in job.remarks]
     if details.unattended is None or local is None:  # the conditions of a killed run are out of date
@@ -76,8 +77,6 @@ def render_progress(details: JobDetails, rows: int = MAX_ROWS, width: int | None
     if status is not None:
         bar = progress_bar(status, is_rate_known=not is_aggregator_silent(details.job.conditions))
         parts += [bar, metrics_line(status), *hang_lines(status, active=details.is_active)]
-        if local is not None and (details.job.has_chief or status.chief):
-            parts += filter(None, [chief_line(status.chief, active=details.is_active)])
     elif not details.job.conditions:
         parts.append(Text("no operator has reconciled the job yet", style="dim"))
     workers = _worker_rows(details, rows)
@@ -192,14 +191,6 @@ def _shard_rows(details: JobDetails) -> list[ShardRow]:
     return [structs.replace(ShardRow.of(shard), **places.get(shard.index, {})) for shard in ordered]
 
 
-def _server_pods(details: JobDetails) -> Iterator[Text]:
-    job = details.job
-    if details.local is None and job.aggregator.epoch:
-        yield _aggregator(job)
-    if details.local is None and job.chief is not None:
-        yield _chief(job, job.chief)
-
-
 def _aggregator(job: Job) -> Text:
     status = job.aggregator
     text = Text.assemble(
@@ -210,40 +201,14 @@ def _aggregator(job: Job) -> Text:
             text.append("  ready", "green")
         else:
             text.append("  not ready", "yellow")
-    text += _node_and_failures(status.node, status.crashes, status.losses)
-    return text if job.chief is not None else text + _checkpoint(job)
-
-
-def _chief(job: Job, chief: Chief) -> Text:
-    text = Text.assemble(
-        ("chief       ", "dim"), chief.pod or f"started {format_count(chief.attempt, 'time')}"
-    )
-    if job.state in ("Pending", "Running"):
-        state = chief.state or ("Starting" if chief.phase == "Running" else chief.phase)
-        text.append(f"  {state.lower()}", "green" if state == "Live" else "yellow")
-    text += _node_and_failures(chief.node, chief.crashes_total, chief.losses + chief.evictions)
-    if chief.step_seconds is not None:
-        text.append(f"  step p50 {seconds(chief.step_seconds)}", "dim")
-    if chief.state == "Live":
-        live = ChiefStatus(**values_of(ChiefMetrics, chief), attempt=chief.attempt, state="Live")
-        if waiting := chief_wait(live):
-            text.append(f"  {waiting}", "yellow")
-    return text + _checkpoint(job)
-
-
-def _node_and_failures(node: str, crashes: int, disruptions: int) -> Text:
-    text = Text()
-    if node:
-        text.append(f"  on {node}", "dim")
-    for name, value in (("crash", crashes), ("disruption", disruptions)):
+    if status.node:
+        text.append(f"  on {status.node}", "dim")
+    for name, value in (("crash", status.crashes), ("disruption", status.losses)):
         if value:
             text.append(f"  {format_count(value, name)}", "yellow")
+    if job.progress is not None and job.progress.checkpoint_iteration is not None:
+        text.append(f"  checkpoint at iteration {count(job.progress.checkpoint_iteration)}", "dim")
     return text
-
-
-def _checkpoint(job: Job) -> Text:
-    iteration = job.progress.checkpoint_iteration if job.progress else None
-    return Text("" if iteration is None else f"  checkpoint at iteration {count(iteration)}", "dim")
 
 
 def _has_pod_or_history(member: Member | Shard) -> bool:

@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, ChiefStatus, MemberStatus
+from backupsync.control_api import AggregatorStatus, MemberStatus
 from backupsync.formatting import format_ranks, percent, shorten
 from backupsync.report.comparison import label_metrics
 from backupsync.runtime.logs import printable
@@ -21,7 +21,6 @@ from backupsync.status_fields import AppliedRule, JobTime, Member
 from backupsync.waiting.time_shares import describe_shares
 from backupsync.waiting.totals import TimeBreakdown, finding_percent, hidden_note
 from backupsync_client.formatting import (
-    chief_wait,
     clock,
     count,
     fraction_done,
@@ -388,25 +387,6 @@ def progress_bar(status: AggregatorStatus, *, is_rate_known: bool) -> Renderable
     return bar
 
 
-def chief_line(chief: ChiefStatus | None, *, active: bool) -> Text:
-    """Render the status line of the chief, the process that runs the script's optimizer.
-
-    It has the chief's step time and, if the job still runs (`active`), its state. `chief` is None until it
-    has connected. The text is empty if there is nothing to show.
-    """
-    line = Text("chief", style="dim")
-    if chief is None:
-        return Text.assemble(line, ("  has not begun to train", "yellow")) if active else Text()
-    parts = [(f"attempt {chief.attempt}", "yellow")] if chief.attempt > 1 else []
-    if active:
-        parts.append((chief.state.lower(), _STATES[chief.state]))
-    if chief.step_seconds is not None:
-        parts.append((f"step p50 {seconds(chief.step_seconds)}", ""))
-    if active and (waiting := chief_wait(chief)):
-        parts.append((waiting, "yellow"))
-    return Text("  ").join([line, *(Text(*part) for part in parts)]) if parts else Text()
-
-
 def metrics_line(status: AggregatorStatus) -> RenderableType:
     """Render the loss, learning rate, metrics and evaluation results side by side."""
     flow = WrappedFields()
@@ -414,8 +394,7 @@ def metrics_line(status: AggregatorStatus) -> RenderableType:
     pairs = {name: number(value) for name, value in values.items() if value is not None}
     if skipping := skipping_fields(status, status.backups):
         pairs |= skipping
-    # If a chief's script draws its own data, each gradient counts as one example.
-    elif status.chief is None or status.examples > status.iteration * status.required:
+    else:
         pairs["examples"] = count(status.examples)
     if status.virtual is not None:
         pairs["virtual time"] = clock(status.virtual.seconds)

@@ -37,12 +37,11 @@ class LogOptions(Struct, frozen=True):
     previous: bool
     follow: bool
     shard: int | None = None
-    chief: bool = False
 
     def check(self) -> None:
         """Raise BackupSyncError if mutually exclusive options are set."""
         sources = {"--rank": self.rank is not None, "--shard": self.shard is not None}
-        sources |= {"--aggregator": self.aggregator, "--chief": self.chief, "--all": self.everyone}
+        sources |= {"--aggregator": self.aggregator, "--all": self.everyone}
         attempts = {"--attempt": self.attempt is not None, "--previous": self.previous}
         for group in (sources, attempts, {"--previous": self.previous, "--follow": self.follow}):
             given = [option for option, is_set in group.items() if is_set]
@@ -54,8 +53,6 @@ class LogOptions(Struct, frozen=True):
         """The kind of process whose log is wanted, such as "worker", or None for all processes (`--all`)."""
         if self.shard is not None:
             return "shard"
-        if self.chief:
-            return "chief"
         if self.everyone:
             return None
         return "aggregator" if self.rank is None else "worker"

@@ -232,7 +232,7 @@ def _print_logs(client: "Client", job: str, choice: LogOptions, output: Output) 
 def _print_prefixed(job: str, line: LogLine) -> None:
     """Print a line prefixed with its pod's name, coloured by rank on a terminal."""
     source = line.pod.removeprefix(f"{job}-")
-    colour = "white" if line.role in ("aggregator", "chief") else _COLOURS[line.rank % len(_COLOURS)]
+    colour = _COLOURS[line.rank % len(_COLOURS)] if line.role in ("worker", "shard") else "white"
     typer.echo(typer.style(f"{source:<14} | ", fg=colour) + _text_of(line))
 
 

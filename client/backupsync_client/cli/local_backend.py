@@ -38,7 +38,6 @@ from backupsync_client.job_details import JobDetails
 from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.aggregator_client import read_port
 from backupsync_client.local.events import read_events
-from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.details import read_details
 from backupsync_client.local.progress.reporters import event_line
 from backupsync_client.local.progress.status import render_status
@@ -60,7 +59,7 @@ def print_local_logs(directory: JobDirectory, choice: LogOptions, output: Output
     if choice.attempt is not None or choice.previous:
         raise BackupSyncError(
             "logs: --all prints only the latest logs; to read a log from before a restart, pass --rank, "
-            "--shard, --chief or --aggregator"
+            "--shard or --aggregator"
         )
     _print_all(directory, choice.follow)
 
@@ -91,8 +90,6 @@ def _log_file(
             hint = f"its attempts with a log: {sorted(attempts)}"
         elif role == "aggregator":
             hint = f"for a worker's output, pass --rank; {hint}"
-        elif role == "chief" and not directory.read_job().spec.has_chief:
-            hint = "the job has no chief; for a worker's output, pass --rank 0"
         elif role == "shard":
             shards = _indexes_with_logs(directory, role)
             hint = f"shards with a log: {shards}" if shards else "the job has run no shards"
@@ -291,10 +288,10 @@ class LocalBackend(Struct, frozen=True):
         if image is not None:
             raise BackupSyncError(f"--image {image}: applies only to a cluster; omit it with --local")
         directory = self.job(job)
-        if (spec := directory.read_job().spec).script_owns_state:
+        if directory.read_job().spec.is_ddp:
             raise BackupSyncError(
-                f"job {job}: {kind_of(spec).description}, so its script saves the model itself; the script "
-                f"ran in {directory.read_settings().working_directory}"
+                f"job {job}: its script saves the model itself, and ran in "
+                f"{directory.read_settings().working_directory}"
             )
         status = directory.read_status()
         if best:

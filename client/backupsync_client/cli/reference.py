@@ -77,9 +77,9 @@ One directory holds the state of all local jobs. It is the one given by `--state
 | `status.json` | the job's state, written before any process is started or stopped |
 | `events.jsonl`, `explanation.json` | the output of `events` and `explain` |
 | `trace.jsonl`, `report.json` | the [trace](trace.md) and the [report](report.md) |
-| `logs/` | one file per process, such as `worker-RANK-ATTEMPT-START.log` or `chief-ATTEMPT.log` |
+| `logs/` | one file per process, such as `worker-RANK-ATTEMPT-START.log` or `aggregator-ATTEMPT.log` |
 | `key` | the job's secret, readable only by you |
-| `checkpoints/` | checkpoints and models, unless the job has a `spec.checkpoint.path` or a chief |
+| `checkpoints/` | checkpoints and models, unless the job has a `spec.checkpoint.path` or is a DDP job |
 
 ## Running a script again
 
@@ -88,11 +88,10 @@ and the trace, but never deletes the script's files.
 
 | the earlier run | the command |
 |---|---|
-| was stopped, and had the same arguments | resumes it |
-| succeeded, never trained, or had other arguments | starts a new run; `--resume` continues the earlier one |
-| failed | starts a new run |
-| failed after Transformers or Lightning had saved a checkpoint | needs `--resume` or `--replace` |
-| is another script's stopped run, or a job without a chief | needs `--name` or `--replace` |
+| was stopped, and had the same arguments | resumes it with `--script-resumes`, and else starts a new run |
+| ended, or had other arguments | starts a new run; `--resume --script-resumes` continues the earlier one |
+| never trained | starts a new run |
+| is another script's stopped run, or not a DDP job | needs `--name` or `--replace` |
 
 ## Exit codes
 
@@ -327,16 +326,6 @@ def _program() -> Iterator[str]:
     """
     yield "## DDP scripts\n\nImport these functions from `backupsync.ddp`.\n"
     yield from (function_section(_source("backupsync.ddp"), name) for name in ("enable", "balance"))
-    yield "## Scripts with their own optimizer\n"
-    loop = _source("backupsync_worker.chief.loop.api")
-    yield from (function_section(loop, name) for name in ("prepare", "backward", "logged_metrics"))
-    yield function_section(_source("backupsync_worker.chief.distributed.collectives"), "broadcast")
-    process = _source("backupsync_worker.chief.process")
-    yield from (function_section(process, name) for name in ("is_chief", "world_size", "job_uid"))
-    yield _class_section(_source("backupsync_worker.chief.training"), "SaveAndExit")
-    yield "## Hugging Face Transformers\n\nImport these classes from `backupsync.transformers`.\n"
-    trainers = _source("backupsync_worker.integrations.transformers")
-    yield from (_class_section(trainers, name) for name in ("Trainer", "Seq2SeqTrainer", "TrainerMixin"))
     program, session = (_source(f"backupsync_worker.{name}") for name in ("program", "session"))
     yield "## Programs\n"
     yield _class_section(program, "Program")

@@ -25,13 +25,13 @@ def reason_to_replace(job: BackupSyncJob, directory: JobDirectory) -> str:
     if reason := kind_of(before).reason_to_discard(status):
         return reason
     is_same_script = _target(before, facts.program_directory) == _target(job.spec, ".")
-    if not (before.script_owns_state and is_same_script):
+    if not (before.is_ddp and is_same_script):
         raise BackupSyncError(
             f"the name {directory.name} belongs to another job (`backupsync run {facts.manifest_source}` in "
             f"{facts.program_directory}); pass --name NAME before the script, or delete that job with "
             "--replace"
         )
-    if before.is_ddp and not job.spec.program.resumes:
+    if not job.spec.program.resumes:
         return "continues only with --script-resumes"
     return "had other arguments" if before.program.argv != job.spec.program.argv else ""
 

@@ -47,13 +47,11 @@ EMPTY_DIR_GONE: Final = (
 _GONE_WITH_SCRIPT: Final = {
     "worker": "its worker 0 is not running, and the script's files were in an emptyDir of that pod. Set "
     "spec.checkpoint.storage to keep them",
-    "chief": "its chief is not running, and the script's files were in an emptyDir of that pod. Set "
-    "spec.checkpoint.storage to keep them",
     "aggregator": "its aggregator is not running, and the trace was in that pod. This kind of job keeps "
     "its trace only if spec.checkpoint.volumeClaimTemplate has the access mode ReadWriteMany",
 }
-"""Error messages for files that were lost with a pod's emptyDir, by that pod's role. They are used for jobs
-whose script saves its own files, such as DDP jobs."""
+"""Error messages for files that were lost with a pod's emptyDir, by that pod's role. They are used for DDP
+jobs."""
 FIND_RUNS: Final = f"""
 import os
 def find_runs(root):
@@ -116,7 +114,7 @@ listing = [
         "uid": uid,
         "iteration": iteration(path),
         "model": os.path.exists(os.path.join(path, MODEL)),
-        "chief": os.path.isdir(os.path.join(path, OWN)),
+        "scriptFiles": os.path.isdir(os.path.join(path, OWN)),
         "size": size(path),
         "written": os.path.getmtime(path),
         "current": uid == current,
@@ -321,9 +319,7 @@ def pod_with_checkpoints(
             "try again"
         )
     if not place.durable:
-        explanation = (
-            _GONE_WITH_SCRIPT[place.role] if parse_job(job).spec.script_owns_state else EMPTY_DIR_GONE
-        )
+        explanation = _GONE_WITH_SCRIPT[place.role] if parse_job(job).spec.is_ddp else EMPTY_DIR_GONE
         raise NotFound(f"job {info.name}: {explanation}")
     image = image or info.images.get("aggregator")
     if not image:

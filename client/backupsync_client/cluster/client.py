@@ -274,7 +274,7 @@ class Client:
         name: str,
         *,
         rank: int | None = None,
-        role: Literal["aggregator", "chief", "shard", "worker"] | None = None,
+        role: Literal["aggregator", "shard", "worker"] | None = None,
         attempt: int | None = None,
         previous: bool = False,
         follow: bool = False,
@@ -476,8 +476,7 @@ class Client:
 
         Raises:
             NotFound: Neither the job nor its volume exists, or its checkpoints were not kept.
-            Invalid: The job's script saves its own model (`program.chief` or `program.ddp`); use
-                `get_files`.
+            Invalid: The job's script saves its own model (`program.ddp`); use `get_files`.
         """
         if (document := find_job(self._connection, name)) is None:
             files = fetch_retained(self._connection, name, out, averaged, image, best)
@@ -492,10 +491,7 @@ class Client:
         return files
 
     def files(self, name: str, paths: Sequence[str] = (), *, image: str | None = None) -> Sequence[File]:
-        """List the files that a job's script has written, or else those in the job's checkpoint directory.
-
-        A script's files are listed for a DDP job, and for a job with a chief (the copy of the script that
-        runs its optimizer).
+        """List the files that a DDP job's script has written, or those in another job's checkpoint directory.
 
         Args:
             name: The job's name.

@@ -271,9 +271,8 @@ def fetch_model(
     info = job_of(job)
     place = checkpoint_location(parse_job(job), run_uid(job))
     if place.role != "aggregator":
-        why = "is a DDP job" if info.ddp else "has a chief"
         raise Invalid(
-            f"job {info.name}: {why}, so its script saves the model; list what it has written with "
+            f"job {info.name}: its script saves the model itself; list what it has written with "
             f"`backupsync files {info.name}`, and download it with `backupsync get-files {info.name}`"
         )
     if best:

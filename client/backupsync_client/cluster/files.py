@@ -1,4 +1,4 @@
-"""Lists and downloads the files on a job's volume, such as those that its chief has written."""
+"""Lists and downloads the files on a job's volume, such as those that its script has written."""
 
 import io
 import os

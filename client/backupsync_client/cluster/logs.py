@@ -443,5 +443,5 @@ def _no_log_message(job: Job, pods: list[tuple[ReplicaId, Pod]], selection: Sele
 def _too_many(job: Job) -> Invalid:
     return Invalid(
         f"job {job.name}: cannot follow more than {MAX_FOLLOWED} pods at once; select one with --rank, "
-        "--shard, --chief or --aggregator, or omit --follow to read them one after another"
+        "--shard or --aggregator, or omit --follow to read them one after another"
     )

@@ -89,7 +89,7 @@ def endpoints_of(pods: list[tuple[ReplicaId, Pod]]) -> list[Endpoint]:
     endpoints = []
     for replica, pod in pods:
         address = (pod.get("status") or {}).get("podIP")
-        if not address or replica.role in ("shard", "chief") or not is_running(replica, pod):
+        if not address or replica.role not in ("worker", "aggregator") or not is_running(replica, pod):
             continue
         port = names.METRICS_PORT if replica.role == "worker" else names.HTTP_PORT
         host = f"[{address}]" if ":" in address else address

@@ -57,9 +57,7 @@ def check_references(
     Raises NotFound if one in `required` is missing. Any other missing object only adds to the returned
     warnings, because it may be created later. `others` are the objects that are created along with the job.
     """
-    templates = [
-        (job["spec"].get(role) or {}).get("template") for role in ("worker", "chief", "aggregator", "shard")
-    ]
+    templates = [(job["spec"].get(role) or {}).get("template") for role in ("worker", "aggregator", "shard")]
     references = list(references_in(templates))
     if config_map := value_at(job, "spec", "program", "configMap"):
         references.append(Reference(_CONFIG_MAP, config_map))

@@ -183,13 +183,13 @@ def _require_own_checkpoints(earlier: Object, new: Object) -> None:
 def _earlier_directory(earlier: Object | None, claim: Object) -> str | None:
     """Return the name of the replaced job's working directory on its checkpoint volume, or None.
 
-    Only a job whose script saves its own files has one. If the job is already deleted, an annotation of
+    Only a DDP job has one. If the job is already deleted, an annotation of
     `claim` may name it.
     """
     if earlier is None:
         return (claim["metadata"].get("annotations") or {}).get(_REPLACED_RUN)
     job = parse_job(earlier)
-    return run_directory(job, run_uid(earlier)) if job.spec.script_owns_state else None
+    return run_directory(job, run_uid(earlier)) if job.spec.is_ddp else None
 
 
 def _require_usable_claim(connection: Connection, submission: Submission, claim: Object, option: str) -> None:
@@ -225,10 +225,10 @@ def _require_usable_claim(connection: Connection, submission: Submission, claim:
 def _in_directory(submission: Submission, run: str) -> Submission:
     """Return the submission with `checkpoint.runDirectory` set to `run`, a replaced job's directory.
 
-    It is unchanged unless the job's script saves its own files on the job's PersistentVolumeClaim.
+    It is unchanged unless it is a DDP job whose working directory is on its PersistentVolumeClaim.
     """
     job = parse_job(submission.job)
-    if checkpoint_location(job, "").kind != "Claim" or not job.spec.script_owns_state:
+    if checkpoint_location(job, "").kind != "Claim" or not job.spec.is_ddp:
         return submission
     return with_checkpoint_fields(submission, {"runDirectory": run})
 

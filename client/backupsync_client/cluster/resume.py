@@ -9,7 +9,6 @@ from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import checkpoint_location, resume_problem, resume_uid, run_uid
-from backupsync.spec.job import RANDOM_SEED_LABEL
 from backupsync.spec.resume import FixedSettings, check_fixed_settings, check_same_kind
 from backupsync_client.cluster.checkpoint_volume import parse_job
 from backupsync_client.cluster.connection import Object
@@ -75,21 +74,7 @@ def _after_existing_job(submission: Submission, earlier: Object) -> Submission:
         )
     if progress and progress.iteration:  # a job that was refused may itself have had the wrong settings
         check_fixed_settings(submission.name, job.spec, FixedSettings.of(before.spec), progress.best)
-    return _with_seed_label(submission, earlier)
-
-
-def _with_seed_label(submission: Submission, earlier: Object) -> Submission:
-    """Return the submission with the `earlier` job's random seed label, or without one if that had none.
-
-    The label decides whether the default seed of a script with its own optimizer (`program.chief`) is derived
-    from the job's UID or is 0. A resume must not change that.
-    """
-    metadata = submission.job["metadata"]
-    labels = dict(metadata.get("labels") or {})
-    labels.pop(RANDOM_SEED_LABEL, None)
-    if earlier_value := (earlier["metadata"].get("labels") or {}).get(RANDOM_SEED_LABEL):
-        labels[RANDOM_SEED_LABEL] = earlier_value
-    return structs.replace(submission, job=submission.job | {"metadata": metadata | {"labels": labels}})
+    return submission
 
 
 def _fields_of_deleted_job(submission: Submission, claim: Object | None) -> dict[str, str | None]:

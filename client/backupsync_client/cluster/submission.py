@@ -124,8 +124,6 @@ def read_submission(
         )
     target = namespace or manifest_namespace or default_namespace
     document = document | {"metadata": document["metadata"] | {"namespace": target}}
-    if labels := checked.labels_when_created:
-        document["metadata"]["labels"] = labels
     invalid, warnings = check_fields(checked)
     warnings += [*gpu_warnings(checked), *(warning.message for warning in template_warnings(checked))]
     if problems := [*template_problems(checked), *invalid]:

@@ -50,9 +50,8 @@ class Run(CamelCase, frozen=True, kw_only=True):
     """Whether these are the current job's files, rather than those of an earlier job with its name."""
     removed: bool = False
     """Whether the `Client.checkpoints` call that returned this run has deleted its files."""
-    chief: bool = False
-    """Whether the job's script saved its own files in this directory, as with `program.chief` or
-    `program.ddp`."""
+    script_files: bool = False
+    """Whether the job's script saved its own files in this directory, as in a DDP job."""
     checkpoints: tuple[SavedCheckpoint, ...] = ()
     """The run's checkpoints, oldest first. Those that a script saves itself are not listed."""
 
@@ -61,8 +60,8 @@ class File(CamelCase, frozen=True, kw_only=True):
     """A file on a job's volume."""
 
     path: str
-    """The file's path relative to the script's working directory (with `program.chief` or `program.ddp`), or
-    else to the checkpoint directory."""
+    """The file's path relative to the working directory in a DDP job, or else to the checkpoint
+    directory."""
     size: int
     """Size in bytes."""
     written: datetime

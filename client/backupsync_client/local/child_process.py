@@ -33,7 +33,6 @@ deadline, period, and the minimum and maximum utilization."""
 _KEEP_POLICY: Final = 0x08
 ROLE_MODULES = {
     "worker": "backupsync_worker.main",
-    "chief": "backupsync_worker.main",
     "aggregator": "backupsync_aggregator.main",
     "shard": "backupsync_aggregator.shard.main",
 }
@@ -100,7 +99,7 @@ def _run(role: str, launch: Launch) -> int:
     try:
         main: Callable[[Any], int] = import_module(_MODULES[role]).main
         list_no_modules()
-        if role in ("worker", "chief"):
+        if role == "worker":
             ASSIGNMENTS.install()
         return int(main(launch))
     except SystemExit as error:

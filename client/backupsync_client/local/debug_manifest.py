@@ -5,7 +5,6 @@ from typing import Any, Final
 from backupsync.errors import BackupSyncError
 from backupsync.spec import BackupSyncJob, JobSpec, Transport
 from backupsync.spec.training import Scaling
-from backupsync_client.local.job_kinds import kind_of
 
 _NEVER_SECONDS: Final = 1e9
 """A timeout that never expires: about 30 years, because JSON has no infinity."""
@@ -17,15 +16,12 @@ because it limits only the worker's wait for the aggregator, which no debugger p
 def debug_job(job: BackupSyncJob) -> BackupSyncJob:
     """Return a copy of the job for `run --debug`: one worker process, no deadlines and no checkpoints.
 
-    Raises BackupSyncError if the job's script runs its own optimizer (`program.ddp` or `program.chief`),
-    because it cannot be debugged in this way.
+    Raises BackupSyncError for a DDP job, which cannot be debugged in this way.
     """
-    if job.spec.script_owns_state:
-        field = "ddp" if job.spec.is_ddp else "chief"
+    if job.spec.is_ddp:
         raise BackupSyncError(
-            f"--debug: needs a Program, but job {job.metadata.name} {kind_of(job.spec).description} "
-            f"(spec.program.{field}); omit the option, or debug the script by starting it yourself, with "
-            + ("`torchrun --nproc-per-node 1`" if job.spec.is_ddp else "`python`")
+            f"--debug: needs a Program, but job {job.metadata.name} runs a script in DDP mode; omit the "
+            "option, or debug the script by starting it yourself, with `torchrun --nproc-per-node 1`"
         )
     document = job.model_dump(mode="json", by_alias=True)
     spec = document["spec"]

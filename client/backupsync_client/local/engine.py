@@ -41,7 +41,6 @@ from backupsync.runtime.termination_message import (
 from backupsync.spec import BackupSyncJob, suggestions
 from backupsync.stragglers import WorkerHealth
 from backupsync_client.local.aggregator_client import SampleReader, StatusPoller
-from backupsync_client.local.chief_output import ChiefOutput
 from backupsync_client.local.events import Event, Observer, Snapshot, append_event, event
 from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.launch_config import LaunchBuilder
@@ -78,16 +77,17 @@ class Engine:
         settings: RunSettings,
         observer: Observer,
         log_format: str,
-        chief_output: ChiefOutput = "hidden",
+        *,
+        shows_output: bool = False,
     ) -> None:
-        self._chief_output = chief_output
+        self._shows_output = shows_output
         self._directory = directory
         self._settings = settings
         self._observer = observer
         self._log_format = log_format
         self._job = directory.read_job()
-        is_for_people = chief_output != "hidden" and log_format == "text"
-        self._shows_program = is_for_people and not self._job.spec.script_owns_state
+        is_for_people = shows_output and log_format == "text"
+        self._shows_program = is_for_people and not self._job.spec.is_ddp
         self._output = OutputReader(directory.output_file)
         self._output.remove_file()  # a killed engine leaves it behind
         self._signature = directory.job_signature()
@@ -141,7 +141,7 @@ class Engine:
             settings = structs.replace(self._settings, endpoint_port=port)
             self._launches = LaunchBuilder(self._directory, settings, runtime, self._log_format)
             self._worker_config = stack.enter_context(kind_of(self._job.spec).worker_launcher(self._launches))
-            self._processes = ProcessTable(self._prepare, self._chief_output)
+            self._processes = ProcessTable(self._prepare, shows_output=self._shows_output)
             try:
                 self._advise_new_job()
                 self._loop()
@@ -245,8 +245,6 @@ class Engine:
     def _is_planned(self, replica: ReplicaId) -> bool:
         if replica.role == "aggregator":
             return replica.attempt == self._status.aggregator.attempt
-        if replica.role == "chief":
-            return self._status.chief is not None and replica == self._status.chief.id
         if replica.role == "shard":
             return any(shard.id == replica for shard in self._status.shards)
         return any(worker.id == replica for worker in self._status.workers)
@@ -377,8 +375,6 @@ class Engine:
         if replica.role == "worker":
             worker = self._worker_config(self._job, replica, starts, self._status)
             return self._launches.with_shown_output(worker) if self._shows_program else worker
-        if replica.role == "chief":
-            return self._launches.chief(self._job, replica, resume=self._status.begun)
         if replica.role == "shard":
             return self._launches.shard(self._job, replica)
         desired = self._status.desired
@@ -463,10 +459,8 @@ def _exit_event(replica: Replica, status: JobStatus, *, is_ddp: bool) -> Event:
     if is_ddp and replica.id.role == "worker" and replica.exit_code == Exit.RESTART:
         return event("Normal", reasons.EXITED, f"{name_of(replica.id)} has stopped")
     message = f"{name_of(replica.id)} exited with code {replica.exit_code}"
-    # With a chief, this code means that the chief has saved, or that a worker follows it to a checkpoint.
-    restarts = replica.exit_code == Exit.RESTART and status.chief is not None
     handed_over = replica.exit_code == Exit.FENCED and replica.id.role == "shard"
-    if replica.exit_code == 0 or restarts or handed_over:
+    if replica.exit_code == 0 or handed_over:
         return event("Normal", reasons.EXITED, message)
     if out_of_memory_line(replica.message):
         message = f"{name_of(replica.id)} ran out of memory"

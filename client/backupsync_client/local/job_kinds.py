@@ -1,4 +1,4 @@
-"""How the client treats each kind of job: with the manifest's optimizer, with a chief, or in DDP mode."""
+"""How the client treats each kind of job: with the manifest's optimizer, or in DDP mode."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:  # importing the planner would slow down the fork that validat
     from backupsync.lifecycle.types import JobStatus, ReplicaId
     from backupsync_client.local.launch_config import LaunchBuilder
     from backupsync_client.local.processes import ProcessConfig
-    from backupsync_client.local.state_directory import JobDirectory
 
     _WorkerLauncher = Callable[[BackupSyncJob, ReplicaId, int, JobStatus], ProcessConfig]
 
@@ -34,11 +33,10 @@ _FIRST_ON_NODE: Final = re.compile(
 class JobKind:
     """What a local run does differently for each kind of job, such as how it starts the workers.
 
-    This base class is for jobs whose aggregator runs the optimizer that the manifest declares. Subclasses
-    cover DDP jobs, and jobs with a chief, in which the user's script runs its own optimizer.
+    This base class is for jobs whose aggregator runs the optimizer that the manifest declares. Its subclass
+    covers DDP jobs.
     """
 
-    description = "uses the manifest's optimizer"
     before_first_step = ""
     """The text that the progress line shows before the first training step. If it is empty, the line shows
     iteration 0."""
@@ -81,58 +79,12 @@ class JobKind:
         """
         yield lambda job, replica, starts, _: launches.worker(job, replica, starts)
 
-    def script_log(self, _directory: JobDirectory, _status: JobStatus, /) -> Path | None:
-        """Return the log file of the script whose output the terminal shows.
-
-        That is the log of DDP worker 0, or of the chief (the process that runs a script's own optimizer).
-        Returns None before that process has started, and for other kinds of job.
-        """
-        return None
-
     def phase(self, aggregator: AggregatorStatus) -> str:
         """Return the phase to display for a running job."""
         return aggregator.phase
 
 
-class _ScriptJob(JobKind):
-    """The base for jobs whose script runs its own optimizer and writes its own checkpoints, as with DDP.
-
-    Their state directory holds only logs and a trace, so a finished run can be replaced without losing a
-    model.
-    """
-
-    def reason_to_discard(self, status: JobStatus) -> str:
-        saved = status.progress is not None and status.progress.checkpoint_iteration is not None
-        if status.phase == "Succeeded" or (status.phase == "Failed" and not saved):
-            return f"has {status.phase.lower()}"
-        return "" if status.begun else "did not train"
-
-
-class _ChiefJob(_ScriptJob):
-    description = "has a chief"
-
-    def training_summary(self) -> str:
-        return f"a chief that runs {self.spec.program.target}"
-
-    def check_scaling(self, after: JobSpec) -> None:
-        workers = after.aggregation.workers
-        if workers != self.spec.aggregation.workers:
-            raise BackupSyncError(
-                f"spec.aggregation.workers = {workers}: cannot change while a job with a chief runs, because "
-                "the script's epochs and schedule depend on it; suspend or stop the job first, or change "
-                "only backupWorkers"
-            )
-
-    @contextmanager
-    def worker_launcher(self, launches: LaunchBuilder) -> Iterator[_WorkerLauncher]:
-        yield lambda job, replica, starts, _: launches.worker_of_chief(job, replica, starts)
-
-    def script_log(self, directory: JobDirectory, status: JobStatus) -> Path | None:
-        return None if status.chief is None else directory.chief_log(status.chief.attempt)
-
-
-class _DdpJob(_ScriptJob):
-    description = "is a DDP job"
+class _DdpJob(JobKind):
     before_first_step = "waiting for the script's first training step"
     logs_hint = "for the output of all ranks: backupsync logs {job} {place} --all"
 
@@ -177,15 +129,15 @@ class _DdpJob(_ScriptJob):
             )
 
     def reason_to_discard(self, status: JobStatus) -> str:
-        return "has failed" if status.phase == "Failed" else super().reason_to_discard(status)
+        # The state directory holds only logs and a trace, so no model is lost.
+        if status.phase in ("Succeeded", "Failed"):
+            return f"has {status.phase.lower()}"
+        return "" if status.begun else "did not train"
 
     @contextmanager
     def worker_launcher(self, launches: LaunchBuilder) -> Iterator[_WorkerLauncher]:
         with reserved_free_port() as rendezvous_port:
             yield partial(launches.ddp_worker, port=rendezvous_port)
-
-    def script_log(self, directory: JobDirectory, status: JobStatus) -> Path | None:
-        return directory.worker_log(0, status.members[0].attempt, 0) if status.members else None
 
     def phase(self, aggregator: AggregatorStatus) -> str:
         scripts_ended = {member.state for member in aggregator.members} == {"Fenced"}
@@ -193,13 +145,5 @@ class _DdpJob(_ScriptJob):
 
 
 def kind_of(spec: JobSpec) -> JobKind:
-    """Return the object that handles what differs between kinds of local job, such as how workers start.
-
-    There is one for DDP jobs, one for `program.chief` (an extra copy of the script runs its optimizer), and a
-    default.
-    """
-    if spec.is_ddp:
-        return _DdpJob(spec)
-    if spec.has_chief:
-        return _ChiefJob(spec)
-    return JobKind(spec)
+    """Return the object that handles what differs between kinds of local job, such as how workers start."""
+    return _DdpJob(spec) if spec.is_ddp else JobKind(spec)

@@ -21,11 +21,9 @@ from backupsync.lifecycle import reopen
 from backupsync.lifecycle.types import JobStatus
 from backupsync.runtime.import_path import program_directory_of, require_utf8_paths
 from backupsync.spec import BackupSyncJob, JobSpec, ManifestError
-from backupsync.spec.job import RANDOM_SEED_LABEL
 from backupsync.spec.resume import FixedSettings, check_fixed_settings, check_same_kind
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.local import checkpoint_ownership
-from backupsync_client.local.chief_output import ChiefOutput
 from backupsync_client.local.engine import Engine
 from backupsync_client.local.events import Observer, append_event, event
 from backupsync_client.local.forkserver import start_forkserver
@@ -58,7 +56,8 @@ class RunOptions(Struct, frozen=True, kw_only=True):
     None chooses that from the cores and the workers."""
     standalone: bool = False
     """Present the workers of a DDP job to its script as one torchrun node, instead of one node each."""
-    chief_output: ChiefOutput = "shown"
+    shows_output: bool = True
+    """Whether the output of the user's code is shown, besides being logged."""
     command_line: str = ""
     """The manifest or script and its options, as given on the command line, for the suggested command that
     resumes the job."""
@@ -150,7 +149,9 @@ def start(prepared: PreparedJob, observer: Observer, options: RunOptions) -> Eng
     This also starts the forkserver, from which the job's processes are forked.
     """
     start_forkserver(prepared.settings.hash_seed)
-    return Engine(prepared.directory, prepared.settings, observer, options.log_format, options.chief_output)
+    return Engine(
+        prepared.directory, prepared.settings, observer, options.log_format, shows_output=options.shows_output
+    )
 
 
 def checkpoint_path(job: BackupSyncJob, directory: JobDirectory) -> Path:
@@ -168,7 +169,7 @@ def _checkpoint_location(job: BackupSyncJob, directory: JobDirectory) -> str:
 
 
 def _working_directory(job: BackupSyncJob) -> str | UnsetType:
-    return str(Path.cwd()) if job.spec.script_owns_state else UNSET
+    return str(Path.cwd()) if job.spec.is_ddp else UNSET
 
 
 def _resumes(directory: JobDirectory, options: RunOptions) -> bool:
@@ -188,7 +189,6 @@ def _failed_untrained(directory: JobDirectory) -> bool:
 def _create(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options: RunOptions) -> PreparedJob:
     name = job.metadata.name
     checkpoints = checkpoint_path(job, directory)
-    job = _with_labels(job, job.labels_when_created)
     settings = RunSettings(
         uid=str(uuid.uuid4()),
         manifest_source=options.command_line or str(manifest),
@@ -225,8 +225,8 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
     name = job.metadata.name
     stopped = directory.read_job().spec
     _check_program(job, stopped, status, settings)
-    # Only a script knows whether it has a checkpoint. With a chief, the job fails if it does not resume.
-    has_saved = status.begun if job.spec.script_owns_state else has_checkpoint(settings.checkpoint_directory)
+    # Only a script knows whether it has a checkpoint.
+    has_saved = status.begun if job.spec.is_ddp else has_checkpoint(settings.checkpoint_directory)
     if status.phase in FINISHED and not (options.resume and has_saved):
         model = Path(settings.checkpoint_directory) / MODEL
         how = "and left no checkpoint;"
@@ -335,8 +335,6 @@ def _resume(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
     settings = msgspec.structs.replace(settings, **changed)
     directory.create()
     before = directory.read_job()
-    if random_seed := before.metadata.labels.get(RANDOM_SEED_LABEL):
-        job = _with_labels(job, job.metadata.labels | {RANDOM_SEED_LABEL: random_seed})
     # Keep the original warm-start source, even if it no longer exists.
     job = with_warm_start(job, before.spec.checkpoint.from_, before.spec.training.init_from)
     job = _with_checkpoint_path(job, Path(settings.checkpoint_directory))
@@ -356,10 +354,6 @@ def _relative_path_hint(job: BackupSyncJob) -> str:
     if path is None or is_store_url(path) or Path(path).expanduser().is_absolute():
         return ""
     return " or run from the same working directory as before"
-
-
-def _with_labels(job: BackupSyncJob, labels: dict[str, str]) -> BackupSyncJob:
-    return job.model_copy(update={"metadata": job.metadata.model_copy(update={"labels": labels})})
 
 
 def _with_checkpoint_path(job: BackupSyncJob, path: Path) -> BackupSyncJob:

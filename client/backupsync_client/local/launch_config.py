@@ -197,17 +197,6 @@ class LaunchBuilder:
         )
         return worker._replace(launch=launch)
 
-    def worker_of_chief(self, job: BackupSyncJob, replica: ReplicaId, starts: int) -> ProcessConfig:
-        """Return the configuration of a worker in a job whose chief process runs the script's optimizer.
-
-        The worker gets the run's temporary directory, which it shares with the chief. `starts` counts its
-        earlier starts.
-        """
-        worker = self.worker(job, replica, starts)
-        return worker._replace(
-            launch=msgspec.structs.replace(worker.launch, run_directory=str(self._runtime))
-        )
-
     def ddp_worker(
         self, job: BackupSyncJob, replica: ReplicaId, starts: int, status: JobStatus, port: int
     ) -> ProcessConfig:
@@ -234,24 +223,6 @@ class LaunchBuilder:
             termination_log=message,
             switches_log=bool(job.spec.program.resumes),
         )
-
-    def chief(self, job: BackupSyncJob, replica: ReplicaId, *, resume: bool) -> ProcessConfig:
-        """Return the configuration of the chief, the process that runs the script's optimizer.
-
-        With `resume`, it continues from the job's checkpoint. By default it gets a thread for every CPU,
-        because the workers wait while it computes.
-        """
-        launch = WorkerLaunch(
-            **self._common(job),
-            chief=True,
-            resume=resume,
-            rank=0,
-            attempt=replica.attempt,
-            program_directory=self._settings.program_directory,
-            threads=job.spec.training.threads or os.cpu_count() or 1,
-            run_directory=str(self._runtime),
-        )
-        return ProcessConfig(launch, self._directory.chief_log(replica.attempt))
 
     def aggregator(
         self, job: BackupSyncJob, replica: ReplicaId, desired: Desired, *, begun: bool

@@ -20,10 +20,10 @@ from backupsync.runtime.exit_codes import NO_DEBUGGER, ExitKind, kind_of
 from backupsync.runtime.logs import as_text, printable, without_routine_lines
 from backupsync.runtime.oom_counter import oom_kills
 from backupsync.runtime.termination_message import MAX_BYTES
-from backupsync_client.local.chief_output import ChiefOutput, OutputCopier
 from backupsync_client.local.child_process import run_role
 from backupsync_client.local.files import tail
 from backupsync_client.local.forkserver import start_process
+from backupsync_client.local.script_output import OutputCopier
 
 LOG_TAIL_LINES = 60
 """How many lines at the end of an exited process's log are searched for its error message."""
@@ -32,7 +32,7 @@ _CHAINED = (
     "During handling of the above exception, another exception occurred:",
     "The above exception was the direct cause of the following exception:",
 )
-_ERROR = re.compile(r"^[\d:.]+ (?:ERROR|CRITICAL) (?:worker|chief|aggregator|shard|log)[^:]*: ", re.MULTILINE)
+_ERROR = re.compile(r"^[\d:.]+ (?:ERROR|CRITICAL) (?:worker|aggregator|shard|log)[^:]*: ", re.MULTILINE)
 _FALLBACK_LINES = 5
 FROZEN_SECONDS = 30.0
 """How long a local job's process must have been stopped, as by SIGSTOP, to be reported as frozen."""
@@ -98,8 +98,7 @@ class ProcessConfig(NamedTuple):
     """The role that the process runs as, such as "ddp-worker", if it differs from its replica's; else
     empty."""
     shown: bool = False
-    """Whether the process's output is copied to the terminal, as DDP worker 0's is. A chief (the process that
-    runs a script's own optimizer) is shown even without this."""
+    """Whether the process's output is copied to the terminal, as DDP worker 0's is."""
     termination_log: Path | None = None
     """The file in which the process explains its exit. Without one, its log is searched."""
     switches_log: bool = False
@@ -160,8 +159,8 @@ class _Entry:
 class ProcessTable:
     """Starts, stops and reaps the processes of a local job, and keeps the state of each."""
 
-    def __init__(self, prepare: ConfigBuilder, chief_output: ChiefOutput = "hidden") -> None:
-        self._chief_output = chief_output
+    def __init__(self, prepare: ConfigBuilder, *, shows_output: bool = False) -> None:
+        self._shows_output = shows_output
         self._prepare = prepare
         self._entries: dict[ReplicaId, _Entry] = {}
         self._oom_kills = oom_kills()
@@ -275,9 +274,8 @@ class ProcessTable:
         launch, log, environment, role, shown, termination_log, switches_log = self._prepare(replica, starts)
         name = f"{replica.role}-{replica.rank}"
         role = role or replica.role
-        shown = (shown or role == "chief") and self._chief_output != "hidden"
-        output = self._chief_output if shown else "hidden"
-        copier = OutputCopier(log, output) if shown or switches_log else None
+        shown = shown and self._shows_output
+        copier = OutputCopier(log, shown=shown) if shown or switches_log else None
         with copier.streams() if copier else nullcontext(()) as streams:
             process = start_process(run_role, (role, launch, str(log), environment, streams), name)
         entry = _Entry(replica, process, log, starts)

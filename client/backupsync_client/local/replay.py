@@ -103,9 +103,9 @@ def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -
     The code is 1 if the replay fails or differs, and otherwise 0, also if an unfinished run left no weights
     to compare with. `checkpoints` is the checkpoint directory of the traced run. Raises ReplayError.
     """
-    if job.spec.script_owns_state:
+    if job.spec.is_ddp:
         raise ReplayError(
-            f"--replay {trace}: cannot be used with a chief or in a DDP job, because the script would run "
+            f"--replay {trace}: cannot be used in a DDP job, because the script would run "
             "again and overwrite its own checkpoints and logs; omit the option"
         )
     history = History.read(read_trace(trace))

@@ -37,9 +37,7 @@ from backupsync_client.local.files import (
 T = TypeVar("T")
 
 FINISHED = ("Succeeded", "Failed")
-_OPTIONAL_FIELDS = frozenset(
-    ("shards", "shard_histories", "shard_silence", "slow_shard_moves", "parts", "chief")
-)
+_OPTIONAL_FIELDS = frozenset(("shards", "shard_histories", "shard_silence", "slow_shard_moves", "parts"))
 
 
 class RunSettings(Struct, frozen=True, kw_only=True):
@@ -68,8 +66,7 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     """The path of the job's state folder at its last start, by which a copy of the folder is recognized.
     Empty in state from older versions."""
     working_directory: str | UnsetType = UNSET
-    """The directory in which the script last ran, if it saves its own files (`program.ddp` or
-    `program.chief`); otherwise unset."""
+    """The directory in which the script of a DDP job last ran; otherwise unset."""
     standalone: bool = False
     """Whether a DDP job runs with `--standalone`, so that its script sees all workers as one torchrun
     node."""
@@ -309,13 +306,6 @@ class JobDirectory:
         They count from 1, one for each start.
         """
         return self.logs / f"aggregator-{epoch}.log"
-
-    def chief_log(self, attempt: int) -> Path:
-        """Return the log file of the chief, the process that runs the script's optimizer.
-
-        `attempt` counts the chief's starts from 1.
-        """
-        return self.logs / f"chief-{attempt}.log"
 
     def shard_log(self, index: int, attempt: int) -> Path:
         """Return the log file of a parameter server shard. `attempt` counts the shard's starts from 1."""

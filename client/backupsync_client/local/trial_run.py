@@ -17,25 +17,12 @@ from backupsync_client.local.warm_start import resolve_warm_start
 TRIAL_UPDATES: Final = 100
 
 
-def check_trial(job: BackupSyncJob, manifest: Path) -> None:
-    """Raise BackupSyncError if `backupsync plan` must not measure this job with a short trial run.
-
-    That is so with `program.chief`, where the script saves its own files, which a trial run would overwrite.
-    """
-    if job.spec.has_chief:
-        raise BackupSyncError(
-            f"{manifest}: a job with a chief has no trial run, because its script would write its own files; "
-            f"run it for about {TRIAL_UPDATES} steps, and then use `backupsync plan {job.metadata.name}`"
-        )
-
-
 def run_trial(job: BackupSyncJob, manifest: Path, scratch: Path, options: RunOptions) -> Iterator[Line]:
     """Run a job for up to `TRIAL_UPDATES` updates, to measure it, and return the lines of its trace.
 
     Its state is kept in the directory `scratch`. The job is stopped early instead of shortened, so that its
     learning rate schedule stays the same.
     """
-    check_trial(job, manifest)
     job = resolve_warm_start(job, JobDirectory(state_root(None), job.metadata.name), scratch)
     document = job.model_dump(mode="json", by_alias=True)
     spec = document["spec"]

@@ -110,7 +110,7 @@ def torch_warnings(job: BackupSyncJob) -> list[str]:
 
 
 def _training_checks(job: BackupSyncJob) -> ModuleType | None:
-    if job.spec.script_owns_state:
+    if job.spec.is_ddp:
         return None
     try:
         # Imported by name, because the aggregator is a separate package.
@@ -124,6 +124,6 @@ def torch_problems_in_fork(job: BackupSyncJob) -> list[Problem]:
 
     If the subprocess crashes, no problem is reported, because the aggregator validates them again.
     """
-    if job.spec.script_owns_state:
+    if job.spec.is_ddp:
         return []
     return call_in_fork("preflight", torch_problems, job) or []

@@ -18,9 +18,9 @@ def virtual_profile(path: Path, spec: JobSpec) -> dict[str, Any]:
 
     Raises BackupSyncError if it is invalid, or if this kind of job cannot be simulated.
     """
-    if spec.script_owns_state:
+    if spec.is_ddp:
         raise BackupSyncError(
-            f"--virtual {path}: cannot be used with a chief or in a DDP job, where the script runs in real "
+            f"--virtual {path}: cannot be used in a DDP job, where the script runs in real "
             "time; use --inject to slow workers down instead"
         )
     profile = load_profile(path)

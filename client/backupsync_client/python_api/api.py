@@ -107,9 +107,7 @@ def run(
             "spec.trace.limitMebibytes = 0: run() needs a trace (the record of the iterations) to build "
             "its report; increase the limit"
         )
-    options = RunOptions(
-        replace=replace, resume=resume, command_line="MANIFEST", chief_output="hidden" if quiet else "shown"
-    )
+    options = RunOptions(replace=replace, resume=resume, command_line="MANIFEST", shows_output=not quiet)
     request = RunRequest(checked, manifest, state_root(Path(state_dir) if state_dir else None), options)
     with tempfile.TemporaryDirectory(prefix="backupsync-") as folder:
         if program is not None:

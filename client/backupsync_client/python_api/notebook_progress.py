@@ -20,13 +20,12 @@ _WIDTH: Final = 96
 def default_progress(spec: JobSpec | None = None) -> Observer:
     """Return the progress display that suits the caller: notebook, terminal or log.
 
-    If `spec` is that of a script that runs its own optimizer, a terminal gets plain log lines too, because
-    such a script draws its own progress bars.
+    If `spec` is that of a DDP job, a terminal gets plain log lines too, because its script may draw its own
+    progress bars.
     """
     if Console().is_jupyter:
         return NotebookProgress()
-    # A script draws its own progress bars.
-    redraws = sys.stderr.isatty() and not (spec and spec.script_owns_state)
+    redraws = sys.stderr.isatty() and not (spec and spec.is_ddp)
     return LiveProgress() if redraws else PlainProgress()
 
 

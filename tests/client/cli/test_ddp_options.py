@@ -168,6 +168,9 @@ def test_a_running_job_keeps_its_number_of_workers(stopped):
     with stopped.lock.held("train"):
         assert "keep the sum at 3" in call("scale train --local --backup-workers 1").stderr
         printed("scale train --local --workers 2 --backup-workers 1")
+        printed("suspend train --local")
+        printed("scale train --local --workers 4")
+    assert stopped.read_job().spec.aggregation.total == 5
 
 
 def test_a_stopped_job_continues_only_if_its_script_resumes(stopped):
@@ -179,6 +182,21 @@ def test_a_stopped_job_continues_only_if_its_script_resumes(stopped):
         check_can_start(plain, stopped, RunOptions())
     with pytest.raises(BackupSyncError, match=r"program\.ddp = false"):
         check_can_start(job_of("joins.yaml"), stopped, RunOptions())
+
+
+def test_a_stopped_job_resumes_only_in_its_directory(stopped, monkeypatch, tmp_path):
+    job = job_of("--script-resumes train.py")
+    monkeypatch.chdir(stopped.path)
+    with pytest.raises(BackupSyncError, match=f"was stopped in {tmp_path},"):
+        check_can_start(job, stopped, RunOptions())
+
+
+def test_a_failed_job_can_be_resumed_although_its_state_has_no_checkpoint(stopped):
+    job = job_of("--script-resumes train.py")
+    stopped.write_status(JobStatus(phase="Failed", progress=stopped.read_status().progress))
+    with pytest.raises(BackupSyncError, match="with --resume"):
+        check_can_start(job, stopped, RunOptions())
+    check_can_start(job, stopped, RunOptions(resume=True))
 
 
 def test_each_worker_sees_only_its_own_gpus():

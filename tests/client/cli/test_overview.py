@@ -13,7 +13,7 @@ from backupsync import reasons
 from backupsync.checkpoints.layout import NOT_WRITTEN
 from backupsync.lifecycle.types.quota_order import NamespaceJobs, QuotaWait, describe_wait
 from backupsync.reasons import groups
-from backupsync.status_fields import Chief, Workers
+from backupsync.status_fields import Workers
 from backupsync.waiting.causes import CAUSES
 from backupsync_client.cli.app import app
 from backupsync_client.cli.cluster_status import job_line, render_job
@@ -208,8 +208,8 @@ def test_redistribute_is_recommended_if_it_is_allowed_and_would_help(condition, 
     assert ("belowQuorum.policy: Redistribute" in answer(condition, **changes)[2]) == is_recommended
 
 
-def test_redistribute_is_not_recommended_to_a_job_with_a_chief():
-    facts = facts_of(structs.replace(job(BELOW_QUORUM), chief=Chief()), "-n team")
+def test_redistribute_is_not_recommended_to_a_ddp_job():
+    facts = facts_of(structs.replace(job(BELOW_QUORUM), ddp=True), "-n team")
     assert "Redistribute" not in overview(facts)[2]
 
 

@@ -1,4 +1,4 @@
-"""Listing and downloading the files of a job's chief."""
+"""Listing and downloading the files of a job's script."""
 
 import io
 import os
@@ -23,7 +23,7 @@ WEIGHTS = os.urandom(3 << 19)
 
 @pytest.fixture
 def run(tmp_path):
-    """A chief's working directory on a claim."""
+    """A script's working directory on a claim."""
     folder = tmp_path / "claim" / "uid-1"
     (folder / ".backupsync" / "claims").mkdir(parents=True)
     (folder / ".backupsync" / "trace-epoch-00000001.jsonl").touch()
@@ -43,9 +43,9 @@ def script(root, *arguments):
     return subprocess.run(command(root, *arguments), capture_output=True, check=False, timeout=60)
 
 
-def with_chief(state, **sections):
+def ddp_job(state, **sections):
     job = job_object(state, images={"aggregator": "a:1"})
-    job["spec"] |= {"program": {"script": "train.py", "chief": True}, "training": {}, **sections}
+    job["spec"] |= {"program": {"script": "train.py", "ddp": True}, "training": {}, **sections}
     return job
 
 
@@ -109,30 +109,32 @@ def test_names_that_the_disk_does_not_distinguish_are_reported(tmp_path, first, 
     assert [(tmp_path / path).read_text() for path in paths[::2]] == ["0", "2"]
 
 
-@pytest.mark.parametrize("chief", [None, {"attempt": 1}])
-def test_only_a_job_without_a_chief_is_said_to_have_only_checkpoints(fake, kubeconfig, chief):
-    fake.put(JOB, job_object("Succeeded", startTime="2026-01-01T00:00:00Z", chief=chief))
+@pytest.mark.parametrize("is_ddp", [False, True])
+def test_only_a_job_without_ddp_is_said_to_have_only_checkpoints(fake, kubeconfig, is_ddp):
+    job = ddp_job("Succeeded") if is_ddp else job_object("Succeeded")
+    job["status"]["startTime"] = "2026-01-01T00:00:00Z"
+    fake.put(JOB, job)
     result = CliRunner().invoke(app, ["get-files", "digits", "data.bin"])
     assert "emptyDir" in result.stderr
-    assert ("--mount" in result.stderr) is (chief is None)
+    assert ("--mount" in result.stderr) is not is_ddp
 
 
-def test_the_directory_of_a_chief_is_one_run_on_the_claim(run):
+def test_the_directory_of_a_script_is_one_run_on_the_claim(run):
     output = subprocess.check_output([sys.executable, "-I", "-c", RUNS_SCRIPT, str(run.parent), "uid-1"])
-    assert [(one.uid, one.chief, one.current) for one in read_runs(output)] == [("uid-1", True, True)]
+    assert [(one.uid, one.script_files, one.current) for one in read_runs(output)] == [("uid-1", True, True)]
 
 
-def test_the_reader_pod_runs_where_and_as_whom_the_chief_ran():
+def test_the_reader_pod_runs_where_and_as_whom_the_script_ran():
     main = {"name": "worker", "securityContext": {"runAsUser": 0}}
     worker = {"template": {"spec": {"nodeSelector": {"pool": "gpu"}, "containers": [main]}}}
-    job = with_chief("Succeeded", worker=worker, checkpoint={"volumeClaimTemplate": {"spec": {}}})
+    job = ddp_job("Succeeded", worker=worker, checkpoint={"volumeClaimTemplate": {"spec": {}}})
     spec = reader_pod(job, checkpoint_location(parse_job(job), "u"), "x", "a:1")["spec"]
     assert (spec["nodeSelector"], spec["securityContext"]["runAsUser"]) == ({"pool": "gpu"}, 0)
     assert not {"runAsUser", "runAsNonRoot"} & spec["containers"][0]["securityContext"].keys()
 
 
-def test_what_a_job_with_a_chief_does_not_keep_is_explained(client, fake, tmp_path):
-    fake.put(JOB, with_chief("Succeeded"))
+def test_what_a_ddp_job_does_not_keep_is_explained(client, fake, tmp_path):
+    fake.put(JOB, ddp_job("Succeeded"))
     with pytest.raises(NotFound, match="the script's files were in an emptyDir"):
         client.files("digits")
     with pytest.raises(NotFound, match="ReadWriteMany"):
@@ -142,8 +144,9 @@ def test_what_a_job_with_a_chief_does_not_keep_is_explained(client, fake, tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("pod", "belongs"), [("digits-chief-2", True), ("digits-shard-0-1", True), ("digits-b-chief-2", False)]
+    ("pod", "belongs"),
+    [("digits-aggregator-2", True), ("digits-shard-0-1", True), ("digits-b-aggregator-2", False)],
 )
 def test_the_events_of_every_role_belong_to_the_job(pod, belongs):
     event = {"involvedObject": {"kind": "Pod", "name": pod}}
-    assert belongs_to_job(event, job_of(with_chief("Running"))) is belongs
+    assert belongs_to_job(event, job_of(ddp_job("Running"))) is belongs

@@ -75,7 +75,7 @@ def test_a_shared_claim_that_is_mounted_for_writing_is_warned_of_first(fake, mod
 def test_the_manuals_options_for_writing_to_a_shared_claim_end_the_warning(fake):
     fake.put(f"{CORE}/persistentvolumeclaims/team", {"spec": {"accessModes": ["ReadWriteMany"]}})
     result = submit(
-        "--ddp --workers 4 --mount team:/team --set checkpoint.path=/team/runs/images "
+        "--workers 4 --mount team:/team --set checkpoint.path=/team/runs/images "
         r"--set metadata.annotations.backupsync\.dev/volume-permissions=Keep "
         "--set worker.template.spec.securityContext.supplementalGroups=[2000]"
     )
@@ -128,7 +128,7 @@ def test_an_upload_needs_a_manifest_without_a_config_map(fake):
     assert "digits.py" in fake.objects[f"{CORE}/configmaps/train-program"]["data"]
 
 
-@pytest.mark.parametrize("kind", ["", "--ddp", "--ddp --script-resumes"])
+@pytest.mark.parametrize("kind", ["", "--script-resumes"])
 def test_a_replacement_runs_the_new_code_in_the_same_directory(fake, kind):
     before = earlier_job(fake, kind)
     assert "--replace" in submit(kind).stderr
@@ -159,7 +159,7 @@ def test_an_interrupted_replacement_can_be_repeated(fake):
     [
         ("Running", "", "backupsync suspend"),
         ("Failed", "--secret hub", "Secret hub"),
-        ("Failed", "--ddp --script-resumes", "ReadWriteMany"),
+        ("Failed", "--script-resumes", "ReadWriteMany"),
     ],
 )
 def test_a_refused_replacement_changes_nothing(fake, state, options, remedy):
@@ -288,8 +288,7 @@ def test_a_refused_resume_changes_nothing(fake, change, facts):
     ("earlier", "later", "target", "fact"),
     [
         ("--name train", ON_CLAIM, "job.yaml", "kept no checkpoints"),
-        ("--ddp", "--ddp", "train.py", "--script-resumes"),
-        ("", "--ddp --script-resumes", "train.py", "without DDP mode"),
+        ("", "", "train.py", "--script-resumes"),
     ],
 )
 def test_a_job_that_could_only_start_over_is_not_resumed(fake, earlier, later, target, fact):

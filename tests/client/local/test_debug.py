@@ -258,8 +258,7 @@ def test_a_debug_run_uses_neither_the_jobs_store_nor_its_port(tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [
-        ("--workers 2 tiny.py", ["Program", "chief"]),
-        ("--ddp --workers 2 tiny.py", ["Program", "DDP", "torchrun"]),
+        ("--workers 2 tiny.py", ["Program", "DDP", "torchrun"]),
         ("--resume job.yaml", ["--resume", "checkpoint.from.job=tiny"]),
         ("--replay trace.jsonl job.yaml", ["--replay", "trace.jsonl"]),
     ],

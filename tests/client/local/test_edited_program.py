@@ -79,7 +79,7 @@ def publish(volume: Path, version: str, files: dict[str, str]) -> None:
         shutil.rmtree(previous)
 
 
-@pytest.mark.parametrize("kind", [{}, {"chief": True}, {"ddp": True}], ids=["script", "chief", "ddp"])
+@pytest.mark.parametrize("kind", [{}, {"ddp": True}], ids=["script", "ddp"])
 def test_a_running_script_still_finds_the_files_of_an_edited_config_map(job, kind):
     files = {"train.py": LOOKS_BESIDE_ITSELF, "early.py": "", "late.py": "1"}
     publish(job.directory, "..2026_01", files)

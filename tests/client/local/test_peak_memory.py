@@ -1,12 +1,7 @@
 """The memory that a job asks for is 0 to 25 % above its peak, including a checkpoint and a replacement."""
 
 import pytest
-from real_jobs.peak_memory_job import (
-    peak_mebibytes,
-    stall_shards_while_the_chief_sends,
-    train_through_a_replacement,
-    write_large_job,
-)
+from real_jobs.peak_memory_job import peak_mebibytes, train_through_a_replacement, write_large_job
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -16,8 +11,6 @@ CASES = {
     "template": {"model": {"million": 40}, "aggregation": TEMPLATE},
     "no-shards": {"model": {"million": 24}, "aggregation": {}},
     "no-mirrors": {"model": {"million": 40}, "aggregation": {"shards": 2}},
-    "chief": {"model": {"million": 24}, "aggregation": {}, "chief": True},
-    "chief-and-shards": {"model": {"million": 24}, "aggregation": {"shards": 3}, "chief": True},
     "six-workers": {
         "model": {"million": 24},
         "aggregation": TEMPLATE | {"shards": 2, "workers": 5},
@@ -52,8 +45,6 @@ def test_the_values_are_at_most_a_quarter_above_the_peaks(job, case):
         job.wait(lambda: job.status.memory_needs is not None)
         needs = job.status.memory_needs
         train_through_a_replacement(job)
-        if case == "chief-and-shards":
-            stall_shards_while_the_chief_sends(job, needs.shards)
 
     print(f"{case}: asked for {needs.by_role}, used {peaks}")
     assert job.status.memory_needs == needs

@@ -12,7 +12,6 @@ from message_facts import mentions
 from msgspec import structs
 from rich.console import Console, Group
 from sample_runs.explanations import local_lines
-from simulations.simulated_chief import ChiefWorld
 
 from backupsync.control_api import AggregatorStatus, MemberStatus, ShardStatus
 from backupsync.lifecycle.types import AggregatorIntent, JobCondition, JobStatus, MemberIntent, RankHistory
@@ -520,20 +519,6 @@ def test_a_worker_without_a_connection_is_named_and_hides_the_partial_total():
     partial = snapshot(member(0), status=stored)
     assert "dropped" not in progress_line(partial)
     assert "not connected: workers 1-2" in drawn(partial, 80)
-
-
-def test_the_summary_counts_the_crashes_of_the_chief():
-    world = ChiefWorld().up()
-    world.save(world.chief)
-    world.exit(world.chief, 137)
-    world.settle()
-    ending = RunSummary(
-        job=world.job, status=world.status, report=None, checkpoints="out", trace="t", report_path=Path("r"),
-        logs="l", go_on="",
-    )  # fmt: skip
-    console = Console(file=io.StringIO(), width=120, record=True)
-    console.print(render_summary(ending))
-    assert "1 crash of the chief" in console.export_text()
 
 
 def test_the_summary_counts_the_aggregators_crashes():

@@ -1,8 +1,6 @@
 """Measures the peak memory of a real job's aggregator and shards, through checkpoints and a replacement."""
 
-import signal
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -14,7 +12,6 @@ from backupsync_operator.render.containers import shard_threads
 from real_jobs.local_job import LocalJob
 
 PROGRAM = """
-import itertools
 import torch
 import backupsync
 
@@ -38,19 +35,6 @@ class Large(backupsync.Program):
 
     def evaluate(self, model):
         return {"loss": self.loss(model, None).item()}
-
-if __name__ == "__main__":
-    import pathlib, sys, time
-    program = Large(int(sys.argv[1]))
-    model = backupsync.prepare(program.model())
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    for step in itertools.count():
-        optimizer.zero_grad()
-        backupsync.backward(lambda: program.loss(model, None), step=step)
-        while backupsync.is_chief() and pathlib.Path("hold-the-chief").exists():
-            pathlib.Path("chief-is-held").touch()
-            time.sleep(0.02)
-        optimizer.step()
 """
 AS_IN_PODS = """
 import runpy
@@ -62,7 +46,6 @@ launch_config.ShardLaunch = lambda **fields: shard_launch(**fields | dict(checkp
 runpy.run_module("backupsync_client.cli", run_name="__main__")
 """
 CHECKPOINT_ITERATIONS = 4
-STALL_SECONDS = 5
 
 
 def run_shards_as_in_pods(job: LocalJob, shards: int, training) -> None:
@@ -77,32 +60,19 @@ def run_shards_as_in_pods(job: LocalJob, shards: int, training) -> None:
     job.command = lambda *arguments: [replacements.get(word, word) for word in command(*arguments)]
 
 
-def write_large_job(job: LocalJob, model, aggregation, training=None, checkpoint=None, chief=False) -> None:
+def write_large_job(job: LocalJob, model, aggregation, training=None, checkpoint=None) -> None:
     """Write a job that sends its tensors over TCP, as on a cluster."""
     (job.directory / "large.py").write_text(PROGRAM)
     wire = {"transport": "Tcp", "timeoutSeconds": 120, **aggregation.get("wire", {})}
     aggregation = {"workers": 2, "backupWorkers": 1, **aggregation, "wire": wire}
     if shards := aggregation.get("shards"):
         run_shards_as_in_pods(job, shards, training or {})
-    if chief:
-        job.write_with_chief("large.py", str(model["million"]), aggregation=aggregation)
-        return
     job.write(
         program={"entrypoint": "large:Large", "args": model},
         aggregation=aggregation,
         training={"iterations": 10_000, "optimizer": {"name": "AdamW", "lr": 0.01}, **(training or {})},
         checkpoint={"everyIterations": CHECKPOINT_ITERATIONS, "keep": 1, **(checkpoint or {})},
     )
-
-
-def stall_shards_while_the_chief_sends(job: LocalJob, shards: int) -> None:
-    """Make the aggregator queue the chief's parameters, as it does if the links to its shards are slower."""
-    (job.directory / "hold-the-chief").touch()
-    job.wait((job.directory / "chief-is-held").exists)
-    for index in range(shards):
-        job.kill(job.shard_pid(index), signal.SIGSTOP)
-    (job.directory / "hold-the-chief").unlink()
-    time.sleep(STALL_SECONDS)
 
 
 def train_through_a_replacement(job: LocalJob) -> None:

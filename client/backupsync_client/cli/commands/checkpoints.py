@@ -21,7 +21,6 @@ from backupsync_client.cluster import Run, SavedCheckpoint
 from backupsync_client.cluster.safetensors_file import model_iteration
 from backupsync_client.cluster.stored_run import stored_runs
 from backupsync_client.local.checkpoint_ownership import check_not_taken_over
-from backupsync_client.local.job_kinds import kind_of
 
 
 @with_cluster_default
@@ -164,10 +163,9 @@ def _local_runs(jobs: LocalBackend, job: str, remove: list[str] | None, image: s
     directory = jobs.job(job)
     spec = directory.read_job().spec
     settings = directory.read_settings()
-    if spec.script_owns_state:
+    if spec.is_ddp:
         raise BackupSyncError(
-            f"job {job}: {kind_of(spec).description}, so its script saves its own checkpoints; the script "
-            f"ran in {settings.working_directory}"
+            f"job {job}: its script saves its own checkpoints, and ran in {settings.working_directory}"
         )
     check_not_taken_over(settings.checkpoint_directory, settings.uid, f"job {job}")
     return stored_runs(settings.checkpoint_directory, settings.uid)
@@ -180,7 +178,7 @@ def _checkpoint_line(checkpoint: SavedCheckpoint) -> str:
 
 
 def _line(run: Run) -> str:
-    if run.chief:
+    if run.script_files:
         contents = "script's files"
     elif run.model:
         contents = "model"

@@ -35,8 +35,8 @@ def files(
 ) -> None:
     """List the files that a job's script has written on a cluster.
 
-    They are in the working directory of the chief, the pod that runs the script's optimizer and saves its
-    results, or of worker 0 in a DDP job. For other jobs, this lists the checkpoint directory.
+    In a DDP job, they are in the working directory of worker 0. For other jobs, this lists the checkpoint
+    directory.
     """
     # Handle SIGTERM like Ctrl-C, so that the temporary pod is deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -84,10 +84,10 @@ def get_files(
 def _note_checkpoints_only(client: Client, name: str) -> None:
     with suppress(NotFound):  # only its volume may remain
         job = client.get(name)
-        if job.start_time and not (job.chief or job.ddp):
+        if job.start_time and not job.ddp:
             print_message(
-                f"note: job {name} has neither a chief nor --ddp, so only its checkpoints are available; to "
-                "keep the files that its workers write, mount a volume (`submit --mount CLAIM:/PATH`)"
+                f"note: job {name} is not a DDP job, so only its checkpoints are available; to keep "
+                "the files that its workers write, mount a volume (`submit --mount CLAIM:/PATH`)"
             )
 
 

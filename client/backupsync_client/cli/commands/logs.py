@@ -27,14 +27,6 @@ def logs(
             help="Print the log of the aggregator (the job's parameter server). This is the default.",
         ),
     ] = False,
-    chief: Annotated[
-        bool,
-        typer.Option(
-            "--chief",
-            help="Print the log of the chief, if the job has one. That is the copy of a script that runs its "
-            "optimizer and prints its losses and evaluations.",
-        ),
-    ] = False,
     everyone: Annotated[
         bool,
         typer.Option(
@@ -59,6 +51,6 @@ def logs(
     output: OutputOption = Output.TEXT,
 ) -> None:
     """Print the logs of a job's workers, parameter server or other processes."""
-    choice = LogOptions(rank, aggregator, everyone, attempt, previous, follow, shard, chief)
+    choice = LogOptions(rank, aggregator, everyone, attempt, previous, follow, shard)
     choice.check()
     jobs.print_logs(job, choice, output)

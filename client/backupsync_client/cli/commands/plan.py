@@ -23,7 +23,7 @@ from backupsync_client.cli.options import Output, OutputOption, PlotOption, SetO
 from backupsync_client.cli.output import print_json, print_message
 from backupsync_client.cli.validation import raise_problems, read_job
 from backupsync_client.local.job_setup import RunOptions
-from backupsync_client.local.trial_run import TRIAL_UPDATES, check_trial, run_trial
+from backupsync_client.local.trial_run import TRIAL_UPDATES, run_trial
 from backupsync_client.local.validation import require_training_packages, torch_problems_in_fork
 from backupsync_client.local.virtual_time import virtual_profile
 
@@ -171,7 +171,6 @@ def _analyze(
 def _measure_trial(manifest: Path, changes: Overrides, virtual: Path | None) -> TraceStats:
     source = JobSource(manifest, [], changes)
     job = read_job(source.manifest, changes, source.text())
-    check_trial(job, manifest)
     require_synchronous(job, str(manifest))
     profile = None if virtual is None else virtual_profile(virtual, job.spec)
     require_training_packages()

@@ -37,7 +37,7 @@ from backupsync_client.local.job_setup import (
     start,
 )
 from backupsync_client.local.outputs import Outputs, TraceLinker
-from backupsync_client.local.progress.reporters import ChiefProgress, LiveProgress, PlainProgress
+from backupsync_client.local.progress.reporters import DdpProgress, LiveProgress, PlainProgress
 from backupsync_client.local.progress.summary import render_summary
 from backupsync_client.local.signals import SecondInterrupt
 from backupsync_client.local.state_directory import JobDirectory, state_dir_option, state_root
@@ -207,7 +207,7 @@ def run(
         virtual=virtual is not None,
         processes=processes,
         standalone=standalone,
-        chief_output="hidden" if quiet else "shown",
+        shows_output=not quiet,
         command_line=with_option(source.command_line, "--standalone") if standalone else source.command_line,
     )
     outputs = Outputs(directory, trace, report, traced=job.spec.trace.limit_mebibytes > 0)
@@ -357,10 +357,9 @@ def _import_spinner(quiet: bool) -> AbstractContextManager[object]:
 def _observer(prepared: PreparedJob, quiet: bool) -> Observer:
     if quiet:
         return NullObserver()
-    shows_script = prepared.directory.read_job().spec.script_owns_state
     observer: Observer = PlainProgress()
-    if shows_script:
-        observer = ChiefProgress(prepared.directory)
+    if prepared.directory.read_job().spec.is_ddp:
+        observer = DdpProgress(prepared.directory)
     elif sys.stderr.isatty():
         observer = LiveProgress()
     if prepared.resumed_from is not None:
@@ -379,7 +378,7 @@ def _origin(prepared: PreparedJob) -> str:
     spec = prepared.directory.read_job().spec
     if (iteration := due_resume_iteration(spec, prepared.settings.checkpoint_directory)) is not None:
         return f"its checkpoint of iteration {iteration}, and abandoning the later ones"
-    return "the script's latest checkpoint" if spec.script_owns_state else "its latest checkpoint"
+    return "the script's latest checkpoint" if spec.is_ddp else "its latest checkpoint"
 
 
 def _warn_about_used_iteration(prepared: PreparedJob) -> None:

@@ -15,7 +15,6 @@ from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import KIND
 from backupsync.stragglers import WorkerHealth
 from backupsync_client import job_types
-from backupsync_client.formatting import chief_wait
 from backupsync_client.job_details import JobDetails, LocalRun, Unattended
 from backupsync_client.local.events import Event, Snapshot
 from backupsync_client.local.job_kinds import kind_of
@@ -128,8 +127,6 @@ def _notes(status: JobStatus) -> Iterator[str]:
         is_quoted = any(progress.message in condition.message for condition in status.conditions)
         if status.active and has_own_reason and not is_quoted:
             yield f"the aggregator is in phase {progress.phase}: {progress.reason}: {progress.message}"
-        if status.active and (waiting := chief_wait(progress.chief)):
-            yield waiting
         for refusal in progress.refusals:
             yield (
                 f"the aggregator refused messages from {refusal.peer} {refusal.count}× ({refusal.code}): "

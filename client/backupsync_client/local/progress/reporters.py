@@ -16,7 +16,6 @@ from backupsync.report.comparison import label_metrics
 from backupsync_client.display import EVERY_SECONDS, Display, LiveDisplay, PlainDisplay
 from backupsync_client.formatting import (
     AGGREGATOR_SILENT_TEXT,
-    chief_wait,
     clock,
     count,
     evaluation_text,
@@ -171,11 +170,10 @@ class PlainProgress(PlainDisplay, _Reporter):
         super().close()
 
 
-class ChiefProgress(PlainProgress):
-    """Prints a local job's progress as plain lines, for a script that writes to the same terminal.
+class DdpProgress(PlainProgress):
+    """Prints a DDP job's progress as plain lines, since worker 0 writes to the same terminal.
 
-    That is rank 0 of a DDP job, or the chief (the process that runs a script's own optimizer). It often draws
-    its own progress bar, so lines appear mainly while it is quiet.
+    A script often draws its own progress bar, so lines appear mainly while it is quiet.
     """
 
     def __init__(self, directory: JobDirectory, stream: IO[str] | None = None) -> None:
@@ -186,19 +184,12 @@ class ChiefProgress(PlainProgress):
 
     def show(self, snapshot: Snapshot) -> None:
         """Print progress if the script has been quiet, or if the job is newly stopping or suspended."""
-        self._log = kind_of(snapshot.job.spec).script_log(self._directory, snapshot.status) or self._log
+        if members := snapshot.status.members:
+            self._log = self._directory.worker_log(0, members[0].attempt, 0)
         if self._is_quiet() or (
             phase_of(snapshot) != self._phase and phase_of(snapshot) in _ANNOUNCED_PHASES
         ):
             super().show(snapshot)
-
-    def show_event(self, event: Event) -> None:
-        """Print an event. If the script's main process (the chief) has exited, omit its error output.
-
-        That output is on the terminal already.
-        """
-        repeats = event.reason == reasons.EXITED and event.role == "chief"
-        super().show_event(msgspec.structs.replace(event, detail="") if repeats else event)
 
     def close(self) -> None:
         """End the script's last line, so that the summary begins on a new one."""
@@ -266,8 +257,6 @@ def progress_line(snapshot: Snapshot) -> str:
         skipping_text(status, status.backups),
         f"{format_count(dropped, 'gradient')} dropped" if lists_all and status.skipped_ratio is None else "",
         f"{count(refused)} refused" if refused else "",
-        chief_wait(status.chief),
-        "the chief is lost" if status.chief is not None and status.chief.state == "Lost" else "",
         f"eta {clock(status.eta_seconds)}" if status.eta_seconds is not None else "",
     ]
     return "  ".join([head, *(part for part in parts if part)])

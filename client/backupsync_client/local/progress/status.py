@@ -7,7 +7,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from backupsync import reasons
-from backupsync.control_api import SHARD_LOST, WAITING_FOR_CHIEF, AggregatorStatus
+from backupsync.control_api import SHARD_LOST, AggregatorStatus
 from backupsync.formatting import shorten
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
@@ -44,8 +44,6 @@ def startup_message(
     shards = {shard.index for shard in status.shards}
     if absent := shards - {shard.index for shard in aggregator.shards}:
         return f"{since}: {len(absent)} of {len(shards)} parameter server shards are starting"
-    if aggregator.reason == WAITING_FOR_CHIEF:
-        return f"{since}: the chief has not reached the script's first training step"
     joined = {member.rank for member in aggregator.members if member.state == "Live"}
     missing = [member for member in status.members if member.rank not in joined]
     if not missing:

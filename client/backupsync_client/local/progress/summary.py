@@ -80,7 +80,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
     parts += device_line(summary.status.progress.members if summary.status.progress else ())
     parts += [_labelled("note", remark.message, "yellow") for remark in _remarks(summary)]
     spec = summary.job.spec
-    joins = spec.program.script and not spec.script_owns_state
+    joins = spec.program.script and not spec.is_ddp
     if joins and summary.status.phase not in ("Succeeded", "Failed"):
         parts.append(_labelled("note", _STOPPED_SCRIPT))
     parts += _cluster_memory(summary)
@@ -122,7 +122,7 @@ def _resume_point(summary: RunSummary, iterations: int) -> Text:
     its own checkpoints.
     """
     progress = summary.status.progress
-    if summary.job.spec.script_owns_state:  # the line `checkpoint` says what is known
+    if summary.job.spec.is_ddp:
         return Text()
     if is_store_url(summary.checkpoints):
         saved = progress.checkpoint_iteration if progress else None
@@ -171,9 +171,6 @@ def _metrics(report: Report) -> RenderableType:
         text.append(f" ({clock(result.wall_seconds)} without pauses)")
     if report.counts_examples:
         text.append("   examples/s ", "dim").append(f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}")
-    if report.chief_seconds and (share := report.chief_share) is not None:
-        text.append("\nchief step ", "dim").append(f"p50 {seconds(report.chief_seconds.p50)}")
-        text.append(f"   {share:.0%}").append(" of an iteration, counted as computing", "dim")
     return Group(final, text) if result.metrics or result.missing else Group(text)
 
 
@@ -261,8 +258,6 @@ def _crashes(status: JobStatus, *, has_remedy: bool) -> Iterator[Text]:
         counts.append(f"{format_count(sum(crashes.values()), 'crash')} of {name_workers(crashes)}")
     if aggregator_crashes := status.aggregator.history.crashes_total:
         counts.append(f"{format_count(aggregator_crashes, 'crash')} of the aggregator")
-    if status.chief is not None and status.chief.history.crashes_total:
-        counts.append(f"{format_count(status.chief.history.crashes_total, 'crash')} of the chief")
     if shard_crashes := sum(shard.crashes_total for shard in status.shard_histories):
         counts.append(f"{format_count(shard_crashes, 'crash')} of shards")
     if counts:
@@ -290,11 +285,8 @@ def _cluster_memory(summary: RunSummary) -> list[Text]:
 
 
 def _output_paths(summary: RunSummary) -> Iterator[tuple[str, str]]:
-    progress = summary.status.progress
-    if not summary.job.spec.script_owns_state:
+    if not summary.job.spec.is_ddp:
         yield from _model_paths(summary)
-    elif summary.status.phase != "Succeeded" and progress and progress.checkpoint_iteration is not None:
-        yield "checkpoint", f"the script last saved at step {count(progress.checkpoint_iteration)}"
     if summary.report is not None:
         yield "report", str(summary.report_path)
         yield "trace", summary.trace

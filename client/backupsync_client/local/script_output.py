@@ -1,6 +1,6 @@
-"""Copies the chief's stdout and stderr to its log and to those of this process.
+"""Copies a DDP worker's stdout and stderr to its log and to those of this process.
 
-If an output is a terminal, the chief writes to a pseudo-terminal, so that it draws its progress bars.
+If an output is a terminal, the worker writes to a pseudo-terminal, so that it draws its progress bars.
 """
 
 import os
@@ -10,15 +10,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 with suppress(ImportError):  # the command line also imports this module on Windows
     import termios
     import tty
-
-ChiefOutput = Literal["shown", "stderr", "hidden"]
-"""Where `backupsync run` shows the output of the user's script, besides its log: on stdout and stderr as it
-was written ("shown"), all on stderr ("stderr"), or nowhere ("hidden")."""
 
 _CHUNK_BYTES: Final = 1 << 16
 _FINISH_SECONDS: Final = 2.0
@@ -27,20 +23,19 @@ subprocess that has left the script's process group may keep the streams open fo
 
 
 class OutputCopier:
-    """Copies a script's stdout and stderr to its log file and, unless hidden, to those of this process.
+    """Copies a script's stdout and stderr to its log file and, if `shown`, to those of this process.
 
-    The script runs in a DDP worker, or in the chief (the process that runs a script's own optimizer). The
-    copying runs in a thread.
+    The copying runs in a thread.
     """
 
-    def __init__(self, log: Path, output: ChiefOutput) -> None:
+    def __init__(self, log: Path, *, shown: bool) -> None:
         self.log = log
         """The log file to which output is appended. It can be changed while the process runs."""
-        self._is_shown = output != "hidden"
+        self._is_shown = shown
         # One channel keeps the order of the lines if both streams have the same destination.
-        self._destinations = (2,) if output != "shown" or os.path.sameopenfile(1, 2) else (1, 2)
+        self._destinations = (2,) if not shown or os.path.sameopenfile(1, 2) else (1, 2)
         self._readers: dict[int, int] = {}
-        self._thread = threading.Thread(target=self._copy, name="chief-output", daemon=True)
+        self._thread = threading.Thread(target=self._copy, name="script-output", daemon=True)
 
     @contextmanager
     def streams(self) -> Iterator[tuple[Connection, Connection]]:
