@@ -91,7 +91,7 @@ EVALUATING = groups.READY.declare(
 SCRIPT_RUNNING = groups.READY.declare(
     "ScriptRunning",
     "Training is complete and the model is written. The job is waiting for the listed workers to finish the "
-    "code after the script's loop, or for its chief to exit.",
+    "code after the script's loop.",
     remedy="Wait. `runPolicy.afterLoopSeconds` limits the wait for workers.",
     also=[groups.EVENTS],
 )
@@ -233,8 +233,8 @@ STOPPED = groups.SUSPENDED.declare(
 )
 SUSPEND_REFUSED = groups.SUSPENDED.declare(
     "SuspendRefused",
-    "Suspension was requested, but training continues: the checkpoints would be deleted with the pod of the "
-    "aggregator or the chief, losing all progress.",
+    "Suspension was requested, but training continues: the checkpoints would be deleted with the "
+    "aggregator's pod, losing all progress.",
     remedy="Give the next job durable storage ([volumes](../guide/operations.md#checkpoints-and-volumes)), "
     "or delete this one.",
     also=[groups.EVENTS],
@@ -250,14 +250,9 @@ WORKERS_CRASH = groups.CRASH_LOOPING.declare(
 )
 SHARDS_CRASH = groups.CRASH_LOOPING.declare(
     "ShardsCrash",
-    "The shards in the message keep crashing. Without mirrors or a chief, each crash during training costs "
-    "the iterations since the latest checkpoint.",
+    "The shards in the message keep crashing. Without mirrors, each crash during training costs the "
+    "iterations since the latest checkpoint.",
     remedy="Read `backupsync logs NAME --shard I -p`; they usually need more memory.",
-)
-CHIEF_CRASHES = groups.CRASH_LOOPING.declare(
-    "ChiefCrashes",
-    "The chief keeps being killed. Each crash costs the steps since the script's latest checkpoint.",
-    remedy="Read `backupsync logs NAME --chief -p`; it usually needs more memory.",
 )
 AGGREGATOR_CRASHES = groups.CRASH_LOOPING.declare(
     "AggregatorCrashes",
@@ -286,8 +281,7 @@ SPLIT_UNKNOWN = groups.WELL_SPLIT.declare(
 
 REDUNDANT = groups.SHARDS_REDUNDANT.declare(
     "Redundant",
-    "Every part has two up-to-date copies on different nodes, or the job has a chief and at least two live "
-    "shards.",
+    "Every part has two up-to-date copies on different nodes.",
 )
 SINGLE_COPY = groups.SHARDS_REDUNDANT.declare(
     "SingleCopy",
@@ -304,12 +298,6 @@ COPIES_ON_ONE_NODE = groups.SHARDS_REDUNDANT.declare(
     remedy="Make room on another node, then delete the pod of one of the shards that share a node. If all "
     "workers share that node, the shards stay with them unless `spec.shard.template` places them.",
     also=[groups.EVENTS],
-)
-SINGLE_SHARD = groups.SHARDS_REDUNDANT.declare(
-    "SingleShard",
-    "One shard of a job with a chief serves all parts. If it is lost too, training waits for new pods, and "
-    "then continues from the chief's parameters.",
-    remedy="If this persists, see whether the condition [Ready](#condition-ready) names a pending pod.",
 )
 
 OPERATOR_LOCKED_OUT = groups.KEY_MISMATCH.declare(
@@ -360,11 +348,11 @@ NONE_SLOW = groups.SLOW_SHARDS.declare("NoneSlow", "No shard persistently delays
 SHARD_SLOW = groups.SLOW_SHARDS.declare(
     "ShardSlow",
     "Every iteration waits for the shards in the message, because each worker needs all shards. With "
-    "mirrors or a chief, another shard serves a slow shard's part if that is faster. Otherwise the event "
-    "gives the delay. A shard is slow if it is behind the median shard by at least a fifth of the iteration "
-    "time and at least 20 ms, in three consecutive windows of at least ten iterations and three seconds, "
-    "unless its larger part of the model explains the delay. It stops being slow after three windows below "
-    "half of that delay, or when it moves.",
+    "mirrors, another shard serves a slow shard's part if that is faster. Otherwise the event gives the "
+    "delay. A shard is slow if it is behind the median shard by at least a fifth of the iteration time and "
+    "at least 20 ms, in three consecutive windows of at least ten iterations and three seconds, unless its "
+    "larger part of the model explains the delay. It stops being slow after three windows below half of "
+    "that delay, or when it moves.",
     remedy="Check the CPU and the link of their nodes. With `stragglers.mode: Enforce` they move to other "
     "nodes, one at a time and within `stragglers.cooldown` and `stragglers.budget`.",
     also=[groups.STRAGGLER_EVENTS],
@@ -380,7 +368,7 @@ WAITING_FOR_WORKERS = groups.AGGREGATOR_STATES.declare(
 SHARD_LOST = groups.AGGREGATOR_STATES.declare(
     "ShardLost",
     "A shard is gone, and no other shard can take over its part. The backend replaces the shard and the "
-    "aggregator, and the job resumes from its latest checkpoint, or from the chief's parameters.",
+    "aggregator, and the job resumes from its latest checkpoint.",
     remedy="See [ShardReplaced](#shardreplaced).",
 )
 PAUSED_FOR_EVALUATION = groups.AGGREGATOR_STATES.declare(

@@ -159,8 +159,8 @@ NODE_LEAVING = groups.EVENTS.declare(
     "NodeLeaving",
     "A node has a [termination notice](../advanced/node-maintenance.md#node-termination-notices): the taint "
     "in the message. Its workers get replacements, in a DDP job only with `program.savesOnSigterm`. An "
-    "aggregator moves if another node has room and can reach its checkpoints. A chief stays, and saves when "
-    "it is evicted. The event is a `Warning` if the job's progress would be lost with the node.",
+    "aggregator moves if another node has room and can reach its checkpoints. The event is a `Warning` if "
+    "the job's progress would be lost with the node.",
     remedy="After a `Warning`, run `backupsync get-model NAME` or `get-files` while the node still exists.",
 )
 MOVE_CANCELLED = groups.EVENTS.declare(
@@ -191,15 +191,8 @@ CANDIDATE_FAILED = groups.EVENTS.declare(
 AGGREGATOR_REPLACED = groups.EVENTS.declare(
     "AggregatorReplaced",
     "The aggregator exited or lost the last copy of a shard's part, and the next aggregator attempt resumes "
-    "from the latest checkpoint, or from the beginning if no iteration had completed. With a chief it "
-    "continues from the chief's parameters, and no step is lost.",
+    "from the latest checkpoint, or from the beginning if no iteration had completed.",
     remedy="Read its log: `backupsync logs NAME --aggregator -p`.",
-)
-CHIEF_REPLACED = groups.EVENTS.declare(
-    "ChiefReplaced",
-    "The chief was killed, evicted, frozen or disconnected. Once it has exited, its next attempt resumes "
-    "from the script's latest checkpoint with a new aggregator, and the workers restart in place.",
-    remedy="Read its log: `backupsync logs NAME --chief -p`.",
 )
 WORKERS_RESTARTED = groups.EVENTS.declare(
     "WorkersRestarted",

@@ -89,9 +89,8 @@ SLOW_SHARDS: Final = Group(
 SHARDS_REDUNDANT: Final = Group(
     "Condition ShardsRedundant",
     "`True` means that training would continue if a shard's machine were lost. "
-    "A job has this condition while it "
-    "trains with `aggregation.mirrorShards`, or with a chief and shards. Part I of the model belongs to "
-    "shard I; `status.shards` shows which shards serve and mirror it now.",
+    "A job has this condition while it trains with `aggregation.mirrorShards`. Part I of the model belongs "
+    "to shard I; `status.shards` shows which shards serve and mirror it now.",
 )
 KEY_MISMATCH: Final = Group(
     "Condition KeyMismatch",

@@ -10,9 +10,9 @@ _RESUME = (
 NOT_FINISHED = groups.SUCCEEDED.declare("NotFinished", "The job has not finished yet.", also=[groups.FAILED])
 COMPLETED = groups.SUCCEEDED.declare(
     "Completed",
-    "All requested iterations, examples or epochs have been trained, and the model is written. With a "
-    "chief, its script has exited with code 0.",
-    remedy="Fetch the model with `backupsync get-model NAME`. A chief's script saves its own files.",
+    "All requested iterations, examples or epochs have been trained, and the model is written. In DDP mode, "
+    "the script has exited with code 0 on every rank.",
+    remedy="Fetch the model with `backupsync get-model NAME`. In DDP mode, the script saves its own files.",
 )
 STOPPED_EARLY = groups.SUCCEEDED.declare(
     "StoppedEarly",
@@ -45,13 +45,6 @@ AGGREGATOR_BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
     remedy="Read `backupsync logs NAME --aggregator`. If it ran out of memory, the message has "
     "[the values to set](../advanced/memory.md).",
 )
-CHIEF_BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
-    "ChiefBackoffLimitExceeded",
-    "The chief was killed, ran out of memory or froze too often, counted as for "
-    "[BackoffLimitExceeded](#backofflimitexceeded).",
-    remedy="Read `backupsync logs NAME --chief`. If it ran out of memory, give it more: it holds the model, "
-    "its gradient and the optimizer state.",
-)
 SHARD_BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
     "ShardBackoffLimitExceeded",
     "One shard crashed too often, counted as for [BackoffLimitExceeded](#backofflimitexceeded). A shard "
@@ -81,9 +74,9 @@ PROGRAM_REFUSED = groups.FAILED.declare(
 GPU_UNUSABLE = groups.FAILED.declare(
     "GpuUnusable",
     "A pod was given a GPU that torch cannot use. The pod is replaced, the job's later pods prefer other "
-    "nodes, and an event reports each node once. The job fails if the chief, or so many ranks that fewer "
-    "than N remain, find no usable GPU in `spec.runPolicy.backoffLimit` retries. The message names the last "
-    "pod, its node, the build of torch and the driver.",
+    "nodes, and an event reports each node once. The job fails if so many ranks find no usable GPU in "
+    "`spec.runPolicy.backoffLimit` retries that fewer than N remain. The message names the last pod, its "
+    "node, the build of torch and the driver.",
     remedy="Follow the message: update the driver, use an image whose torch fits it, or select other nodes. "
     "Cordon a broken node until it is repaired. See [GPUs](../advanced/gpus.md#when-a-gpu-cannot-be-used). "
     "An [AMD GPU](../advanced/gpus.md#amd-gpus) usually needs `supplementalGroups`.",
@@ -115,19 +108,16 @@ BAD_INPUT = groups.FAILED.declare(
 NO_CHECKPOINT = groups.FAILED.declare(
     "NoCheckpoint",
     "The aggregator exited in the middle of training, and there is no checkpoint: they were stored in the "
-    "pod, deleted, or [not restored](../advanced/restore-a-job.md). With a chief: the chief was "
-    "restarted, and its script did not resume. With `checkpoint.resumeFrom`: the job with that UID has left "
-    "no checkpoint here. A job never silently restarts from iteration 0.",
-    remedy="With a chief, make the script save checkpoints and load the latest one. Give the next job "
-    "a [volume](../guide/operations.md#checkpoints-and-volumes), such as `checkpoint.storage: 10Gi`. If the "
-    "checkpoints exist elsewhere, name them in its `checkpoint.from`.",
+    "pod, deleted, or [not restored](../advanced/restore-a-job.md). With `checkpoint.resumeFrom`: the job "
+    "with that UID has left no checkpoint here. A job never silently restarts from iteration 0.",
+    remedy="Give the next job a [volume](../guide/operations.md#checkpoints-and-volumes), such as "
+    "`checkpoint.storage: 10Gi`. If the checkpoints exist elsewhere, name them in its `checkpoint.from`.",
 )
 NOTHING_TRAINED = groups.FAILED.declare(
     "NothingTrained",
-    "The data ended before the first update: it was empty, or every mini-batch failed or was skipped. "
-    "Or the loss was None for the first ten mini-batches. Or 100 in a row were skipped, were unreadable, "
-    "crashed their workers or gave malformed gradients. Or a script with a chief skipped 100 whole steps in "
-    "a row.",
+    "The data ended before the first update: it was empty, or every mini-batch failed or was skipped. Or "
+    "the loss was None for the first ten mini-batches. Or 100 in a row were skipped, were unreadable, "
+    "crashed their workers or gave malformed gradients.",
     remedy="Check that `loss` has a `return`, and that the dataset can be read. "
     "`backupsync logs NAME --rank R` shows a worker's errors.",
 )
@@ -171,9 +161,8 @@ DIVERGED = groups.FAILED.declare(
 SCRIPT_FAILED = groups.FAILED.declare(
     "ScriptFailed",
     "After its loop the script raised, exited with a code other than 0, or was killed. The model and the "
-    "checkpoint are kept. A chief's script fails the job as soon as it raises or exits with a code of its "
-    "own. In a DDP job, the message names the rank that failed first.",
-    remedy="The message has the traceback. Without a chief or DDP, `backupsync get-model NAME` works. "
+    "checkpoint are kept. In a DDP job, the message names the rank that failed first.",
+    remedy="The message has the traceback. Outside DDP mode, `backupsync get-model NAME` works. "
     f"Otherwise, fix the script. {_RESUME}",
 )
 DDP_WORKER_LOST = groups.FAILED.declare(

@@ -151,8 +151,8 @@ CLAIM_ENDING = groups.PODS.declare(
 )
 CHECKPOINT_VOLUME_STUCK = groups.PODS.declare(
     "CheckpointVolumeStuck",
-    "A new aggregator or chief cannot start, because its volume is still attached to its predecessor's lost "
-    "node, which the message names. Kubernetes detaches it after six minutes.",
+    "A new aggregator cannot start, because its volume is still attached to its predecessor's lost node, "
+    "which the message names. Kubernetes detaches it after six minutes.",
     remedy="Wait, or if that machine is off, release the volume with the `kubectl taint` command in the "
     "message. [Other storage](../advanced/node-maintenance.md#lost-nodes) has no such wait.",
 )

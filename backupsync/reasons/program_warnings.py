@@ -2,11 +2,6 @@
 
 from backupsync.reasons import groups
 
-BROADCAST_NOT_RECEIVED = groups.PROGRAM_WARNINGS.declare(
-    "BroadcastNotReceived",
-    "A worker did not get the chief's value from a broadcast, and computes with its own or an earlier one.",
-    remedy="Broadcast plain data in every process, between optimizer steps.",
-)
 COPY_LACKS_STARTING_WEIGHTS = groups.PROGRAM_WARNINGS.declare(
     "CopyLacksStartingWeights",
     "The program copied its model before `attach()` loaded the starting weights, for example as a frozen "
@@ -22,8 +17,8 @@ COMPILED_KEYS = groups.PROGRAM_WARNINGS.declare(
 )
 FROZEN_PARAMETERS_DIFFER = groups.PROGRAM_WARNINGS.declare(
     "FrozenParametersDiffer",
-    "With `training.frozenParameters: Local`, a worker or the chief has loaded other frozen weights than "
-    "another, than the job had before it resumed, or than its starting weights were trained with.",
+    "With `training.frozenParameters: Local`, a worker has loaded other frozen weights than another, than "
+    "the job had before it resumed, or than its starting weights were trained with.",
     remedy="Make every process load the same base model, for example by pinning its revision, and train "
     "again.",
 )
@@ -146,144 +141,19 @@ CANNOT_RESUME = groups.PROGRAM_WARNINGS.declare(
     "resumed job would fail as `NoCheckpoint`.",
     remedy="[Pass `step=` to `backward`](../advanced/own-optimizer.md#resume-from-a-checkpoint).",
 )
-STARTED_FROM_CHECKPOINT = groups.PROGRAM_WARNINGS.declare(
-    "StartedFromCheckpoint",
-    "A new job with a chief began after step 0, so its script has loaded a checkpoint of another run. That "
-    "usually also restores the other run's learning rate.",
-    remedy="Do nothing if you meant to continue that run. Otherwise delete the checkpoint, or give each job "
-    "its own output directory.",
-)
-SAVED_ON_WORKER = groups.PROGRAM_WARNINGS.declare(
-    "SavedOnWorker",
-    "In a job with a chief, the script also writes, renames or deletes files on the workers. That is "
-    "skipped there, so only the chief's files exist.",
-    remedy="Put logging and saving under `if backupsync.is_chief():`. Write data that the workers need "
-    "before `prepare()`.",
-)
-EVALUATED_ON_WORKER = groups.PROGRAM_WARNINGS.declare(
-    "EvaluatedOnWorker",
-    "In a job with a chief, the script also evaluates on the workers. They use old parameters and delay the "
-    "next step, and a new worker repeats every earlier evaluation.",
-    remedy="Put the evaluation under `if backupsync.is_chief():`.",
-)
-LOADER_READ_AHEAD = groups.PROGRAM_WARNINGS.declare(
-    "LoaderReadAhead",
-    "A loop with a chief fetches a batch ahead. A worker's next batch is known only after its step, so in "
-    "each epoch the batches of one step are used twice, and those of another not at all.",
-    remedy="Pass the prefetching loader itself to `prepare()`, or iterate over the loader directly.",
-)
-WORKER_IN_OTHER_LOOP = groups.PROGRAM_WARNINGS.declare(
-    "WorkerInOtherLoop",
-    "A worker takes a step in another loop, phase or epoch of the script than the chief, and cannot follow "
-    "it there. This is harmless if both places train on the same data with the same loss.",
-    remedy="Let every process take the chief's decision with `backupsync.broadcast()`, or use `--ddp`.",
-)
-LARGE_BROADCASTS = groups.PROGRAM_WARNINGS.declare(
-    "LargeBroadcasts",
-    "The chief and the aggregator keep over 256 MiB of broadcast values for later workers.",
-    remedy="Broadcast a seed or a path instead, or give both more memory.",
-)
-GRADIENTS_UNUSED = groups.PROGRAM_WARNINGS.declare(
-    "GradientsUnused",
-    "A script with a chief clears gradients before its optimizer has used them.",
-    remedy="Call `zero_grad()`, `backupsync.backward()` and `step()` in that order.",
-)
 MINI_BATCHES_SKIPPED = groups.PROGRAM_WARNINGS.declare(
     "MiniBatchesSkipped",
     "The loss of a mini-batch or micro-batch was None, so it is not trained. Another mini-batch takes the "
-    "place of a whole one. Or a script with a chief skipped a mini-batch, or its loss or gradient was not "
-    "finite, and the step used the mean of the others. The message has the number and the share of the "
-    "mini-batches that were skipped whole.",
-    remedy="Unless that is intended and rare, fix the data or the error. With a chief, also check that no "
-    "`continue` passes over a step counter or a broadcast.",
-)
-LENGTH_BEFORE_PREPARE = groups.PROGRAM_WARNINGS.declare(
-    "LengthBeforePrepare",
-    "The script called `len(loader)` before `prepare()`, which divides the length by N. A number of steps "
-    "computed from it is N times too large.",
-    remedy="Call `prepare()` earlier. Do nothing if the length is only printed.",
-)
-WORLD_SIZE_IS_ONE = groups.PROGRAM_WARNINGS.declare(
-    "WorldSizeIsOne",
-    "A script with a chief sees one process, so a rate or a schedule may differ from torchrun's.",
-    remedy="Compute it from `backupsync.world_size()`, or use `--ddp`.",
-)
-RANK_ZERO_ON_WORKERS = groups.PROGRAM_WARNINGS.declare(
-    "RankZeroOnWorkers",
-    "The workers of a job with a chief get the same rank as the chief, so they also run the code for rank 0.",
-    remedy="Test `backupsync.is_chief()` instead. See [Ranks](../advanced/own-optimizer.md#ranks).",
-)
-RANK_ONE_ON_WORKERS = groups.PROGRAM_WARNINGS.declare(
-    "RankOneOnWorkers",
-    "Every worker of a job with a chief gets rank 1. That is right if the script only tests for rank 0, and "
-    "wrong if it selects data or seeds its own generator by rank.",
-    remedy="Test `backupsync.is_chief()` instead, and give every process all the data. See "
-    "[Ranks](../advanced/own-optimizer.md#ranks).",
-)
-ATTRIBUTE_IS_AMBIGUOUS = groups.PROGRAM_WARNINGS.declare(
-    "AttributeIsAmbiguous",
-    "The job has guessed from the script's source whether a worker should keep its own value of an "
-    "attribute, or take the chief's.",
-    remedy="Assign a worker's own value inside the forward pass. Send the chief's with "
-    "`backupsync.broadcast()`.",
-)
-SUBPROCESS_SEES_OTHER_FILE = groups.PROGRAM_WARNINGS.declare(
-    "SubprocessSeesOtherFile",
-    "A worker has overwritten a file that the chief or another worker also uses, and has then started a "
-    "subprocess, which may read their content.",
-    remedy="Give each process its own file, for example with `tempfile`.",
-)
-SCHEDULE_IS_LONGER = groups.PROGRAM_WARNINGS.declare(
-    "ScheduleIsLonger",
-    "Accelerate advances a scheduler N times per step under torchrun, but once in a job with a chief.",
-    remedy="Divide its fixed numbers of steps by `backupsync.world_size()`.",
+    "place of a whole one. The message has the number and the share of the mini-batches that were skipped "
+    "whole.",
+    remedy="Unless that is intended and rare, fix the data or the error.",
 )
 LIGHTNING_TRAINER_MISSING = groups.PROGRAM_WARNINGS.declare(
     "LightningTrainerMissing",
     "A `LightningModule` reads `global_step` or `current_epoch`, or overrides a training hook. There is no "
     "`Trainer`, so the counters stay 0 and the hooks do not run.",
-    remedy='[Keep the Trainer](../advanced/lightning.md) with `strategy="backupsync"`. Or count steps in a '
-    "buffer, and move the work of the hooks into the loss.",
-)
-STATE_DIFFERS = groups.PROGRAM_WARNINGS.declare(
-    "StateDiffers",
-    "A variable of the forward pass, or a part of the dataset, differs between the chief and a worker.",
-    remedy="Send it with `backupsync.broadcast`, or make it a simple attribute of the model. If the loop "
-    "skips batches, update the variable before any `continue`.",
-)
-SUM_STAYS_ON_WORKER = groups.PROGRAM_WARNINGS.declare(
-    "SumStaysOnWorker",
-    "The forward pass updates a sum or a metric that the chief does not receive.",
-    remedy="Add to a simple attribute of the model, or log each batch's value.",
-)
-SUM_COVERS_ONE_PROCESS = groups.PROGRAM_WARNINGS.declare(
-    "SumCoversOneProcess",
-    "A sum covers only one in N batches, so dividing it by the size of the dataset gives too small a result. "
-    "Either the loop computes it, or the job has guessed that a sum of the forward pass counts steps.",
-    remedy="Divide by the sum of the batch sizes, or report the value with `backupsync.log()`.",
-)
-SUM_COVERS_ALL_PROCESSES = groups.PROGRAM_WARNINGS.declare(
-    "SumCoversAllProcesses",
-    "The job has guessed that the chief needs the total of what N forward passes add to an attribute. "
-    "Dividing that by a number of steps gives too large a result.",
-    remedy="Report the value with `backupsync.log()`, or count the examples in the forward pass too, and "
-    "divide by that count.",
-)
-LIGHTNING_CHANGE_NOT_SENT = groups.PROGRAM_WARNINGS.declare(
-    "LightningChangeNotSent",
-    "An object that `training_step` uses, or a part of the dataset, differs between the chief and a worker.",
-    remedy="Change it in `on_train_epoch_start` or `on_train_batch_start`, or keep it in a buffer. See "
-    "[Hooks](../advanced/lightning.md#hooks).",
-)
-LIGHTNING_BATCH_IS_EXAMPLE = groups.PROGRAM_WARNINGS.declare(
-    "LightningBatchIsExample",
-    "`on_train_batch_end` reads `batch`, which on the chief is always the same example.",
-    remedy="Return what the hook needs from `training_step`, and read it from `outputs`.",
-)
-LIGHTNING_VALUE_NOT_SENT = groups.PROGRAM_WARNINGS.declare(
-    "LightningValueNotSent",
-    "`training_step` returns or collects an object that cannot be sent, so the chief gets `None`.",
-    remedy="Use tensors, arrays, numbers and strings, or lists and dicts of them.",
+    remedy="[Keep the Trainer](../advanced/trainer-and-lightning.md), and run its script in DDP mode. Or "
+    "count steps in a buffer, and move the work of the hooks into the loss.",
 )
 CLIPPING_IGNORED = groups.PROGRAM_WARNINGS.declare(
     "ClippingIgnored",
@@ -340,8 +210,8 @@ SAME_MINI_BATCHES = groups.PROGRAM_WARNINGS.declare(
     "mini-batches](../advanced/data-checks.md) within one epoch, for example because it ignores its index. "
     "Or reading an example changes it, as when `__getitem__` writes to the stored data in place.",
     remedy="Use `session.batch(dataset)`, `shuffle=True` without a generator, or a seed that includes "
-    "`session.rank`. With a chief, pass the loader to `prepare()`. Return data that must be read in order as "
-    "an `IterableDataset`. Copy stored data before you change it.",
+    "`session.rank`. Return data that must be read in order as an `IterableDataset`. Copy stored data "
+    "before you change it.",
 )
 SAME_AUGMENTATION = groups.PROGRAM_WARNINGS.declare(
     "SameAugmentation",

@@ -228,13 +228,6 @@ EVALUATION_LOST = groups.TRAINING_WARNINGS.declare(
     remedy="Check why the worker was lost. After a resume, check the object store, or the "
     "[size of the volume](../advanced/volume-size.md).",
 )
-CHIEF_BOTTLENECK = groups.TRAINING_WARNINGS.declare(
-    "ChiefBottleneck",
-    "In the median of the last 100 iterations, workers waited for the chief's step for longer than they "
-    "computed. Occasional evaluations do not count, and jobs on one host never get this warning.",
-    remedy="Give the chief more CPUs or a GPU in `spec.chief.template`, or accumulate more mini-batches per "
-    "step in the script.",
-)
 EXCHANGE_BOTTLENECK = groups.TRAINING_WARNINGS.declare(
     "ExchangeBottleneck",
     "In the median of the last 100 iterations, workers waited for the exchange for so long that more shards "
