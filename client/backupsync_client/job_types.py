@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Struct, field
 
 from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
+from backupsync.spec.retired import is_retired
 from backupsync.status_fields import Aggregator, AppliedRule, JobTime, Member, Progress, Shard, Workers
 
 JobState = Literal["Pending", "Queued", "Running", "Suspended", "Succeeded", "Failed"]
@@ -101,6 +102,9 @@ class Job(CamelCase, frozen=True, kw_only=True):
     """The parameter server shards. Empty unless `aggregation.shards` is Auto or above 1."""
     ddp: bool = False
     """Whether this is a DDP job (`program.ddp`)."""
+    retired: bool = False
+    """Whether the job is of a kind that is no longer supported. It can be read and deleted, but not resumed
+    or changed."""
     checkpoint_path: str = ""
     """The directory or URL of the checkpoints, if the manifest names one (`checkpoint.path`)."""
     job_time: JobTime | None = None
@@ -113,6 +117,11 @@ class Job(CamelCase, frozen=True, kw_only=True):
     def finished(self) -> bool:
         """Whether the job has succeeded or failed."""
         return self.state in ("Succeeded", "Failed")
+
+    @property
+    def script_saves(self) -> bool:
+        """Whether the job's script saves its own checkpoints and results."""
+        return self.ddp or self.retired
 
     def condition(self, kind: str) -> Condition | None:
         """Look up a condition.
@@ -153,6 +162,7 @@ def parse_job(document: dict[str, Any]) -> Job:
         "generation": meta.get("generation", 0),
         "aggregation": spec.get("aggregation") or {},
         "ddp": bool((spec.get("program") or {}).get("ddp")),
+        "retired": is_retired(document),
         "checkpointPath": (spec.get("checkpoint") or {}).get("path") or "",
         "suspend": bool((spec.get("runPolicy") or {}).get("suspend", False)),
         "stragglers": spec.get("stragglers") or {},

@@ -63,7 +63,7 @@ def redistribution_advice(job: Job) -> Changes:
     They set `belowQuorum.policy: Redistribute`. The result is empty if the job cannot use that policy, or has
     another one than the default, Wait.
     """
-    program = {"ddp": job.ddp}
+    program = {"ddp": job.script_saves}
     return suggestions.redistribution({"program": program, "aggregation": to_builtins(job.aggregation)})
 
 
@@ -77,7 +77,7 @@ def _restart_remedy(job: Job) -> str:
 
 def _repeat_remedy(job: Job) -> str:
     save = "let the script save more often"
-    if not job.ddp:
+    if not job.script_saves:
         save = (
             "unless you went back on purpose, save more often: set or lower checkpoint.everySeconds or "
             "checkpoint.everyIterations"

@@ -11,6 +11,7 @@ from backupsync.lifecycle.state.descriptions import duration, on_node, truncate_
 from backupsync.reasons import groups
 from backupsync.runtime.logs import printable
 from backupsync.spec import StragglerMode, suggestions
+from backupsync.spec.retired import UPGRADE_STEP
 from backupsync.status_fields import GAP_NOT_CLOSING, Member
 from backupsync.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.waiting.causes import CAUSES, CURABLE
@@ -100,7 +101,8 @@ def answer_for(details: JobDetails) -> Answer:
     normally.
     """
     return (
-        _ended(details)
+        _retired(details.job)
+        or _ended(details)
         or _inactive(details)
         or _blocked(details)
         or _at_risk(details)
@@ -176,6 +178,14 @@ def _from_warnings(how: str, job: Job) -> Answer:
     return Answer(how, message, next_step, (warning,), _LONGEST_WHY)
 
 
+def _retired(job: Job) -> Answer | None:
+    if not job.retired or job.state == "Succeeded":
+        return None
+    if failed := _condition(job, "Failed", "True"):
+        return _from_condition("has failed", failed)._replace(next_step=UPGRADE_STEP)
+    return Answer("cannot be resumed or changed", "this kind of job is no longer supported", UPGRADE_STEP)
+
+
 def _ended(details: JobDetails) -> Answer | None:
     job = details.job
     if succeeded := _condition(job, "Succeeded", "True"):
@@ -207,7 +217,7 @@ def _with_quorum_advice(answer: Answer, job: Job, condition: Condition) -> Answe
 
 def _how_to_get_results(job: Job, succeeded: Condition) -> str:
     """Say how to fetch the results of a job that has succeeded, naming its best model first if it has one."""
-    if job.ddp:
+    if job.script_saves:
         return "the results are the files that its script has saved"
     if job.progress is not None and (best := job.progress.best):
         return (

@@ -11,6 +11,7 @@ from backupsync.control_api import AggregatorStatus
 from backupsync.formatting import format_count, name_workers
 from backupsync.kube.job_status import is_aggregator_silent, live_workers_if_known
 from backupsync.spec import Mode
+from backupsync.spec.retired import UPGRADE_STEP
 from backupsync.status_fields import Member, Shard
 from backupsync_client.formatting import age, clock, count
 from backupsync_client.job_details import JobDetails
@@ -58,7 +59,9 @@ def render_status(details: JobDetails, rows: int = MAX_ROWS) -> RenderableType:
         # The message of Completed lists the warnings again.
         conditions = [c for c in job.conditions if not (job.remarks and c.reason == reasons.COMPLETED)]
         parts.append(ConditionLines(conditions, job.suspend, local is not None, all_train))
-    if details.unattended is not None:
+    if job.retired and local is not None and not job.finished:  # on a cluster, a condition says so
+        parts.append(Text(UPGRADE_STEP, style="yellow"))
+    elif details.unattended is not None:
         parts.append(Text("; ".join(details.unattended), style="yellow"))
     return Group(*parts)
 

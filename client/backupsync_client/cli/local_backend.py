@@ -43,6 +43,7 @@ from backupsync_client.local.progress.reporters import event_line
 from backupsync_client.local.progress.status import render_status
 from backupsync_client.local.state_directory import FINISHED, JobDirectory, local_options, status_document
 from backupsync_client.local.validation import validate_update
+from backupsync_client.retired_jobs import RETIRED_ROLE
 
 
 def print_local_logs(directory: JobDirectory, choice: LogOptions, output: Output) -> None:
@@ -121,7 +122,7 @@ def _indexes_with_logs(directory: JobDirectory, role: Role) -> list[int]:
 
 def _latest_logs(directory: JobDirectory) -> list[Path]:
     """Return the latest log file of each of a local job's processes, such as the aggregator and workers."""
-    single_roles: tuple[Role, ...] = ("aggregator", "chief")
+    single_roles: tuple[Role, ...] = ("aggregator", RETIRED_ROLE)
     indexed_roles: tuple[Role, ...] = ("shard", "worker")
     logs = [
         _log_file(directory, role, None) for role in single_roles if any(directory.logs.glob(f"{role}-*.log"))
@@ -288,7 +289,7 @@ class LocalBackend(Struct, frozen=True):
         if image is not None:
             raise BackupSyncError(f"--image {image}: applies only to a cluster; omit it with --local")
         directory = self.job(job)
-        if directory.read_job().spec.is_ddp:
+        if directory.read_job().spec.is_ddp or directory.is_retired:
             raise BackupSyncError(
                 f"job {job}: its script saves the model itself, and ran in "
                 f"{directory.read_settings().working_directory}"
@@ -354,6 +355,7 @@ def _changed(job: BackupSyncJob, change: str) -> CommandResult:
 
 def edit_spec(directory: JobDirectory, section: str, values: dict[str, Any]) -> BackupSyncJob:
     """Change fields in one section of a running job's spec. Raises BackupSyncError if that is invalid."""
+    directory.require_supported()
     name = directory.name
     if directory.lock.holder() is None:
         finished = directory.read_status().phase in FINISHED
@@ -390,7 +392,8 @@ def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
         facts = directory.read_settings()
         path = Path(facts.checkpoint_directory)
         spec = directory.read_job().spec
-        is_unused = spec.is_ddp and path == directory.checkpoints  # it holds only the files that claim it
+        script_saves = spec.is_ddp or directory.is_retired
+        is_unused = script_saves and path == directory.checkpoints  # it holds no checkpoint
         remove = checkpoints or spec.checkpoint.retention == "Delete" or is_unused
         if directory.original() is not None and path != directory.checkpoints:
             remove = False  # this state is a copy, and the checkpoints belong to the original

@@ -19,6 +19,7 @@ def reason_to_replace(job: BackupSyncJob, directory: JobDirectory) -> str:
     """
     if not directory.exists:
         return ""
+    directory.require_supported()
     before = directory.read_job().spec
     status = directory.read_status()
     facts = directory.read_settings()

@@ -12,11 +12,12 @@ import msgspec
 from backupsync.checkpoints.layout import ABANDONED, MODEL, PATTERN
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import CheckpointLocation, checkpoint_location, run_directory, run_uid
-from backupsync.kube.names import CHECKPOINT_DIRECTORY, claim_name, pod_name
+from backupsync.kube.names import CHECKPOINT_DIRECTORY, claim_name
 from backupsync.kube.security_context import container_security, pod_security
 from backupsync.kube.template_validation import container_of, pod_spec_of, user_of
 from backupsync.runtime.working_directory import OWN_DIRECTORY
-from backupsync.spec import BackupSyncJob
+from backupsync.spec import BackupSyncJob, stored_job
+from backupsync.spec.retired import is_retired
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, Object, with_retries
 from backupsync_client.cluster.errors import ClusterError, Forbidden, Invalid, NotFound, TimedOut, Unreachable
@@ -24,6 +25,7 @@ from backupsync_client.cluster.pod_exec import CommandOutput
 from backupsync_client.cluster.pods import is_running, list_pods
 from backupsync_client.cluster.stored_run import stored_runs
 from backupsync_client.cluster.types import Run, job_of
+from backupsync_client.retired_jobs import RETIRED_ROLE, as_ddp_job
 
 CONTAINER: Final = "reader"
 _OPENSHIFT_UID_RANGE: Final = "openshift.io/sa.scc.uid-range"
@@ -45,7 +47,7 @@ EMPTY_DIR_GONE: Final = (
     "Set spec.checkpoint.storage to keep it"
 )
 _GONE_WITH_SCRIPT: Final = {
-    "worker": "its worker 0 is not running, and the script's files were in an emptyDir of that pod. Set "
+    "worker": "the script's files were in an emptyDir of a pod that is no longer running. Set "
     "spec.checkpoint.storage to keep them",
     "aggregator": "its aggregator is not running, and the trace was in that pod. This kind of job keeps "
     "its trace only if spec.checkpoint.volumeClaimTemplate has the access mode ReadWriteMany",
@@ -180,11 +182,15 @@ def reader_pod(
 
 
 def parse_job(job: Object) -> BackupSyncJob:
-    """Parse a custom resource that the API server has already validated."""
+    """Parse a custom resource that the API server has already validated.
+
+    A job of a retired kind becomes the DDP job that would have its files in the same place.
+    """
     given = job["metadata"]
     meta = {key: given[key] for key in ("name", "namespace", "annotations") if given.get(key)}
     document = {"apiVersion": job["apiVersion"], "kind": job["kind"], "metadata": meta, "spec": job["spec"]}
-    return BackupSyncJob.model_validate(document)
+    parsed = stored_job(document)
+    return as_ddp_job(parsed, job) if is_retired(job) else parsed
 
 
 def _container(image: str, mount: Object, security: Object) -> Object:
@@ -304,14 +310,15 @@ def pod_with_checkpoints(
     unless `writable`. Raises NotFound if no pod can read them.
     """
     info = job_of(job)
+    writer = RETIRED_ROLE if info.retired and place.role == "worker" else place.role
     running = []
     for replica, pod in list_pods(connection, info.namespace, info.name):
-        is_writer = replica.role == place.role and replica.rank == 0
+        is_writer = replica.role == writer and replica.rank == 0
         if is_writer and is_running(replica, pod) and not pod["metadata"].get("deletionTimestamp"):
-            running.append(replica)
+            running.append(pod["metadata"]["name"])
     ended = info.state in ("Succeeded", "Failed")  # the pod may end while it is read
     if running and not (ended and place.durable):
-        yield pod_name(info.name, running[-1]), place.role
+        yield running[-1], writer
         return
     if place.kind == "Store":
         raise NotFound(

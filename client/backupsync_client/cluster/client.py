@@ -45,6 +45,7 @@ from backupsync_client.cluster.types import File, LogLine, Run, Suspicion, job_o
 from backupsync_client.cluster.watch import Until, describe_job, find_job, get_job, wait_for_job, watch_job
 from backupsync_client.explain import detail_lines, explain
 from backupsync_client.job_types import Event, Job
+from backupsync_client.retired_jobs import refusal
 
 
 class Client:
@@ -550,6 +551,9 @@ class Client:
         return list_runs(self._connection, job, remove, image)
 
     def _patch(self, name: str, change: dict[str, Any]) -> Job:
+        if self.get(name).retired:
+            remedy = f"download its files with `backupsync get-files {name}`, and delete it"
+            raise Invalid(refusal(name, remedy))
         path = paths.jobs(self.namespace, name)
         query = (("fieldManager", FIELD_MANAGER), ("fieldValidation", "Strict"))
         what = describe_job(self._connection, name)

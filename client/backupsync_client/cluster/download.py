@@ -26,7 +26,7 @@ from backupsync.checkpoints.model_metadata import origin_metadata
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
 from backupsync.checkpoints.shard_files import is_sharded, merge_shard_files
 from backupsync.errors import CheckpointError
-from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location, run_uid
+from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location, resume_uid, run_uid
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.checkpoint_volume import (
@@ -327,7 +327,9 @@ def _fetch_from_pod(
 def fetch_trace(connection: Connection, job: Object, out: Path) -> None:
     """Download a cluster job's trace (its log of gradients and updates) into the file `out`."""
     info = job_of(job)
-    place = aggregator_location(parse_job(job), run_uid(job))
+    # A job of a retired kind continued the trace of the job that it resumed.
+    uid = resume_uid(job) if info.retired else run_uid(job)
+    place = aggregator_location(parse_job(job), uid)
     if place.kind == "Store" and info.state != "Running":
         fetch_stored_traces(place.directory, out)
         return

@@ -12,6 +12,7 @@ from backupsync.runtime.exit_codes import killed_by
 from backupsync.runtime.termination_message import OUT_OF_MEMORY, decode_final_status
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection
+from backupsync_client.retired_jobs import retired_replica
 
 Pod = dict[str, Any]
 
@@ -50,10 +51,12 @@ def list_pods(connection: Connection, namespace: str, job: str, uid: str = "") -
     uid_selector = f",{names.UID_LABEL}={uid}" if uid else ""
     query = (("labelSelector", f"{names.JOB_LABEL}={job},{names.ROLE_LABEL}{uid_selector}"),)
     listing = connection.request("GET", paths.core(namespace, "pods"), f"pods of job {job}", query=query)
-    pods = (
-        (names.replica_of(pod["metadata"].get("labels") or {}), pod) for pod in listing.get("items") or []
-    )
-    return sorted(((replica, pod) for replica, pod in pods if replica is not None), key=lambda item: item[0])
+    pods = []
+    for pod in listing.get("items") or []:
+        labels = pod["metadata"].get("labels") or {}
+        if replica := names.replica_of(labels) or retired_replica(labels):
+            pods.append((replica, pod))
+    return sorted(pods, key=lambda item: item[0])
 
 
 def state_of(replica: ReplicaId, pod: Pod) -> PodState:

@@ -27,6 +27,7 @@ from backupsync_client.cluster.submission import Submission, check_on_server, se
 from backupsync_client.cluster.types import job_of
 from backupsync_client.cluster.watch import describe_job, find_job, wait_for_job
 from backupsync_client.job_types import Job
+from backupsync_client.retired_jobs import refusal
 
 _REPLACED_RUN: Final = f"{names.GROUP}/replaced-run"
 """An annotation on the checkpoint PersistentVolumeClaim that names a script's working directory while `submit
@@ -106,12 +107,26 @@ def _stopped_job(
     stopped. `option` is `--replace` or `--resume`, for messages.
     """
     job = find_job(connection, name)
+    if job is not None and job_of(job).retired:
+        _require_replaceable(job_of(job), option)
     if job is not None and _is_being_suspended(job_of(job)):
         _wait_for_suspension(connection, job, option, on_wait)
         job = find_job(connection, name)
     if job is not None:
         _require_stopped(job_of(job), option)
     return job
+
+
+def _require_replaceable(retired: Job, option: str) -> None:
+    """Raise Conflict unless a job of a retired kind has stopped, and `option` is `--replace`."""
+    if not _has_stopped(retired):
+        remedy = (
+            f"download its files with `backupsync get-files {retired.name}` and delete it, or pass another "
+            "--name"
+        )
+        raise Conflict(refusal(retired.name, remedy))
+    if option == "--resume":
+        raise Conflict(refusal(retired.name, "submit the new job with --replace, or with another --name"))
 
 
 def _has_stopped(job: Job) -> bool:

@@ -16,12 +16,13 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from backupsync.checkpoints.layout import ABANDONED, CLAIMS, EVALUATING, INITIAL, MODELS, PATTERN, PROGRESS
+from backupsync.checkpoints.layout import ABANDONED, CLAIMS, EVALUATING, INITIAL, MODELS, PATTERN
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.resume_iteration import RECORD_PATTERN
 from backupsync.errors import BackupSyncError
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.local.files import temporary_prefix, write_atomically
+from backupsync_client.retired_jobs import PROGRESS_FILE
 
 with suppress(ImportError):  # the command line also imports this module on Windows
     import fcntl
@@ -30,7 +31,7 @@ MARKER: Final = ".backupsync-job.json"
 LOCK: Final = ".backupsync-lock"
 _PARTIAL_MARKER: Final = temporary_prefix(MARKER) + "*"
 """Matches a marker file that another run is still writing, or was writing when it was killed."""
-_FILES: Final = (*MODELS, *(ABANDONED + name for name in MODELS), EVALUATING, INITIAL, PROGRESS)
+_FILES: Final = (*MODELS, *(ABANDONED + name for name in MODELS), EVALUATING, INITIAL, PROGRESS_FILE)
 _PATTERNS: Final = (f"({ABANDONED})?{PATTERN}", r"\.writing-(\d{8,}|removed)-[0-9a-f]{32}", RECORD_PATTERN)
 WRITTEN_NAMES: Final = re.compile("|".join([*_PATTERNS, *map(re.escape, _FILES)]))
 """Matches the names of the checkpoints, models and other files that the aggregator writes directly in a

@@ -105,6 +105,8 @@ def check_can_start(job: BackupSyncJob, directory: JobDirectory, options: RunOpt
 
     This writes nothing. The caller holds `directory.lock`, which keeps out other runs of the job.
     """
+    if not options.replace:
+        directory.require_supported()
     choose_port(job.spec)
     if _resumes(directory, options):
         _check_resume(job, directory, options)

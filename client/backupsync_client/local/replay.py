@@ -22,7 +22,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report.trace_history import History, applied_in
 from backupsync.runtime.library_versions import versions
-from backupsync.spec import BackupSyncJob, JobSpec
+from backupsync.spec import BackupSyncJob, JobSpec, stored_job
 from backupsync.spec.short_forms import with_shards
 from backupsync.trace import Ended, Gradient, Header, Membership, Resumed, Summary, read_trace
 from backupsync_client.local.events import NullObserver
@@ -246,7 +246,7 @@ def _with_traced_shards(job: BackupSyncJob, header: Header) -> BackupSyncJob:
     """
     if job.spec.aggregation.shards != "Auto":
         return job
-    return with_shards(job, BackupSyncJob.model_validate(header.manifest).spec.aggregation.shard_replicas)
+    return with_shards(job, stored_job(header.manifest).spec.aggregation.shard_replicas)
 
 
 def _require_same(job: BackupSyncJob, header: Header) -> None:
@@ -255,7 +255,7 @@ def _require_same(job: BackupSyncJob, header: Header) -> None:
     Of the manifest, only the fields that affect the trained weights are compared.
     """
     current = _fields_affecting_weights(job.spec)
-    recorded = _fields_affecting_weights(BackupSyncJob.model_validate(header.manifest).spec)
+    recorded = _fields_affecting_weights(stored_job(header.manifest).spec)
     changed = [
         f"{name} is {now}, was {before}" for name, now, before in differences("spec", current, recorded)
     ]
@@ -335,7 +335,7 @@ def _replay_job(job: BackupSyncJob, history: History) -> BackupSyncJob:
     ranks = 1 + max(gradient.rank for gradient in _accepted(history))
     document = job.model_dump(mode="json", by_alias=True)
     spec = document["spec"]
-    traced = BackupSyncJob.model_validate(history.header.manifest)
+    traced = stored_job(history.header.manifest)
     spec["training"]["referenceWorkers"] = traced.spec.reference_workers
     weights = traced.spec.training.init_from
     if weights and job.spec.training.init_from:

@@ -23,7 +23,8 @@ from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
 from backupsync.lifecycle.types.stored_status import flatten_aggregator, nest_aggregator
-from backupsync.spec import BackupSyncJob
+from backupsync.spec import BackupSyncJob, stored_job
+from backupsync.spec.retired import is_retired
 from backupsync.spec.store_urls import is_store_url
 from backupsync.stragglers import WorkerHealth
 from backupsync_client.local.files import (
@@ -33,6 +34,7 @@ from backupsync_client.local.files import (
     tail,
     write_atomically,
 )
+from backupsync_client.retired_jobs import refusal
 
 T = TypeVar("T")
 
@@ -166,6 +168,22 @@ class JobDirectory:
                 "`backupsync run`, or choose another directory with --state-dir"
             )
 
+    @property
+    def is_retired(self) -> bool:
+        """Whether the job exists, and is of a kind that can only be read and deleted."""
+        return self.exists and is_retired(self._decode(self.job_file, object))
+
+    def require_supported(self) -> None:
+        """Raise BackupSyncError if the job `is_retired`."""
+        if self.is_retired:
+            raise BackupSyncError(
+                refusal(
+                    self.name,
+                    "start a new job with `backupsync run --name NAME`, or with --replace, which deletes "
+                    "this job's logs, trace and report, but not its script's files",
+                )
+            )
+
     def create(self) -> None:
         """Create the job's state folder and its secret key file, readable only by this user."""
         try:
@@ -198,7 +216,7 @@ class JobDirectory:
     def read_job(self) -> BackupSyncJob:
         """Return the current manifest. Raises BackupSyncError if the file is corrupt."""
         try:
-            return BackupSyncJob.model_validate_json(self._read(self.job_file))
+            return stored_job(self._decode(self.job_file, object))
         except ValidationError as error:
             first = error.errors()[0]
             where = ".".join(map(str, first["loc"]))

@@ -161,9 +161,8 @@ def _local_runs(jobs: LocalBackend, job: str, remove: list[str] | None, image: s
     if image is not None:
         raise BackupSyncError(f"--image {image}: applies only to a cluster; omit it with --local")
     directory = jobs.job(job)
-    spec = directory.read_job().spec
     settings = directory.read_settings()
-    if spec.is_ddp:
+    if directory.read_job().spec.is_ddp or directory.is_retired:
         raise BackupSyncError(
             f"job {job}: its script saves its own checkpoints, and ran in {settings.working_directory}"
         )

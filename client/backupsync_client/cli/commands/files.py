@@ -84,7 +84,7 @@ def get_files(
 def _note_checkpoints_only(client: Client, name: str) -> None:
     with suppress(NotFound):  # only its volume may remain
         job = client.get(name)
-        if job.start_time and not job.ddp:
+        if job.start_time and not job.script_saves:
             print_message(
                 f"note: job {name} is not a DDP job, so only its checkpoints are available; to keep "
                 "the files that its workers write, mount a volume (`submit --mount CLAIM:/PATH`)"
