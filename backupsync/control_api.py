@@ -12,7 +12,7 @@ from backupsync import reasons
 from backupsync.memory_needs import MemoryNeeds
 from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
-from backupsync.status_fields import ChiefMetrics, Hang, ShardMetrics, TrainingMetrics, WorkerMetrics
+from backupsync.status_fields import Hang, ShardMetrics, TrainingMetrics, WorkerMetrics
 
 TERMINATED: Final = reasons.TERMINATED
 """Status reason: the aggregator was terminated (pod deleted, node drained), but the job continues. It has
@@ -22,10 +22,6 @@ SHARD_LOST: Final = reasons.SHARD_LOST
 """Status reason: the last copy of some shard's parameters is gone. This aggregator cannot continue, and waits
 for the operator or the local runner to replace it. The next one fills all shards from the newest
 checkpoint."""
-
-WAITING_FOR_CHIEF: Final = reasons.WAITING_FOR_CHIEF
-"""Status reason: the chief, the copy of the user's script that runs the optimizer, has not connected and sent
-the model's parameters yet, or it has been lost."""
 
 CONTROL_VERSION: Final = 8
 """The version of the desired state (`Desired`) that this aggregator understands. The operator or the local
@@ -168,9 +164,6 @@ class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     shards: tuple[DesiredShard, ...] = ()
     """The shards that belong to the job; empty unless `aggregation.shards` is above 1. Since
     `CONTROL_VERSION` 4."""
-    chief: int = 0
-    """Which chief the aggregator should admit, by a number that rises with each replacement. The chief is the
-    process that runs the script's optimizer. 0 unless `program.chief` is true. Since `CONTROL_VERSION` 4."""
     outcome: JobOutcome | None = None
     """How a DDP job has ended; None while it runs. The aggregator ends the trace with it, and reports it
     until it is told to stop."""
@@ -297,15 +290,6 @@ class PartStatus(Struct, frozen=True, kw_only=True):
     """Whether the primary and the mirror shard of this portion of the parameters run on the same node."""
 
 
-class ChiefStatus(ChiefMetrics, frozen=True, kw_only=True):
-    """The aggregator's view of the chief, the copy of the user's script that runs the optimizer."""
-
-    attempt: int
-    state: Literal["Live", "Lost"]
-    """Whether the aggregator is in contact with the chief, the process that runs the script's optimizer.
-    Lost: its connection has closed, or it has sent no heartbeat for `wire.stallSeconds`."""
-
-
 class Refusal(Struct, frozen=True):
     """A connection that the aggregator has rejected, reported to explain why a worker never joins."""
 
@@ -402,7 +386,6 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     shard_silence: ShardSilence | None = None
     """The current or latest period in which the aggregator waited for shards that had stopped answering. None
     if there was none, and from an older aggregator, which treats such shards as lost."""
-    chief: ChiefStatus | None = None
     refusals: tuple[Refusal, ...] = ()
     left_out: int = 0
     """The number of mini-batches that were skipped because every worker that tried them exited. Those exits

@@ -119,20 +119,6 @@ class ShardMetrics(Struct, frozen=True, kw_only=True):
     """Whether the shard persistently delays iterations. Backup workers cannot compensate for that."""
 
 
-class ChiefMetrics(Struct, frozen=True, kw_only=True):
-    """The timing of the chief, the process that runs the script's optimizer, as `status.chief` shows it."""
-
-    step_seconds: float | None = None
-    """Median time between sending a mean gradient to the chief, which runs the script's optimizer, and
-    receiving its new parameters."""
-    busy_seconds: float = 0.0
-    """How long the workers have been waiting for the current step, evaluation or checkpoint of the chief,
-    which runs the script's optimizer."""
-    busy_at: str | None = None
-    """The line of the script that the chief, which runs the optimizer, is at. Set only while the workers have
-    waited long for it."""
-
-
 def values_of(kind: type[Struct], source: Struct) -> dict[str, Any]:
     """Return the values in `source` of the fields that `kind` declares."""
     return {name: getattr(source, name) for name in kind.__struct_fields__}
@@ -312,31 +298,6 @@ class Shard(ShardMetrics, frozen=True, kw_only=True):
     """Total number of disruptions (pod deleted, node lost), which do not count as crashes."""
     evictions: int = 0
     """Total number of this shard's pods that were evicted, preempted or shut down with their node."""
-
-
-@_camel_case
-class Chief(ChiefMetrics, frozen=True, kw_only=True):
-    """The pod that runs the script's optimizer, if program.chief is true: its timing and failure history."""
-
-    attempt: int = 0
-    """Number of pods created so far to run the script's optimizer. The current one is named
-    JOB-chief-ATTEMPT."""
-    pod: str = ""
-    """Name of the pod that runs the script's optimizer."""
-    node: str = ""
-    """The node of the pod that runs the script's optimizer."""
-    phase: str = ""
-    """State of the pod: Pending, Running, Exited or Absent."""
-    state: str = ""
-    """State of the process that runs the script's optimizer, as the running aggregator reports it: Live or
-    Lost. Not set before the script's first step."""
-    crashes_total: int = 0
-    """Total number of crashes of the chief, which runs the script's optimizer."""
-    losses: int = 0
-    """Total number of disruptions (pod deleted, node lost), which do not count as crashes."""
-    evictions: int = 0
-    """How often the pod that runs the script's optimizer was evicted, preempted or shut down with its
-    node."""
 
 
 @_camel_case

@@ -13,7 +13,6 @@ from backupsync.lifecycle.types.observed import (
 from backupsync.lifecycle.types.status import (
     AggregatorIntent,
     AggregatorMove,
-    ChiefIntent,
     CrashNode,
     Downtime,
     JobCondition,
@@ -38,7 +37,6 @@ __all__ = [
     "Action",
     "AggregatorIntent",
     "AggregatorMove",
-    "ChiefIntent",
     "CrashNode",
     "Delete",
     "Downtime",

@@ -15,7 +15,7 @@ from backupsync.runtime.exit_codes import ExitKind
 from backupsync.runtime.termination_message import RankFailure, parse_rank_failure
 from backupsync.stragglers import Samples
 
-Role = Literal["aggregator", "chief", "shard", "worker"]
+Role = Literal["aggregator", "shard", "worker"]
 NODE_RESTARTED = "NodeRestarted"
 """The value of `Replica.disruption` for a pod that has ended because its node went down without warning, and
 has since come back."""

@@ -333,38 +333,6 @@ class SlowAggregatorState(Struct, frozen=True, kw_only=True, omit_defaults=True)
     useless_moves: int = 0
 
 
-class ChiefIntent(Struct, frozen=True, kw_only=True):
-    """The stored state of the job's latest chief, the process that runs the script's optimizer.
-
-    If the job has already completed an iteration, a new chief is told to resume from the script's checkpoint.
-    """
-
-    attempt: int
-    workers: int
-    """The value of `aggregation.workers` (N) when this chief, the copy of the script that runs the optimizer,
-    was allocated. The script derives the length of an epoch from N, so the chief and the workers restart if N
-    changes."""
-    seen: bool = False
-    history: RankHistory = RankHistory(rank=0)
-    """The failure counts of the chief, the process that runs the script's optimizer. They are kept when it is
-    replaced."""
-    iteration: int = 0
-    """The highest iteration at which the process that runs the script's optimizer (the chief) has failed or
-    was lost, over all its replacements. Only training beyond it resets the chief's crash count."""
-    noticed: bool = False
-    """Whether an event has already reported that the node of the chief, the pod that runs the script's
-    optimizer, is about to be removed."""
-    followers: tuple[RestartIntent, ...] = ()
-    """The workers that trained with an earlier chief, the process that runs the script's optimizer. Each
-    restarts its own script in place when it meets the new chief, and that restart does not count as a
-    crash."""
-
-    @property
-    def id(self) -> ReplicaId:
-        """The ID of the pod or process that runs the script's optimizer (the chief)."""
-        return ReplicaId("chief", 0, self.attempt)
-
-
 class Replacement(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """New pods for some workers of a DDP job, which start while the old ones still hold their nodes."""
 
@@ -635,9 +603,6 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     slow_shard_moves: tuple[tuple[int, Timestamp], ...] = ()
     """The shard's index and the time of each move of a slow shard to another node, within the last
     `stragglers.budget.periodSeconds`."""
-    chief: ChiefIntent | None = None
-    """The stored state of the current chief, the process that runs the script's optimizer. None before the
-    first start, and without `program.chief`. It is kept when the job stops or ends."""
     group: WorkerGroup = WorkerGroup()
     """The stored state of a DDP job's workers as a whole, such as their count of restarts. Other jobs do not
     use it."""
