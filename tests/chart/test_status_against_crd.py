@@ -7,7 +7,6 @@ from msgspec import structs
 from backupsync.best_and_mean_metrics import Best
 from backupsync.control_api import (
     AggregatorStatus,
-    ChiefStatus,
     LiveSettings,
     MemberStatus,
     PartStatus,
@@ -16,7 +15,6 @@ from backupsync.control_api import (
 from backupsync.gradient_noise import NoiseScale
 from backupsync.lifecycle.types import (
     AggregatorIntent,
-    ChiefIntent,
     JobCondition,
     JobStatus,
     MemberIntent,
@@ -75,7 +73,6 @@ MEMORY = JobStatus(
     ranks=tuple(RankHistory(rank=rank, attempts=1) for rank in range(N)),
     shards=(ShardIntent(index=0, attempt=1),),
     shard_histories=(RankHistory(rank=0, attempts=1),),
-    chief=ChiefIntent(attempt=1, workers=N),
     aggregator=AggregatorIntent(attempt=1),
     time=TimeAccount(running_seconds=90.0, slow_worker_seconds=9.0, restart_seconds=30.0),
     straggler_rule=RuleChoice(rule=StragglerRule.BREAK_EVEN, reason="it is the default"),
@@ -94,7 +91,6 @@ MEMORY = JobStatus(
         settings=LiveSettings(window_iterations=60, window_seconds=120.0, suspend_grace_seconds=60.0),
         shards=(ShardStatus(index=0, attempt=1, state="Live", step_seconds=0.1, delay_seconds=0.0),),
         parts=(PartStatus(index=0, primary=0, mirror=1),),
-        chief=ChiefStatus(attempt=1, state="Live", step_seconds=0.1, busy_at="train.py, line 7"),
         members=tuple(
             MemberStatus(
                 rank=rank, attempt=1, start=0, state="Live", phase="compute", device="cpu", skipped_ratio=0.1,
@@ -109,7 +105,6 @@ REPLICAS = tuple(
     for id_ in (
         ReplicaId("aggregator", 0, 1),
         ReplicaId("shard", 0, 1),
-        ReplicaId("chief", 0, 1),
         *(ReplicaId("worker", rank, 1) for rank in range(N)),
     )
 )
@@ -147,8 +142,8 @@ def test_a_status_fits_its_schema(schema, memory):
 def test_the_schema_has_no_field_that_is_never_written(schema):
     """Except for the checkpoint field of a job without checkpoints."""
     shown, reported = written(MEMORY), schema["properties"]["status"]["properties"]
-    assert reported.keys() == shown.keys()
-    for group in ("workers", "aggregator", "chief", "progress", "images", "jobTime", "stragglerRule"):
+    assert reported.keys() - {"chief"} == shown.keys()  # only stored jobs have that field
+    for group in ("workers", "aggregator", "progress", "images", "jobTime", "stragglerRule"):
         assert reported[group]["properties"].keys() - shown[group].keys() <= {"checkpointIteration"}
     for group in ("ranks", "shards"):
         assert reported[group]["items"]["properties"].keys() == shown[group][0].keys()
