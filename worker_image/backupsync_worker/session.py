@@ -1,6 +1,7 @@
 """The API for training scripts: `join`, `Session`, `log`, `current_iteration` and `finish`."""
 
 import logging
+import os
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -14,7 +15,7 @@ from torch import Tensor, compiler, nn
 from backupsync import reasons
 from backupsync.checkpoints.state_dict_keys import source_field
 from backupsync.errors import ProgramError
-from backupsync.launch_config import WorkerLaunch, from_environment
+from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environment
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, release_freed_memory
 from backupsync.spec import BackupSyncJob
@@ -497,11 +498,15 @@ def join(launch: WorkerLaunch | None = None) -> Session:
         The session. Use it as a context manager.
 
     Raises:
-        BackupSyncError: This process was not started as a worker of a job.
-        ProgramError: `join()` has already been called.
+        ProgramError: `join()` has already been called, or the script runs in DDP mode or outside a job.
     """
     if _sessions:
         raise ProgramError("join() was called twice: a worker process has only one session")
+    if launch is None and WORKER_VARIABLE not in os.environ:  # a DDP worker hides it from its ranks
+        raise ProgramError(
+            "join() does not work in DDP mode or outside a job; run the script from a manifest with "
+            "spec.training and spec.program.script, without ddp; `backupsync init --template loop` writes one"
+        )
     release_freed_memory()
     launch = from_environment(WorkerLaunch) if launch is None else launch
     session = Session(launch)
@@ -518,10 +523,13 @@ def finish(why: str = "") -> None:
         why: The reason, which is shown in the job's status.
 
     Raises:
-        ProgramError: It was called outside a worker, or before the model was attached.
+        ProgramError: It was called outside a worker or in DDP mode, or before the model was attached.
     """
     if not _sessions:
-        raise ProgramError("finish() was called before join(): there is no job to end yet")
+        raise ProgramError(
+            "finish() was called before join(): there is no job to end yet; in DDP mode, leave the training "
+            "loop in every rank instead"
+        )
     _sessions[0].finish(why)
 
 
@@ -532,10 +540,13 @@ def log(**metrics: Any) -> None:
         **metrics: Numbers or one-element tensors, by name.
 
     Raises:
-        ProgramError: It was called outside a worker, or a value is not a single number.
+        ProgramError: It was called outside a worker or in DDP mode, or a value is not a single number.
     """
     if not _sessions:
-        raise ProgramError("log() was called before join(): there is no job to report to yet")
+        raise ProgramError(
+            "log() was called before join(): there is no job to report to yet; in DDP mode, use the script's "
+            "own logging instead"
+        )
     _sessions[0].log(**metrics)
 
 
@@ -558,7 +569,7 @@ def current_iteration() -> Iteration:
         raise ProgramError(
             "current_iteration() was called outside a running job's loss(), evaluate() or loop over the "
             "session; move the code that needs it into loss(). The dataset and collate() cannot use it, "
-            "because they may run before the iteration is known"
+            "because they may run before the iteration is known. In DDP mode, use the script's own counters"
         )
     return step
 

@@ -237,6 +237,8 @@ class Agent(LocalElasticAgent):
             return Exit.RESTART
         first = min(failures, key=RankFailure.order)
         write_termination_message(format_rank_failure(first))
+        if self._files.raised_program_error(first.rank):
+            return Exit.BAD_INPUT
         code = codes[first.rank]
         if code is None or code >= 0:
             return Exit.CRASHED

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from backupsync.errors import ProgramError
 from backupsync.runtime.crash_output import parse_frames, strip_module_list, summarize_crash
 from backupsync.runtime.exit_codes import killed_by
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure, parse_rank_failure
@@ -48,8 +49,14 @@ class RankFiles:
         """Write the exception that ends a rank to a file for the torchrun agent, and return the failure."""
         failure = RankFailure(rank, time.time(), *_describe(error))
         with suppress(OSError):  # the exit code still tells of the failure
+            if isinstance(error, ProgramError):
+                (self.directory / f"program-error-{rank}").touch()
             (self.directory / f"failure-{rank}").write_text(format_rank_failure(failure), encoding="utf-8")
         return failure
+
+    def raised_program_error(self, rank: int) -> bool:
+        """Whether a rank has failed with a ProgramError, so that a restart cannot help."""
+        return (self.directory / f"program-error-{rank}").exists()
 
     def failure(self, rank: int, code: int | None) -> RankFailure | None:
         """Return why a rank has failed, or None if it has not, as far as is known.
