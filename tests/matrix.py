@@ -40,9 +40,8 @@ ONLY_GPU_SUITE = {"older-nccl"}
 FOLDERS = {
     "frameworks": [
         "tests/parity/test_finetune_example.py",
-        "tests/parity/test_trainer.py",
-        "tests/worker/integrations",
-        "tests/worker/chief/test_accelerate.py",
+        "tests/client/local/test_sigterm_recipes.py",
+        "tests/worker/ddp/test_balance_recipes.py",
     ]
 }
 """The rows that run only some tests."""

@@ -45,15 +45,6 @@ with backupsync.join() as session:
         session.push(model(session.batch()).square().mean())
 report("after")
 """
-WITH_CHIEF = """
-model = torch.nn.Linear(4, 1).to(backupsync.device())
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-backupsync.prepare(model)
-for _ in range(3):
-    optimizer.zero_grad()
-    backupsync.backward(lambda: model(torch.randn(8, 4).to(backupsync.device())).square().mean())
-    optimizer.step()
-"""
 SPREAD = """
 from tiny import Tiny
 from torch import nn
@@ -143,14 +134,6 @@ def test_each_process_has_its_own_gpu(jobs, two_gpus):
         found = sorted((one["device"], one["current"]) for one in reports(job, when))
         assert found == [("cuda:0", 0), ("cuda:1", 1)]
     assert devices_in_status(job)[0].startswith("cuda:0-1 (")
-
-
-def test_a_chief_and_its_workers_have_a_gpu(jobs):
-    job = jobs("chief").write_with_chief("train.py", aggregation={"workers": 1})
-    (job.directory / "train.py").write_text(SCRIPT + WITH_CHIEF)
-    assert job.run() == 0, job.explain()
-    assert [one["device"] for one in reports(job, "before")] == ["cuda:0", "cuda:0"]
-    assert devices_in_status(job)[0].startswith("cuda:0 (")
 
 
 @pytest.mark.parametrize(

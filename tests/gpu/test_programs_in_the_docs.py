@@ -23,13 +23,6 @@ model, criterion = nn.Linear(4, 4), nn.CrossEntropyLoss()
 build_model = lambda: model
 evaluate = lambda model: {"norm": model.weight.norm()}
 """
-FOR_A_CHIEF = """
-device = backupsync.device()
-model.to(device)
-optimizer = torch.optim.Adam(model.parameters(), 0.05)
-epochs, scheduler = 2, torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-evaluate_and_save = evaluate
-"""
 FOR_METHODS = """
 import backupsync, torch
 from torch import nn
@@ -68,27 +61,14 @@ FOR_A_CLASSIFIER = """
     def dataset(self):
         return [{"input_ids": label.repeat(6), "labels": label} for label in torch.randint(4, (256,))]
 """
-FOR_TRL = """
-import datasets, tokenizers, transformers
-
-words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(n): n for n in range(8)}, "0"))
-trainer = SFTTrainer(
-    transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=8, n_embd=8, n_layer=1, n_head=1)),
-    trl.SFTConfig("out", max_steps=10, learning_rate=0.05, fp16=True, bf16=False),
-    train_dataset=datasets.Dataset.from_dict({"input_ids": [[1, 2, 3, 4]] * 80}),
-    processing_class=transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="7"),
-)
-trainer.train()
-assert trainer.model.device.type == "cuda"
-"""
 
 
-def blocks(pattern, language="python"):
+def blocks(pattern):
     """The code blocks of all pages that contain `pattern`, as test parameters."""
     found = [
         pytest.param(block, id=page.stem, marks=pytest.mark.parity if "from_pretrained" in block else ())
         for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
-        for block in re.findall(rf"```{language}\n(.*?)```", page.read_text(encoding="utf-8"), re.DOTALL)
+        for block in re.findall(r"```python\n(.*?)```", page.read_text(encoding="utf-8"), re.DOTALL)
         if re.search(pattern, block)
     ]
     assert found, f"no page has a block with {pattern}"
@@ -166,20 +146,3 @@ def test_a_script(jobs, block):
     job = write(jobs("script"), FOR_SCRIPTS + block, entrypoint=None, script="mine.py")
     assert_learns(job)
     assert ("norm" in job.report["final"]) == ("evaluate=" in block), job.explain()
-
-
-@pytest.mark.parametrize("block", blocks(r"for x, y in loader", "diff"))
-def test_a_plain_loop_with_a_chief(jobs, block):
-    job = jobs("chief")
-    changed = "\n".join(line[1:] for line in block.splitlines() if not line.startswith("-"))
-    (job.directory / "mine.py").write_text(FOR_SCRIPTS + FOR_A_CHIEF + changed, encoding="utf-8")
-    assert_learns(job.write_with_chief("mine.py", aggregation={"workers": 1}))
-
-
-@pytest.mark.parametrize("block", blocks("class SFTTrainer"))
-def test_a_trainer_of_trl_in_float16(jobs, block, monkeypatch):
-    pytest.importorskip("trl")
-    job = jobs("trl")
-    monkeypatch.chdir(job.directory)
-    (job.directory / "mine.py").write_text(block + FOR_TRL, encoding="utf-8")
-    assert_learns(job.write_with_chief("mine.py", aggregation={"workers": 1}))

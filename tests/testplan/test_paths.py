@@ -29,7 +29,7 @@ def test_every_source_file_has_a_row():
     [
         ("operator/backupsync_operator/kueue/workload.py", "e2e/test_kueue.py", "e2e/test_upgrade.py"),
         ("operator/backupsync_operator/status/builder.py", "e2e/test_upgrade.py", "e2e/test_kueue.py"),
-        ("worker_image/backupsync_worker/chief/loop/api.py", "e2e/test_chief.py", "e2e/test_ddp.py"),
+        ("worker_image/backupsync_worker/ddp/hooks.py", "e2e/test_ddp.py", "e2e/test_kueue.py"),
         ("tests/gpu/conftest.py", "tests/gpu/test_jobs.py", "tests/worker/test_inbox.py"),
         ("e2e/support/previous_version.py", "e2e/test_upgrade.py", "e2e/test_kueue.py"),
     ],

@@ -5,7 +5,7 @@ from collections import Counter
 from testplan.groups import Group, Runner
 from testplan.ranking import Change, rank_affected, shuffled
 
-CHIEF = "worker_image/backupsync_worker/chief"
+DDP = "worker_image/backupsync_worker/ddp"
 KUEUE = "operator/backupsync_operator/kueue/workload.py"
 DATA = "worker_image/backupsync_worker/data/order.py"
 
@@ -39,41 +39,41 @@ def test_a_deleted_test_file_affects_nothing():
 
 
 def test_changed_folders_get_equal_time_however_many_files_and_tests_they_have():
-    chief = groups_in("tests/worker/chief/test_a.py", *[3] * 500, side_by_side=3)
+    ddp = groups_in("tests/worker/ddp/test_a.py", *[3] * 500, side_by_side=3)
     kueue = groups_in("e2e/test_kueue.py", *[50] * 20)
-    ranked = rank(chief + kueue, f"{CHIEF}/store.py", f"{CHIEF}/loop/api.py", f"{CHIEF}/state/sums.py", KUEUE)
+    ranked = rank(ddp + kueue, f"{DDP}/store.py", f"{DDP}/loop/api.py", f"{DDP}/state/sums.py", KUEUE)
     assert set(seconds_by_file(ranked[:204]).values()) == {200}
 
 
 def test_a_long_test_waits_until_the_other_folders_have_had_as_much_time():
-    chief = groups_in("tests/worker/chief/test_a.py", *[7] * 100)
+    ddp = groups_in("tests/worker/ddp/test_a.py", *[7] * 100)
     [kueue] = groups_in("e2e/test_kueue.py", 500)
-    assert rank([kueue, *chief], KUEUE, f"{CHIEF}/store.py").index(kueue) == 500 // 7
+    assert rank([kueue, *ddp], KUEUE, f"{DDP}/store.py").index(kueue) == 500 // 7
 
 
 def test_a_folder_takes_its_files_in_turn_and_begins_with_their_short_tests():
-    first = groups_in("tests/worker/chief/test_a.py", 9, 1)
-    second = groups_in("tests/worker/chief/test_b.py", 5, 2)
-    assert [group.seconds for group in rank(first + second, f"{CHIEF}/store.py")] == [1, 2, 5, 9]
+    first = groups_in("tests/worker/ddp/test_a.py", 9, 1)
+    second = groups_in("tests/worker/ddp/test_b.py", 5, 2)
+    assert [group.seconds for group in rank(first + second, f"{DDP}/store.py")] == [1, 2, 5, 9]
 
 
 def test_every_file_gets_a_test_before_any_gets_its_second():
-    short = groups_in("tests/worker/chief/test_a.py", 1, 2, 3)
-    long = groups_in("tests/worker/chief/test_b.py", 40, 50)
-    assert [group.seconds for group in rank(short + long, f"{CHIEF}/store.py")] == [1, 40, 2, 3, 50]
+    short = groups_in("tests/worker/ddp/test_a.py", 1, 2, 3)
+    long = groups_in("tests/worker/ddp/test_b.py", 40, 50)
+    assert [group.seconds for group in rank(short + long, f"{DDP}/store.py")] == [1, 40, 2, 3, 50]
 
 
 def test_tests_that_share_a_fixture_are_ranked_by_their_mean_duration():
-    file = "tests/worker/chief/test_a.py"
+    file = "tests/worker/ddp/test_a.py"
     [single] = groups_in(file, 30)
     shared = Group(tuple(f"{file}::test_shared_{n}" for n in range(3)), Runner.LOCAL, (60, 4, 5))
-    assert rank([single, shared], f"{CHIEF}/store.py") == [shared, single]
+    assert rank([single, shared], f"{DDP}/store.py") == [shared, single]
 
 
 def test_a_file_that_is_named_like_the_changed_one_comes_first():
-    other = groups_in("tests/worker/chief/test_a.py", 1)
-    similar = groups_in("tests/worker/chief/test_stalls.py", 30)
-    assert rank(other + similar, f"{CHIEF}/stall_monitor.py") == similar + other
+    other = groups_in("tests/worker/ddp/test_a.py", 1)
+    similar = groups_in("tests/worker/ddp/test_stalls.py", 30)
+    assert rank(other + similar, f"{DDP}/stall_monitor.py") == similar + other
 
 
 def test_a_test_that_is_affected_twice_is_listed_once():
@@ -82,8 +82,8 @@ def test_a_test_that_is_affected_twice_is_listed_once():
 
 
 def test_the_order_does_not_depend_on_that_of_the_collection():
-    groups = groups_in("tests/worker/chief/test_a.py", 1, 1) + groups_in("tests/worker/chief/test_b.py", 1, 1)
-    assert rank(groups, f"{CHIEF}/store.py") == rank(groups[::-1], f"{CHIEF}/store.py")
+    groups = groups_in("tests/worker/ddp/test_a.py", 1, 1) + groups_in("tests/worker/ddp/test_b.py", 1, 1)
+    assert rank(groups, f"{DDP}/store.py") == rank(groups[::-1], f"{DDP}/store.py")
     assert shuffled(groups, "abc") == shuffled(groups[::-1], "abc")
 
 

@@ -52,8 +52,8 @@ HANGS = """child = subprocess.Popen(["sleep", "600"], start_new_session=True)
     pathlib.Path("pid").write_text(str(child.pid))
     pathlib.Path("jump").touch()
     child.wait()"""
-CHIEF_SOURCE = "worker_image/backupsync_worker/chief/store.py"
-FILES = {"chief": "tests/worker/chief/test_chief.py", "other": "tests/client/test_other.py"}
+DDP_SOURCE = "worker_image/backupsync_worker/ddp/store.py"
+FILES = {"ddp": "tests/worker/ddp/test_ddp.py", "other": "tests/client/test_other.py"}
 
 
 class Repository:
@@ -128,36 +128,36 @@ def test_before_a_commit_all_affected_tests_run_and_no_others(repository):
     assert (code, ran) == (0, set())
     assert "BASE=" in output
 
-    repository.write(CHIEF_SOURCE, "")
+    repository.write(DDP_SOURCE, "")
     code, output, ran = repository.run("make", "test-affected", "ARGS=-k 'job or fast'")
-    assert (code, ran) == (0, {"chief", "fast chief"})
+    assert (code, ran) == (0, {"ddp", "fast ddp"})
     assert output.endswith("2 passed, 0 failed, 0 skipped\n")
 
 
 def test_ci_runs_all_tests_outside_its_fixed_part_and_fails_with_one(repository):
     repository.write_test("other", "assert False")
     repository.commit()
-    repository.write(CHIEF_SOURCE, "")
+    repository.write(DDP_SOURCE, "")
     code, output, ran = repository.run_ci(minute=50)
-    assert (code, ran) == (1, {"chief", "other"})
+    assert (code, ran) == (1, {"ddp", "other"})
     assert output.endswith(f"FAILED {FILES['other']}::test_job\n1 passed, 1 failed, 0 skipped\n")
 
 
 def test_the_printed_command_runs_exactly_the_affected_tests_that_were_left_out(repository):
-    repository.record(chief=20 * MINUTE)
+    repository.record(ddp=20 * MINUTE)
     repository.write_test("other", "assert True")
-    repository.write(CHIEF_SOURCE, "")
+    repository.write(DDP_SOURCE, "")
     repository.commit()
     code, output, ran = repository.run_ci(minute=61, base="HEAD~")
     assert (code, ran) == (0, {"other"})
-    assert f"     1  {FILES['chief']}" in output
+    assert f"     1  {FILES['ddp']}" in output
 
     code, _, ran = repository.run(*re.search("make test-affected .*", output)[0].split())
-    assert (code, ran) == (0, {"chief"})
+    assert (code, ran) == (0, {"ddp"})
 
 
 def test_the_fixed_part_shows_how_slow_the_machine_is(repository):
-    repository.record(chief=10 * MINUTE, other=0.0)
+    repository.record(ddp=10 * MINUTE, other=0.0)
     line = [f"{FILES['other']}::test_fast", "passed", 0, 0.06, ""]
     repository.write("out/fixed-part.jsonl", json.dumps(line) + "\n")
     _, _, ran = repository.run_ci(minute=55)
@@ -166,11 +166,11 @@ def test_the_fixed_part_shows_how_slow_the_machine_is(repository):
 
 @pytest.mark.parametrize(("minutes", "code", "verdict"), [(40, 0, "UNFINISHED"), (20, 1, "FAILED")])
 def test_a_test_is_stopped_at_minute_85_and_fails_only_if_it_is_overdue(repository, minutes, code, verdict):
-    repository.write_test("chief", HANGS)
-    repository.record(chief=minutes * MINUTE)
+    repository.write_test("ddp", HANGS)
+    repository.record(ddp=minutes * MINUTE)
     exit_code, output, _ = repository.run_ci(minute=0)
     assert exit_code == code
-    assert f"\n{verdict} {FILES['chief']}::test_job\n" in output
+    assert f"\n{verdict} {FILES['ddp']}::test_job\n" in output
     pid = int((repository.root / "pid").read_text())
     assert not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
 
@@ -184,20 +184,20 @@ def test_a_runner_that_hangs_outside_a_test_fails_the_run(repository):
 
 
 def test_pytest_does_not_begin_a_test_whose_latest_start_has_passed(repository):
-    latest_starts = {f"{FILES['chief']}::test_job": 1.0, f"{FILES['other']}::test_job": None}
+    latest_starts = {f"{FILES['ddp']}::test_job": 1.0, f"{FILES['other']}::test_job": None}
     repository.write("batch.json", json.dumps(latest_starts))
     options = "ARGS=-p testplan.plugin --batch=batch.json --results=results.jsonl"
     code, _, ran = repository.run("make", "test-integration", options)
     assert (code, ran) == (0, {"other"})
     lines = map(json.loads, (repository.root / "results.jsonl").read_text().splitlines())
     assert {Path(test).parent.name: outcome for test, outcome, *_ in lines} == {
-        "chief": "left out",
+        "ddp": "left out",
         "client": "passed",
     }
 
 
 def test_a_runner_that_fails_without_a_failed_test_fails_the_run(repository):
-    repository.write(CHIEF_SOURCE, "")
+    repository.write(DDP_SOURCE, "")
     code, output, ran = repository.run("make", "test-affected", "ARGS=--no-such-option")
     assert code != 0
     assert ran == set()
@@ -213,7 +213,7 @@ def test_a_runner_that_fails_without_a_failed_test_fails_the_run(repository):
     ],
 )
 def test_a_wrong_option_is_refused(repository, option, facts):
-    repository.write(CHIEF_SOURCE, "")
+    repository.write(DDP_SOURCE, "")
     code, output, ran = repository.run("make", "test-affected", option)
     assert code != 0
     assert ran == set()

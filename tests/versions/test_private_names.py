@@ -16,50 +16,34 @@ from packaging.requirements import Requirement
 ROOT = Path(__file__).parents[2]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
-LIGHTNING = """_build_kwargs _call_callback_hooks _call_lightning_module_hook _call_strategy_hook
-    _current_fx_name _data_connector _get_train_description _hparams _on_before_batch_transfer _restarting
-    _results _should_accumulate _signal_connector _trainer"""
 NAMES = {
-    "accelerate": "_custom_objects _goes_first _is_accelerate_prepared _shared_state",
     "datasets": "_distributed _ex_iterable",
-    "hydra-core": "",  # we replace an import of hydra.core.utils
     "kopf": "_cogs _core",
-    "lightning": LIGHTNING,
     "numpy": "_bit_generator _mmap _rand",
-    "pytorch-lightning": LIGHTNING,
     "torch": """_allgather_base _apply _autograd _backward_hooks _backward_pre_hooks _base
-        _BaseDataLoaderIter
-        _BatchNorm _buffers _builtins _C _cdata _distributed_c10d _dump_fr_trace _dump_nccl_trace
-        _reduce_scatter_base _functional_collectives _MultiProcessingDataLoaderIter _reset _index_sampler
-        _device_types _engine_run_backward _SingleProcessDataLoaderIter
+        _BaseDataLoaderIter _BatchNorm _buffers _C _cdata _distributed_c10d _dump_fr_trace
+        _dump_nccl_trace _reduce_scatter_base _functional_collectives _MultiProcessingDataLoaderIter
+        _reset _index_sampler _device_types _engine_run_backward _SingleProcessDataLoaderIter
         _checkpoint_wrapped_module _CheckpointFrame _comm_hooks _compile _current_graph_task_id
         _delay_all_reduce_all_params _devices _disable_dynamo _dynamo _enabled _execution_engine
-        _foreach_copy_ _foreach_mul_ _foreach_norm _foreach_zero_ _forward_hooks _forward_hooks_always_called
-        _forward_hooks_with_kwargs _forward_pre_hooks _forward_pre_hooks_with_kwargs _functions _functorch
-        _get_iterator
-        _get_backend _get_default_store _static_graph_delay_allreduce_enqueued
-        _get_current_function_mode_stack _pop_mode _push_mode
-        _get_sequence_nr _get_sequence_number_for_group _in_backward_optimizers _indices _inductor
-        _input_metadata _is_view _join_config _last_lr _metadata _module_parameters _modules _monitor_workers
-        _non_persistent_buffers_set _Options _orig _orig_mod _parameters _post_accumulate_grad_hooks
-        _post_forward _pre_forward _python_dispatch _pytree _raw_saved_ _register_accum_grad_hook
-        _match_all_reduce_for_bwd_pass _register_builtin _saved_other _schema
-        _sequence_nr _start_workers _storage_Use_Count _timeout _u _use_python_reducer _utils _v _version
-        _exit_barrier _worker_info _world _end_coalescing _cuda_synchronize _accelerator_synchronizeDevice""",
-    "torchmetrics": """_computed _defaults _enable_compute_groups _enable_grad _forward_cache _groups
-        _groups_checked _reductions _update_count""",
-    "transformers": """_load_callback_state _maybe_log_save_evaluate _n_gpu _rotate_checkpoints
-        _save_checkpoint _setup_devices""",
-    "trl": "_metrics _stored_metrics _total_train_tokens",
+        _foreach_copy_ _foreach_mul_ _foreach_norm _foreach_zero_ _forward_hooks
+        _forward_hooks_always_called _forward_hooks_with_kwargs _forward_pre_hooks
+        _forward_pre_hooks_with_kwargs _functions _functorch _get_backend _get_default_store
+        _static_graph_delay_allreduce_enqueued _get_current_function_mode_stack _pop_mode _push_mode
+        _get_sequence_nr _get_sequence_number_for_group _in_backward_optimizers _inductor _input_metadata
+        _is_view _join_config _metadata _module_parameters _modules _monitor_workers _Options _orig
+        _orig_mod _parameters _post_accumulate_grad_hooks _post_forward _pre_forward _raw_saved_
+        _register_accum_grad_hook _match_all_reduce_for_bwd_pass _saved_other _schema _sequence_nr
+        _start_workers _storage_Use_Count _timeout _u _use_python_reducer _v _version _exit_barrier
+        _world _end_coalescing _cuda_synchronize _accelerator_synchronizeDevice""",
 }
-NOT_IN_EVERY_SOURCE = """_get_sequence_number_for_group _Options _raw_saved_ _rotate_checkpoints
-    _dump_fr_trace _dump_nccl_trace _saved_other _stored_metrics"""
+NOT_IN_EVERY_SOURCE = """_get_sequence_number_for_group _Options _raw_saved_ _dump_fr_trace
+    _dump_nccl_trace _saved_other"""
 """Names that only compiled code defines, or that we use only in the versions that have them."""
-PYTHON = """_asdict _builtin_open _clear _current_exceptions _current_frames _exit _fields _forkserver
-    _forkserver_pid _getframe _inst _make _parent_process _replace _run_exitfuncs _StringGlobber
-    _threading_atexits"""
-OTHERS = "_backupsync_scaled _backupsync_unseeded _per_second _preparation_time _request_timeout"
-"""Names that we set on other objects, suffixes, and a documented argument of the Kubernetes client."""
+PYTHON = """_asdict _clear _current_exceptions _current_frames _exit _fields _forkserver _forkserver_pid
+    _getframe _inst _make _parent_process _replace _run_exitfuncs _threading_atexits"""
+OTHERS = "_backupsync_scaled _backupsync_unseeded _request_timeout"
+"""Names that we set on other objects, and a documented argument of the Kubernetes client."""
 
 
 def mentioned(node):
@@ -106,7 +90,7 @@ def test_every_requirement_of_the_library_has_both_bounds(library):
     assert all({">=", "<"} <= operators for operators in bounds)
 
 
-@pytest.mark.parametrize("library", [library for library, names in NAMES.items() if names])
+@pytest.mark.parametrize("library", NAMES)
 def test_the_installed_version_has_the_names(library):
     if (spec := find_spec(library.replace("-", "_"))) is None:
         pytest.skip(f"{library} is not installed")
