@@ -68,6 +68,9 @@ def test_the_schema_knows_no_other_values_and_refuses_them():
 def test_values_for_a_chief_still_install_and_change_nothing(helm):
     of_an_old_release = {"chief": {"podDefaults": {"annotations": {"karpenter.sh/do-not-disrupt": "true"}}}}
     assert list(helm.template(of_an_old_release)) == list(helm.template({}))
+    for values, is_noted in ((of_an_old_release, True), ({}, False)):
+        output = helm.run("install", "backupsync", str(helm.chart), "--dry-run=client", values=values)
+        assert ("chief.podDefaults is ignored" in output.partition("\nNOTES:")[2]) == is_noted
 
 
 def test_everything_on_sets_every_value_to_something_else():
