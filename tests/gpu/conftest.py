@@ -24,7 +24,7 @@ def two_gpus():
 @pytest.fixture
 def jobs(tmp_path, monkeypatch, fork_server):
     """A factory of local jobs, by name."""
-    monkeypatch.chdir(tmp_path)  # a DDP script writes into the working directory
+    monkeypatch.chdir(tmp_path)
     with local_job.jobs_of(ThreadedJob, tmp_path) as make:
         yield make
 

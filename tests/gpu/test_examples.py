@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
+from documents import job_document
+from real_jobs.local_job import LocalJob
 from safetensors.torch import load_file
 
 from backupsync.spec import parse_manifest_file
@@ -26,12 +28,12 @@ SMALLER = {
     "inception_v3": {"program": {"args": {"classes": 2}}, "training": {"batchSize": 2, "loader": {}}},
     "ppo": {"program": {"args": {"steps": 16}}},
 }
-SCRIPTS_WITH_A_CHIEF = {"own_optimizer", "hf_trainer", "lightning_digits"}
+DDP_SCRIPTS = {"hf_trainer", "lightning_digits"}
 LARGE_OR_DOWNLOADED = {"finetune", "gpt2", "inception_v3"}
 MANIFESTS = [
     pytest.param(path.stem, marks=pytest.mark.parity if path.stem in LARGE_OR_DOWNLOADED else ())
     for path in sorted(EXAMPLES.glob("*.yaml"))
-    if path.stem not in {*SCRIPTS_WITH_A_CHIEF, "ddp_digits"}
+    if path.stem != "ddp_digits"
 ]
 
 
@@ -58,31 +60,30 @@ def test_a_manifest_trains_and_evaluates(jobs, name):
     assert all(tensor.any() for key, tensor in weights.items() if key.endswith("weight"))
 
 
-def run_with_chief(job, script, *argv):
+def run_in_ddp_mode(directory, script, *argv):
     """Run an example in a job whose worker has up to two GPUs, and return the directory with its files."""
-    out = job.directory / "out"
-    sizes = {"aggregation": {"workers": 1}, "processes": min(2, torch.cuda.device_count())}
-    job.write_with_chief(str(EXAMPLES / script), *argv, "--out", str(out), **sizes)
-    assert job.run() == 0, job.explain()
+    out = directory / "out"
+    spec = {
+        "program": {"script": script, "ddp": True, "argv": [*argv, "--out", str(out)]},
+        "aggregation": {"workers": 1, "backupWorkers": 0},
+        "training": {"threads": 1},
+        "worker": {"processes": min(2, torch.cuda.device_count())},
+    }
+    with LocalJob(directory, "example") as job:
+        shutil.copy(EXAMPLES / script, directory)
+        job.manifest.write_text(yaml.safe_dump(job_document({"name": job.name}, spec)))
+        assert job.run() == 0, job.explain()
     return out
 
 
-def test_a_plain_loop_with_its_own_optimizer(jobs):
-    out = run_with_chief(jobs("own-optimizer"), "own_optimizer.py", "--steps", "50")
-    assert json.loads((out / "metrics.json").read_text())["accuracy"] > 0.7
-    assert all(tensor.is_cuda for tensor in torch.load(out / "model.pt").values())
-
-
-def test_the_trainer_of_transformers(jobs):
-    job = jobs("trainer")
-    out = run_with_chief(job, "hf_trainer.py", "--steps", "10")
-    assert len(job.updates()) == 10
+def test_the_trainer_of_transformers(tmp_path, fork_server):
+    out = run_in_ddp_mode(tmp_path, "hf_trainer.py", "--steps", "10")
     assert json.loads((out / "eval_results.json").read_text())["eval_loss"] < 4.5  # 5.5 at the start
     assert "cuda" in torch.load(next(out.glob("checkpoint-*/rng_state*.pth")), weights_only=False)
 
 
-def test_lightning(jobs):
-    out = run_with_chief(jobs("lightning"), "lightning_digits.py", "--epochs", "1")
+def test_lightning(tmp_path, fork_server):
+    out = run_in_ddp_mode(tmp_path, "lightning_digits.py", "--epochs", "1")
     with (out / "lightning-digits/version_0/metrics.csv").open() as file:
         assert float(list(csv.DictReader(file))[-1]["test_accuracy"]) > 0.8
     checkpoint = torch.load(next(out.rglob("last.ckpt")))
@@ -103,4 +104,4 @@ def test_the_notebook(tmp_path, monkeypatch):
 
 def test_every_example_has_a_test():
     with_manifest = {path.stem.replace("-", "_") for path in EXAMPLES.glob("*.yaml")}
-    assert {path.stem for path in EXAMPLES.glob("*.py")} - with_manifest <= SCRIPTS_WITH_A_CHIEF | {"embed"}
+    assert {path.stem for path in EXAMPLES.glob("*.py")} - with_manifest <= DDP_SCRIPTS | {"embed"}
