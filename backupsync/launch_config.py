@@ -74,11 +74,7 @@ class _Launch(Struct, frozen=True, kw_only=True):
 
 
 class WorkerLaunch(_Launch, frozen=True, kw_only=True):
-    """The configuration with which a worker process is launched.
-
-    It also launches the chief, a further copy of the script that runs the optimizer and computes no
-    gradients.
-    """
+    """The configuration with which a worker process is launched."""
 
     rank: int
     attempt: int
@@ -106,16 +102,12 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     virtual: bool = False
     """Whether the job runs on a simulated clock (virtual time). This process then computes gradients for any
     of the simulated workers, and so has no data shard of its own."""
-    chief: bool | UnsetType = UNSET
-    """Whether the process is the job's chief, the copy of the script that runs the optimizer. Its `rank` is
-    then 0, and its `attempt` numbers the job's successive chiefs, like `Desired.chief`."""
     resume: bool | UnsetType = UNSET
-    """For a chief (the copy of the script that runs the optimizer), whether a predecessor has trained, so
-    that it must resume from the script's checkpoint. For a DDP worker, whether the job continues an earlier
-    one, whose files must then be in the working directory."""
+    """For a DDP worker, whether the job continues an earlier one, whose files must then be in the working
+    directory."""
     working_directory: str | UnsetType = UNSET
-    """The directory in which the user's script runs in a pod. It is set if the job uses DDP, if the script
-    runs its own optimizer (`program.chief`), or if the code was uploaded."""
+    """The directory in which the user's script runs in a pod. It is set if the job uses DDP, or if the
+    code was uploaded."""
     upload: str | UnsetType = UNSET
     """Identifies the user's uploaded project, which is in `program_directory`. The script runs from a copy in
     `working_directory`."""
@@ -133,7 +125,7 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     only when the aggregator tells it to, instead of at once."""
     run_directory: str | UnsetType = UNSET
     """A temporary directory that a local job's processes share, as for lock files, and that is removed after
-    the run. It is set if the script runs its own optimizer (`program.chief`), or with an `output_file`."""
+    the run. It is set with an `output_file`."""
     output_file: str | UnsetType = UNSET
     """In a local job that shows its program's output, the file to which workers append `OutputRecord`s."""
     gpus: int | UnsetType = UNSET

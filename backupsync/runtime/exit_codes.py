@@ -10,9 +10,6 @@ NO_CHECKPOINT: Final = "finds no checkpoint in"
 """Part of the message of an aggregator that exits with BAD_INPUT because the checkpoints are gone. This case
 is recognized by these words, which all versions write. It has no exit code of its own, because an older
 operator would not know that code and would retry."""
-CHIEF_STARTS_OVER: Final = "would train from step 0 again"
-"""Part of the error message with which a restarted chief, the process that runs the script's optimizer, exits
-(with the code BAD_INPUT) if the script has not resumed from a checkpoint."""
 NO_DEBUGGER: Final = "but this worker has no terminal for a debugger"
 """Part of the message of a worker that exits with BAD_INPUT because its program has reached a breakpoint."""
 UNUSABLE_GPU: Final = "the pod was given a GPU, but cannot use it"
