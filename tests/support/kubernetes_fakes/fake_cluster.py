@@ -127,7 +127,8 @@ class Kubelet(WebServer):
         """End aggregators once their result was seen, and workers once their aggregator has ended."""
         labels = pod["metadata"]["labels"]
         if labels[names.ROLE_LABEL] == "aggregator":
-            return self.aggregators[pod["status"]["podIP"]].end_seen
+            aggregator = self.aggregators.get(pod["status"].get("podIP", ""))
+            return aggregator is not None and aggregator.end_seen
         ours = (a for a in self.aggregators.values() if a.owner == labels[names.UID_LABEL])
         return any(a.end_seen and _pair(pod) in a.wanted for a in ours)
 
