@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 
 from backupsync.report import from_trace, read_report
 from backupsync.report.comparison import Result, compare
+from backupsync.spec import BackupSyncJob
 from backupsync.spec.retired import UPGRADE_STEP
 from backupsync.trace import (
     Evaluation,
@@ -27,6 +28,7 @@ from backupsync.trace import (
     read_trace,
 )
 from backupsync_client.cli.app import app
+from backupsync_client.local.replay import ReplayError, replay
 from backupsync_client.simulate.scenarios import trace_scenario
 
 DATA = Path(__file__).parent / "data" / "chief"
@@ -122,3 +124,16 @@ def test_plan_refuses_the_trace_with_the_upgrade_step():
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 2
     assert mentions(" ".join(result.stderr.split()), "trace.jsonl", UPGRADE_STEP)
+
+
+def test_replay_refuses_the_trace_with_the_upgrade_step(tmp_path):
+    spec = {
+        "program": {"entrypoint": "train:Spirals"},
+        "aggregation": {"workers": 2, "backupWorkers": 1},
+        "training": {"iterations": 12, "batchSize": 32, "optimizer": {"name": "AdamW", "lr": 0.01}},
+    }
+    header, *_ = read_trace(TRACE)
+    job = BackupSyncJob.model_validate(header.manifest | {"spec": spec})
+    with pytest.raises(ReplayError) as refusal:
+        replay(job, tmp_path / "job.yaml", TRACE, tmp_path)
+    assert mentions(str(refusal.value), "trace.jsonl", UPGRADE_STEP)

@@ -23,6 +23,7 @@ from backupsync.lifecycle.types import JobStatus
 from backupsync.report.trace_history import History, applied_in
 from backupsync.runtime.library_versions import versions
 from backupsync.spec import BackupSyncJob, JobSpec, stored_job
+from backupsync.spec.retired import UPGRADE_STEP, is_retired
 from backupsync.spec.short_forms import with_shards
 from backupsync.trace import Ended, Gradient, Header, Membership, Resumed, Summary, read_trace
 from backupsync_client.local.events import NullObserver
@@ -109,6 +110,8 @@ def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -
             "again and overwrite its own checkpoints and logs; omit the option"
         )
     history = History.read(read_trace(trace))
+    if is_retired(history.header.manifest):
+        raise ReplayError(f"{trace}: cannot be replayed, because {UPGRADE_STEP}")
     _require_one_batch_size(trace, history)
     job = _with_traced_shards(job, history.header)
     _require_same(job, history.header)
