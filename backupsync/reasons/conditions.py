@@ -115,12 +115,6 @@ RANKS_WAITING = groups.READY.declare(
     "`runPolicy.hangTimeoutSeconds` is set.",
     remedy="Look at the line that the message names. The aggregator's log has the stacks.",
 )
-WAITING_FOR_CHIEF = groups.READY.declare(
-    "WaitingForChief",
-    "The chief's script has not reached its first training step, or its connection is lost. It may be "
-    "loading data or evaluating, which has no time limit.",
-    remedy="`backupsync logs NAME --chief` shows what it is doing.",
-)
 WAITING_FOR_SHARDS = groups.READY.declare(
     "WaitingForShards",
     "The shards in the message have not connected, so no worker can join. A shard that runs without "

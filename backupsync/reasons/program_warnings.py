@@ -135,12 +135,6 @@ TRAINS_IN_EVAL_MODE = groups.PROGRAM_WARNINGS.declare(
     remedy="Call `model.train()`. To keep a part in eval mode on purpose, call its `eval()` after "
     "`attach()` or in `loss`.",
 )
-CANNOT_RESUME = groups.PROGRAM_WARNINGS.declare(
-    "CannotResume",
-    "A plain loop with a chief was stopped, but it does not tell the job which step it begins at, so a "
-    "resumed job would fail as `NoCheckpoint`.",
-    remedy="[Pass `step=` to `backward`](../advanced/own-optimizer.md#resume-from-a-checkpoint).",
-)
 MINI_BATCHES_SKIPPED = groups.PROGRAM_WARNINGS.declare(
     "MiniBatchesSkipped",
     "The loss of a mini-batch or micro-batch was None, so it is not trained. Another mini-batch takes the "

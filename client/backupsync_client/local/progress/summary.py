@@ -148,7 +148,7 @@ def _remarks(summary: RunSummary) -> Sequence[Remark]:
         remarks = list({r.reason: r for r in (*last, *traced, *summary.status.remarks)}.values())
     if reasons.TORCH_NOT_TESTED in summary.status.remarked:  # an event has already shown this warning
         remarks = [remark for remark in remarks if remark.reason != reasons.TORCH_NOT_TESTED]
-    return [r for r in remarks if r.reason != reasons.CANNOT_RESUME or summary.status.phase != "Failed"]
+    return remarks
 
 
 def _metrics(report: Report) -> RenderableType:
