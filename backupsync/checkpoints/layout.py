@@ -31,8 +31,8 @@ the place of `state.safetensors`."""
 FILE_PATTERN: Final = r"state(-aggregator|-\d{5}-of-\d{5})?\.safetensors|checkpoint\.json|SHA256SUMS"
 """Matches the files of a checkpoint in any format."""
 PROGRESS: Final = "backupsync-progress.json"
-"""In a job whose script writes its own checkpoints, the file in which the aggregator saves its counters for
-the aggregator that replaces it."""
+"""A file with the aggregator's counters, which only earlier versions write. It still counts as one of the
+job's files."""
 ORDER: Final = "order"
 """The key in a checkpoint's saved progress that names the algorithm that shuffles each epoch (an
 `OrderKind`). If it is absent, the algorithm is the one named "list"."""

@@ -1,7 +1,6 @@
 """The committed examples: each is trained until its loss is below a bound, and its model comes back."""
 
 import importlib.util
-import json
 import re
 import sys
 from collections.abc import Callable
@@ -226,20 +225,6 @@ def test_digits_with_balanced_batches(train: Callable[..., Trained]) -> None:
 
 def test_digits_with_shards(train: Callable[..., Trained]) -> None:
     assert train("digits_sharded", backups=0, iterations=200).job.report["final"]["accuracy"] > 0.9
-
-
-def test_a_script_with_its_own_optimizer_learns(
-    module_jobs: Callable[[str], ThreadedJob], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job = module_jobs("own-optimizer")
-    monkeypatch.chdir(job.directory)
-    manifest = EXAMPLES / "own_optimizer.yaml"
-    result = CliRunner().invoke(app, ["run", str(manifest), "--state-dir", str(job.state)])
-    assert result.exit_code == 0, f"{result.output}\n{job.explain()}"
-    assert not ABOUT_DATA & {remark["reason"] for remark in job.report["remarks"]}
-    metrics = json.loads((job.directory / "out" / "own-optimizer" / "metrics.json").read_text())
-    assert metrics["steps"] == len(job.updates())
-    assert metrics["accuracy"] > 0.93
 
 
 def test_a_ddp_script_learns(

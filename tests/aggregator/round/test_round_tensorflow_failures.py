@@ -60,8 +60,8 @@ def test_a_worker_that_dies_with_its_token_hangs_nobody_5022():
     assert job.push(1).updates
 
 
-def test_not_only_the_chief_finishes_7970():
-    """The chief ended and everyone else hung."""
+def test_not_only_worker_0_finishes_7970():
+    """Worker 0 ended and everyone else hung."""
     job = Job(workers=2, backups=1, training={"iterations": 1}).start()
     job.push(0, 1)
     emitted = job.evaluated(0)
@@ -77,7 +77,7 @@ def test_training_starts_whoever_comes_first_13854():
 
 
 def test_a_lost_aggregator_resumes_from_its_checkpoint_7767():
-    """The parameter server failed: everybody crashed. The chief failed: training froze."""
+    """The parameter server failed: everybody crashed. Worker 0 failed: training froze."""
     job = Job(workers=2).start()
     job.push(0, 1, 0)
     origin = Origin(
