@@ -30,9 +30,6 @@ AGGREGATOR_STATE: Final = "state-aggregator.safetensors"
 the place of `state.safetensors`."""
 FILE_PATTERN: Final = r"state(-aggregator|-\d{5}-of-\d{5})?\.safetensors|checkpoint\.json|SHA256SUMS"
 """Matches the files of a checkpoint in any format."""
-PROGRESS: Final = "backupsync-progress.json"
-"""A file with the aggregator's counters, which only earlier versions write. It still counts as one of the
-job's files."""
 ORDER: Final = "order"
 """The key in a checkpoint's saved progress that names the algorithm that shuffles each epoch (an
 `OrderKind`). If it is absent, the algorithm is the one named "list"."""
