@@ -1,4 +1,4 @@
-"""Lists and installs the patches of Python, torch and the frameworks.
+"""Lists and installs the patches of Python, torch and NumPy.
 
 docs/reference/patches.md explains them.
 
@@ -17,7 +17,7 @@ Handle = TypeVar("Handle")
 
 @unique
 class Patch(Enum):
-    """A group of monkey patches of Python, torch or a framework that serve one purpose.
+    """A group of monkey patches of Python, torch or NumPy that serve one purpose.
 
     A member's value lists the names that it patches, and it refuses to install any other.
     """
