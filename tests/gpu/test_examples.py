@@ -82,8 +82,9 @@ def test_the_trainer_of_transformers(tmp_path, fork_server):
     assert "cuda" in torch.load(next(out.glob("checkpoint-*/rng_state*.pth")), weights_only=False)
 
 
-def test_lightning(tmp_path, fork_server):
+def test_lightning(tmp_path, fork_server, races):
     out = run_in_ddp_mode(tmp_path, "lightning_digits.py", "--epochs", "1")
+    races()  # Lightning wraps the model on a stream that nothing waits for, also under plain torchrun
     with (out / "lightning-digits/version_0/metrics.csv").open() as file:
         assert float(list(csv.DictReader(file))[-1]["test_accuracy"]) > 0.8
     checkpoint = torch.load(next(out.rglob("last.ckpt")))
