@@ -132,7 +132,6 @@ class Rule(NamedTuple):
 
 # 1. The features
 
-CHIEF: Final = Feature("program.chief", On.IF_TRUE)
 DDP: Final = Feature("program.ddp", On.IF_TRUE)
 ENTRYPOINT: Final = Feature("program.entrypoint", On.IF_SET)
 ARGS: Final = Feature("program.args", On.UNLESS_EQUAL, {})

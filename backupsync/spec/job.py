@@ -44,9 +44,6 @@ from backupsync.spec.worker_minimum import minimum_workers, threshold_cause, too
 
 API_VERSION = "backupsync.dev/v1alpha1"
 KIND = "BackupSyncJob"
-RANDOM_SEED_LABEL: Final = "backupsync.dev/random-seed"
-"""A label of the job. If "true", a script that runs its own optimizer (`program.chief`) starts from a seed
-that is derived from the job's UID instead of 0."""
 AUTO_SHARDS_LABEL: Final = "backupsync.dev/auto-shards"
 """A label of the job. If "true", the operator has chosen the number of shards, so a small model may leave
 some of them empty."""
@@ -147,23 +144,9 @@ class JobSpec(SpecModel):
     """No longer supported: a new job that sets it is refused, with the upgrade step."""
 
     @property
-    def has_chief(self) -> bool:
-        """Whether a chief, an extra copy of the script, applies the updates with the script's optimizer."""
-        return bool(self.program.chief)
-
-    @property
     def has_mirrors(self) -> bool:
         """Whether each shard's parameters and optimizer state have a second copy on another shard."""
         return bool(self.aggregation.mirror_shards)
-
-    @property
-    def shards_fail_over(self) -> bool:
-        """Whether training continues without a return to a checkpoint when a shard is lost.
-
-        Other shards then take over its parameters, from a second copy on another shard or from the chief, the
-        process that runs the script's optimizer.
-        """
-        return self.has_mirrors or (self.has_chief and self.aggregation.shard_replicas > 0)
 
     @property
     def is_ddp(self) -> bool:
@@ -177,11 +160,6 @@ class JobSpec(SpecModel):
         That is not so in DDP mode, in mode Async or with local steps.
         """
         return not any(features.is_on(self, feature) for feature in features.WITHOUT_MEAN_GRADIENT)
-
-    @property
-    def script_owns_state(self) -> bool:
-        """Whether the script runs its own optimizer and writes its own checkpoints."""
-        return self.has_chief or self.is_ddp
 
     @property
     def program_config_map(self) -> str | None:
@@ -435,16 +413,6 @@ class BackupSyncJob(SpecModel):
     def has_auto_shards(self) -> bool:
         """Whether the manifest says `shards: Auto`, even if the operator has replaced that by a number."""
         return self.spec.aggregation.shards == "Auto" or self.metadata.labels.get(AUTO_SHARDS_LABEL) == "true"
-
-    @property
-    def labels_when_created(self) -> dict[str, str]:
-        """The labels for a new job: its own, plus one that asks for a random seed if the job needs one.
-
-        It does if its script runs its own optimizer (`program.chief`) and `training.seed` is unset. The
-        missing seed must be recorded in a label, because the API server fills in the default.
-        """
-        unseeded = self.spec.has_chief and "seed" not in self.spec.training.model_fields_set
-        return ({RANDOM_SEED_LABEL: "true"} if unseeded else {}) | self.metadata.labels
 
 
 class NewJobSpec(JobSpec):

@@ -284,11 +284,6 @@ def _process_count(spec: Spec) -> int:
     return resolve_process_count(value_of(spec, "worker.processes"), value_of(spec, "worker.template"))
 
 
-def kept_by_ddp_mode(what: str, *, or_chief: bool = False) -> str:
-    """Return a hint for an error message, which says that in DDP mode a script can keep its own `what`.
-
-    With `or_chief`, it adds that the same holds with `program.chief`, where an extra copy of the script runs
-    the script's own optimizer.
-    """
-    sentence = f"DDP mode (spec.program.ddp) keeps a script's own {what}"
-    return f"{sentence}, and so does a chief (spec.program.chief)" if or_chief else sentence
+def kept_by_ddp_mode(what: str) -> str:
+    """Return a hint for an error message, which says that in DDP mode a script can keep its own `what`."""
+    return f"DDP mode (spec.program.ddp) keeps a script's own {what}"

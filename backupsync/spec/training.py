@@ -267,7 +267,3 @@ class TrainingSpec(SpecModel):
                 f"{MAX_BATCH_SIZE}: change one of them, or remove minBatchSize"
             )
         return self
-
-
-class ChiefTrainingSpec(TrainingSpec):
-    """Unused."""

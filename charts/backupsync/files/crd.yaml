@@ -2965,8 +2965,7 @@ spec:
                     servedBy:
                       description: >-
                         The index of the shard that now serves this shard's parameters to the workers.
-                        Set if shards can take over from each other (if they hold copies of each other's
-                        parameters, or with program.chief).
+                        Set if the shards hold copies of each other's parameters.
                       type: integer
                       format: int64
                     mirroredBy:
@@ -3049,8 +3048,7 @@ spec:
                     format: int64
                   dataEpochs:
                     description: >-
-                      Number of passes over the dataset so far. Unset for a stream, and if the script
-                      runs its own optimizer (program.chief or program.ddp).
+                      Number of passes over the dataset so far. Unset for a stream, and in a DDP job.
                     type: number
                   checkpointIteration:
                     description: Iteration of the latest checkpoint, from which training would resume.

@@ -93,7 +93,7 @@ class ShardedMembership(Membership):
         self._key = launch.key()
         self._shards: ShardConnections | None = None
         self._waits_for: dict[zmq.Socket[bytes], int] = {}
-        self._fails_over = spec.shards_fail_over
+        self._fails_over = spec.has_mirrors
         self._sent_chunks: list[tuple[int, shard.GradientChunk, Buffer]] = []
         """The chunks of the newest gradient, as (shard index, message, payload). They are kept to be sent
         again if another shard takes over."""
