@@ -5,7 +5,7 @@ it gives every file that group, and makes it writable for the group. `readOnly` 
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 from backupsync import reasons
 from backupsync.kube import names
@@ -21,7 +21,7 @@ PERMISSIONS_ANNOTATION: Final = f"{names.GROUP}/volume-permissions"
 KEEP: Final = "Keep"
 """The value of the annotation `volume-permissions` that keeps the file permissions on a user's PVC. A pod
 that writes to such a PVC then gets no default `fsGroup`."""
-_ROLES: Final[tuple[Role, ...]] = ("aggregator", "shard", "worker")
+_ROLES: Final[tuple[Role, ...]] = get_args(Role)
 _KEEP_SETTING: Final = f"`{PERMISSIONS_ANNOTATION}: {KEEP}`"
 
 
