@@ -142,3 +142,22 @@ def test_a_missing_aggregator_matters_after_the_timeout_or_once_the_rank_has_tra
     for progress in (5, 9):
         outage.end()
         assert [outage.check_training(progress + steps, 200) for steps in (0, 0, 1)] == [False, False, True]
+
+
+def test_a_forked_child_can_warn_although_the_parents_thread_held_the_lock(launch):
+    launch("""
+        import signal, threading
+        from backupsync import reasons
+        from backupsync_worker.ddp.connection import Connection
+
+        connection = Connection()
+        connection.start(None)
+        holder = threading.Thread(target=connection._lock.acquire)
+        holder.start()
+        holder.join()
+        if not os.fork():
+            signal.alarm(60)
+            connection.warn(reasons.Remark(reasons.DDP_NOT_USED, "a fact", "a remedy"))
+            os._exit(0)
+        assert os.wait()[1] == 0
+    """)

@@ -1,10 +1,12 @@
 """A rank's connection to the aggregator. Training never depends on it: without it, nothing is skipped."""
 
+import os
 import secrets
 import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -144,6 +146,7 @@ class Connection:
         self._connected = threading.Event()
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
+        self._thread_pid: int | None = None
 
     def open(self, credentials: Credentials) -> None:
         """Connect to the aggregator, and wait for that for at most `wire.timeoutSeconds`.
@@ -164,6 +167,7 @@ class Connection:
             self._connected.clear()
             if self._thread is None or not self._thread.is_alive():  # a forked rank has no thread yet
                 self._thread = threading.Thread(target=self._run, name="backupsync", daemon=True)
+                self._thread_pid = os.getpid()
                 self._thread.start()
 
     @property
@@ -173,6 +177,8 @@ class Connection:
 
     def send(self, message: wire.FromRank) -> None:
         """Send a message to the aggregator; drop it if there is no connection, or its protocol is too old."""
+        if self._is_inherited():
+            return
         with self._lock:
             if isinstance(message, wire.Heartbeat) and self._protocol < _HEARTBEATS_VERSION:
                 return
@@ -184,7 +190,7 @@ class Connection:
 
     def warn(self, warning: Remark) -> None:
         """Send a warning for the user to the aggregator, now or after connecting, once per reason."""
-        with self._lock:
+        with nullcontext() if self._is_inherited() else self._lock:
             if warning.reason not in self._notices:
                 notice = wire.RankNotice(warning.reason, warning.fact[:4096], warning.remedy)
                 self._notices[warning.reason] = notice
@@ -241,6 +247,10 @@ class Connection:
             self._disconnect(linger=_LINGER_SECONDS)
         if self._thread is not None:
             self._thread.join(_LINGER_SECONDS + 1)
+
+    def _is_inherited(self) -> bool:
+        """Whether this is a forked child, in which the parent's thread may hold the lock for ever."""
+        return self._thread_pid not in (None, os.getpid())
 
     def _receive(self) -> None:
         try:
