@@ -41,7 +41,7 @@ def main() -> None:
     sizes = {"vocab_size": 256, "n_positions": LENGTH, "n_embd": 64, "n_layer": 2, "n_head": 4}
     args = TrainingArguments(
         output_dir=options.out,
-        use_cpu=not torch.cuda.is_available(),  # without it, ranks on CPUs form no process group
+        use_cpu=not torch.cuda.is_available(),  # without it, ranks on CPUs exchange no gradients
         max_steps=options.steps,
         per_device_train_batch_size=8,
         gradient_accumulation_steps=2,

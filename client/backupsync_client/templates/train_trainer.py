@@ -100,7 +100,7 @@ def create_trainer(args: argparse.Namespace) -> Trainer:
         model=GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0)),
         args=TrainingArguments(
             output_dir=str(args.out),
-            use_cpu=not torch.cuda.is_available(),  # without it, ranks on CPUs form no process group
+            use_cpu=not torch.cuda.is_available(),  # without it, ranks on CPUs exchange no gradients
             ddp_backend=args.backend if "RANK" in os.environ else None,
             ddp_find_unused_parameters=False,
             max_steps=args.steps,

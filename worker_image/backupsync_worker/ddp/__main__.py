@@ -34,7 +34,7 @@ def main(files: RankFiles) -> None:
         present_one_node()
     with ExitStack() as stack:
         try:
-            stack.enter_context(in_job(launch, RankStop(files.stop, rank)))
+            stack.enter_context(in_job(launch, RankStop(files.stop, rank), files.refuse))
             _run(launch)
         except BaseException as error:
             succeeded = isinstance(error, SystemExit) and error.code in (None, 0)

@@ -40,6 +40,7 @@ from backupsync_worker.ddp.measurement.unseen_backward import UnseenBackwardObse
 from backupsync_worker.ddp.measurement.without_ddp import StepObserver
 from backupsync_worker.ddp.model import READS_ACTIVATIONS, Model, Problem
 from backupsync_worker.ddp.reporter import Reporter
+from backupsync_worker.ddp.separate_copies import SeparateCopyCheck
 from backupsync_worker.ddp.stopping.step_ends import StepEnds
 
 _REINSPECT: Final = 20
@@ -112,6 +113,7 @@ class Hooks:
         self._on_plain_backward = on_plain_backward
         self._on_plain_iteration = on_plain_iteration
         self.step_ends: StepEnds | None = None
+        self.separate_copy: SeparateCopyCheck | None = None
         self.used = False
         """Whether the script has run a DDP model."""
         self.balances = False
@@ -119,7 +121,9 @@ class Hooks:
         backward passes."""
         self._models: WeakKeyDictionary[DistributedDataParallel, Model] = WeakKeyDictionary()
         self.steps = StepObserver(reporter, on_plain_iteration)
-        self._unseen_backward = UnseenBackwardObserver(reporter, self.steps, self._time_without_ddp)
+        self._unseen_backward = UnseenBackwardObserver(
+            reporter, self.steps, self._time_without_ddp, self._after_optimizer_step
+        )
         self._loaders = LoaderHooks(reporter, self.steps, self._unseen_backward, lambda: self.balances)
         self._in_backward = False
         self._observing = False
@@ -191,11 +195,22 @@ class Hooks:
         graph.
         """
         self.used = True
+        self.separate_copy = None
         self.steps.stop()
         self._patches.close()
         self._report(_OTHER_REDUCER)
 
+    def _look_for_group(self, exchanged: object) -> None:
+        if self.separate_copy is not None:
+            self.separate_copy.look_for_group(exchanged)
+
+    def _after_optimizer_step(self) -> None:
+        if self.separate_copy is not None:
+            self.separate_copy.after_optimizer_step()
+
     def _pre_forward(self, original: Function, ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if not self.used:
+            self._look_for_group(list(ddp.parameters()))
         self.used = True
         self.steps.stop()
         self._unseen_backward.stop()
@@ -254,6 +269,7 @@ class Hooks:
 
         Do not rename this method: `heartbeat.py` looks for its name in stacks.
         """
+        self._look_for_group(args)
         if self.reporter.is_timed():
             result = self.reporter.collective(partial(original, *args, **kwargs))
             if self.reporter.uses_other_stream and not self._times_synchronizing:
@@ -312,6 +328,8 @@ class Hooks:
         """Run autograd and count that as progress. Both `backward` and `torch.autograd.grad` come here."""
         gradients = original(*args, **kwargs)
         self.reporter.host.progress.count_operation()
+        if self.separate_copy is not None:
+            self.separate_copy.after_gradients(args, gradients)
         return gradients
 
     def _backward(self, original: Function, /, *args: Any, **kwargs: Any) -> None:

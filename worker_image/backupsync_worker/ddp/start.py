@@ -9,13 +9,14 @@ import os
 import runpy
 import signal
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final, NoReturn
 
 from backupsync_startup.import_callbacks import after_import
 
@@ -53,6 +54,9 @@ unless the job has none and its ranks communicate in another way. A script may r
 wraps its model, for example to find a batch size."""
 _ONLY_OBSERVE: Final = "; to only find slow and hung ranks, run without backup workers"
 USE_DDP: Final = "wrap the model in DistributedDataParallel, or turn on your framework's DDP strategy"
+_REFUSAL_SECONDS: Final = 10.0
+"""How long rank 0 pauses when it trains without a process group. If the other ranks do so too, they fail the
+job in that time, before rank 0 saves its copy as the result."""
 
 
 def launcher_rank() -> str | None:
@@ -76,7 +80,7 @@ class Rank:
 
     `inject` returns an iteration's simulated slowness, and `on_done` receives the timings of each computed or
     skipped backward pass. `on_step_end` is called after each training step, with the number of complete
-    iterations.
+    iterations. `on_separate_copy` is called if the rank trains without a process group.
     """
 
     current: ClassVar["Rank | None"] = None
@@ -94,6 +98,7 @@ class Rank:
         prints: bool = True,
         is_restart: bool = False,
         on_step_end: Callable[[int], None] | None = None,
+        on_separate_copy: Callable[[bool], None] | None = None,
     ) -> None:
         Rank.current = self
         self.backups = backups
@@ -112,13 +117,15 @@ class Rank:
         self._has_checked_torch = False
 
         def install(*_: object) -> None:
-            from backupsync_worker.ddp import reporter  # noqa: PLC0415 -- it imports torch
+            from backupsync_worker.ddp import reporter, separate_copies  # noqa: PLC0415 -- it imports torch
             from backupsync_worker.ddp.stopping import step_ends  # noqa: PLC0415 -- it imports torch
 
             self.hooks = self._create_hooks(reporter.Reporter(self.connection, inject, on_done, self._host))
             self.hooks.reporter.listeners.append(self._check_torch_version)
             if on_step_end is not None:
                 self.hooks.step_ends = step_ends.StepEnds(self.hooks.reporter, on_step_end)
+            if on_separate_copy is not None:
+                self.hooks.separate_copy = separate_copies.SeparateCopyCheck(on_separate_copy)
             self.hooks.install()
 
         after_import("torch", install)
@@ -236,6 +243,8 @@ class Rank:
         connection later.
         """
         if self.hooks is not None:
+            if finished and self.hooks.separate_copy is not None:
+                self.hooks.separate_copy.after_script()
             if finished:
                 self.hooks.steps.end_if_due()
             self.hooks.reporter.timer.close()
@@ -250,11 +259,12 @@ class Rank:
 
 
 @contextmanager
-def in_job(launch: WorkerLaunch, stop: RankStop) -> Iterator[None]:
+def in_job(launch: WorkerLaunch, stop: RankStop, refuse: Callable[[str], NoReturn]) -> Iterator[None]:
     """Run the block, which runs the user's script, as one rank of a BackupSync DDP job.
 
     This installs the hooks in torch and connects to the aggregator, and sends the last reports afterwards.
-    `stop` handles requests to stop this rank, and is told of the end of each step. Raises BackupSyncError.
+    `stop` handles requests to stop this rank, and is told of the end of each step. `refuse` fails the job
+    with a message. Raises BackupSyncError.
     """
     spec = BackupSyncJob.model_validate(launch.manifest).spec
     aggregation = spec.aggregation
@@ -272,10 +282,11 @@ def in_job(launch: WorkerLaunch, stop: RankStop) -> Iterator[None]:
         stop.end_step(completed)
 
     rank = int(os.environ["RANK"])
+    world = int(os.environ["WORLD_SIZE"])
     pid = os.getpid()
     metrics = WorkerMetrics()
     injector = SlownessInjector(launch)
-    is_first_of_worker = rank * aggregation.total % int(os.environ["WORLD_SIZE"]) == 0
+    is_first_of_worker = rank * aggregation.total % world == 0
     if launch.metrics_port is not None and is_first_of_worker:
         MetricsServer(metrics, launch.metrics_port, launch.metrics_file)
     node = os.environ.get(NODE_VARIABLE, "")
@@ -287,6 +298,7 @@ def in_job(launch: WorkerLaunch, stop: RankStop) -> Iterator[None]:
         prints=rank == 0,
         is_restart=launch.attempt > 1,
         on_step_end=end_step,
+        on_separate_copy=partial(_on_separate_copy, rank, world, refuse) if world > 1 else None,
     )
     stop.listen(this_rank.activity, on_request=this_rank.stop_connecting)
     watch_claimed_ranks(launch, this_rank.connection.warn)
@@ -310,6 +322,37 @@ def in_job(launch: WorkerLaunch, stop: RankStop) -> Iterator[None]:
         if os.getpid() == pid:
             finished = finished and not stop.is_requested
             this_rank.close(finished=finished, watches_exit=finished)
+
+
+def _on_separate_copy(rank: int, world: int, refuse: Callable[[str], NoReturn], has_ended: bool) -> None:
+    """Fail the job, unless this is rank 0, which may be the only rank that trains."""
+    if rank:
+        refuse(_separate_copies(rank, world))
+    if not has_ended:
+        time.sleep(_REFUSAL_SECONDS)
+
+
+def _separate_copies(rank: int, world: int) -> str:
+    """Return the error for a rank that trains without a process group, with the remedy for its framework."""
+    remedies = []
+    if "lightning" in sys.modules or "pytorch_lightning" in sys.modules or "lightning_fabric" in sys.modules:
+        devices = int(os.environ["LOCAL_WORLD_SIZE"])
+        remedies.append(
+            f'with Lightning or Fabric, pass strategy="ddp", devices={devices}, num_nodes={world // devices}'
+        )
+    if "accelerate" in sys.modules:
+        remedies.append(
+            "on CPUs, pass use_cpu=True to the Trainer's arguments, or cpu=True to Accelerate's Accelerator"
+        )
+    remedies.append(
+        "in a plain loop, call torch.distributed.init_process_group() before the first step, wrap the model "
+        "in DistributedDataParallel, and use a DistributedSampler"
+    )
+    return (
+        f"rank {rank} trains without a process group, so the job's {world} ranks would train separate copies "
+        f"of the model; {'; '.join(remedies)}; or run one process, with --workers 1 --backup-workers 0; or "
+        "call backupsync.join(), and run a manifest that has spec.program.script and no spec.program.ddp"
+    )
 
 
 def _no_handler(rank: int) -> Remark:

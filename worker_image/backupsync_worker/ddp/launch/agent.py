@@ -224,6 +224,10 @@ class Agent(LocalElasticAgent):
         `codes` has each rank's exit code, or None if it was still running. If the ranks were told to stop,
         `codes` is from the moment before the stop began.
         """
+        if refusal := self._files.refusal():
+            _log.error("%s", refusal)
+            write_termination_message(refusal)
+            return Exit.BAD_INPUT
         failures = self._failures(codes)
         if self._stop_time is not None:
             # An error during the stop counts only if the process had exited before the stop was noticed.

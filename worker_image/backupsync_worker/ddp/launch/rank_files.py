@@ -1,6 +1,7 @@
 """The files in which a DDP worker's processes find their job, and record why they failed."""
 
 import argparse
+import os
 import re
 import tempfile
 import time
@@ -8,11 +9,11 @@ import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 from backupsync.errors import ProgramError
 from backupsync.runtime.crash_output import parse_frames, strip_module_list, summarize_crash
-from backupsync.runtime.exit_codes import killed_by
+from backupsync.runtime.exit_codes import Exit, killed_by
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure, parse_rank_failure
 from backupsync_worker.ddp.stopping.stop_files import StopFiles
 from backupsync_worker.runtime.program_digests import is_user_file
@@ -57,6 +58,21 @@ class RankFiles:
     def raised_program_error(self, rank: int) -> bool:
         """Whether a rank has failed with a ProgramError, so that a restart cannot help."""
         return (self.directory / f"program-error-{rank}").exists()
+
+    def refuse(self, message: str) -> NoReturn:
+        """End this rank, and make its worker fail the job with `message`, without retries.
+
+        It raises no exception, because the script could catch that and train on.
+        """
+        with suppress(OSError):  # the exit code still tells of the failure
+            partial = self.directory / f"refusal-{os.getpid()}"
+            partial.write_text(message, encoding="utf-8")
+            partial.replace(self.directory / "refusal")
+        os._exit(Exit.BAD_INPUT)
+
+    def refusal(self) -> str:
+        """Return the message with which a rank has called `refuse`, or "" if none has."""
+        return _read(self.directory / "refusal")
 
     def failure(self, rank: int, code: int | None) -> RankFailure | None:
         """Return why a rank has failed, or None if it has not, as far as is known.

@@ -43,7 +43,7 @@ rank on a node that was cut off may still be running, and must not find the stor
 _POLL_SECONDS: Final = 0.05
 _REPORT_SECONDS: Final = 1.0
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
-_FINAL_CODES: Final = (Exit.SUCCESS, Exit.NO_GPU)
+_FINAL_CODES: Final = (Exit.SUCCESS, Exit.NO_GPU, Exit.BAD_INPUT)
 """The exit codes of a worker after which its pod ends, because restarting the ranks in it would be of no
 use."""
 

@@ -39,15 +39,20 @@ class UnseenBackwardObserver:
     """Times iterations by the optimizer's steps, in a script that bypasses `torch.autograd.backward`.
 
     It reports them through `steps`, until a backward pass or a DDP model is seen. `on_training` is called
-    once, with the device on which the script trains.
+    once, with the device on which the script trains. `on_step` follows each optimizer's step until `stop`.
     """
 
     def __init__(
-        self, reporter: Reporter, steps: StepObserver, on_training: Callable[[torch.device], None]
+        self,
+        reporter: Reporter,
+        steps: StepObserver,
+        on_training: Callable[[torch.device], None],
+        on_step: Callable[[], None],
     ) -> None:
         self._reporter = reporter
         self._steps = steps
         self._on_training = on_training
+        self._after_step = on_step
         self._step_hook = ExitStack()
         self._device = torch.device("cpu")
         self._has_failed = False
@@ -80,6 +85,7 @@ class UnseenBackwardObserver:
     def _on_step(self, optimizer: Optimizer, *_: object) -> None:
         if torch.compiler.is_compiling() or self._has_failed:
             return
+        self._after_step()
         try:
             if self._record_step(optimizer):
                 self._report_iteration(optimizer)
