@@ -51,7 +51,7 @@ def test_the_suggested_submit_uploads_the_script(template, monkeypatch):
 def test_pods_install_the_supported_versions_of_a_templates_framework(template, extra):
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     commands_after(f"init --template {template}")
-    assert sorted(load_manifest(Path("job.yaml")).spec.program.requirements) == extras.get(extra, [])
+    assert sorted(load_manifest(Path("job.yaml")).spec.program.requirements or []) == extras.get(extra, [])
 
 
 @pytest.mark.parametrize(
