@@ -67,7 +67,8 @@ PROGRAM_REFUSED = groups.FAILED.declare(
     "Your program is unusable, and retrying cannot help: it cannot be imported, rejects its command line, "
     "never joins, has no trainable parameters, or an optimizer gets an invalid argument. In a job that "
     "already trains, a new worker is [tried again](failures.md#an-edited-program) instead. A `Program` that "
-    "reaches a [breakpoint](../advanced/debug-a-program.md) always ends the job.",
+    "reaches a [breakpoint](../advanced/debug-a-program.md) always ends the job, and so does a script in "
+    "DDP mode that [trains without a process group](ddp.md#a-script-without-a-process-group).",
     remedy="The message names the problem. Fix the program or the manifest, then delete and recreate the "
     f"job. {_RESUME}",
 )
