@@ -135,10 +135,7 @@ def test_a_local_script_gets_its_variables():
     Path("src").mkdir()
     Path("src/shop.py").write_text("")
     Path("train.py").write_text(
-        "import os, pathlib, shop, torch, backupsync\n"
-        "model = backupsync.prepare(torch.nn.Linear(2, 1))\n"
-        "backupsync.backward(lambda: model(torch.ones(2)).sum())\n"
-        "pathlib.Path('seen').write_text(os.environ['TEXT'])\n"
+        "import os, pathlib, shop\npathlib.Path('seen').write_text(os.environ['TEXT'])\n"
     )
     options = ["--env", "TEXT=a $(b)", "--env", "PYTHONPATH=src"]
     subprocess.run([sys.executable, "-m", "backupsync_client.cli", "run", *options, "train.py"], check=True)

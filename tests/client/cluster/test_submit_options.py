@@ -263,8 +263,8 @@ def test_a_refused_suspension_is_explained_without_a_wait(fake):
 
 
 def test_a_resumed_script_keeps_the_directory_that_a_replacement_gave_it(fake):
-    failed_job(fake, "--set checkpoint.runDirectory=oldest")
-    assert submit("--resume").exit_code == 0
+    failed_job(fake, "--script-resumes --set checkpoint.runDirectory=oldest")
+    assert submit("--resume --script-resumes").exit_code == 0
     checkpoint = parse_job(fake.objects[JOB]).spec.checkpoint
     assert (checkpoint.resume_from, checkpoint.run_directory) == ("uid-train", "oldest")
 
@@ -305,11 +305,11 @@ def test_a_job_that_has_not_trained_starts_over_and_says_so(fake):
 
 def test_a_deleted_job_is_resumed_from_the_annotation_on_its_claim(fake):
     assert mentions(submit("--resume").stderr, "does not exist", "without --resume")
-    claim = {"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Gi"}}}}
+    claim = {"spec": {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "10Gi"}}}}
     fake.put(CLAIM, claim | {"metadata": {}})
     assert mentions(submit("--resume").stderr, "backupsync checkpoints train", "checkpoint.resumeFrom=UID")
     fake.put(CLAIM, claim | {"metadata": {"annotations": {names.RESUME_ANNOTATION: "first"}}})
-    assert submit("--resume").exit_code == 0
+    assert submit("--resume --script-resumes").exit_code == 0
     assert fake.objects[JOB]["spec"]["checkpoint"]["resumeFrom"] == "first"
 
 

@@ -25,7 +25,7 @@ from backupsync.waiting.slow_workers import SlowWorker
 from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client import display
 from backupsync_client.explain import detail_lines
-from backupsync_client.formatting import clock, seconds, slowness
+from backupsync_client.formatting import clock, seconds
 from backupsync_client.local.events import Event, Snapshot
 from backupsync_client.local.progress.details import read_details
 from backupsync_client.local.progress.reporters import PlainProgress, progress_line
@@ -160,12 +160,6 @@ def test_the_view_marks_only_the_workers_that_the_status_names():
         stragglers=StragglerHistory(ranks=(RankRecord(rank=2, attempt=1, straggler=True),)),
     )
     assert drawn(structs.replace(shot, status=flagged), 120).splitlines()[-1].split()[-1] == "slow"
-
-
-def test_slowness_compares_each_worker_with_the_median():
-    assert slowness([member(0), member(1), member(2, busy=0.151)]) == {2: pytest.approx(1.51)}
-    assert slowness([member(0), member(1), member(2, busy=0.149)]) == {}
-    assert slowness([member(0, busy=9.0)]) == {}
 
 
 def test_plain_progress_shows_the_same_in_one_line():

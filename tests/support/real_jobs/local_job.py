@@ -103,24 +103,6 @@ class WatchedJob(ABC):
         self.manifest.write_text(yaml.safe_dump(job_document({"name": self.name}, spec)))
         return self
 
-    def write_with_chief(
-        self,
-        script: str,
-        *argv: str,
-        aggregation: dict[str, Any] | None = None,
-        processes: int = 1,
-        **training: Any,
-    ) -> Self:
-        """Write the manifest of a job with a chief."""
-        spec = {
-            "program": {"script": script, "chief": True, "argv": list(argv)},
-            "aggregation": {"workers": 2, "backupWorkers": 0, **(aggregation or {})},
-            "training": {"threads": 1, **training},
-            "worker": {"processes": processes},
-        }
-        self.manifest.write_text(yaml.safe_dump(job_document({"name": self.name}, spec)))
-        return self
-
     def command(self, *arguments: str) -> list[str]:
         """Return the command line. Like `backupsync`, it does not import from the job's directory."""
         return [
