@@ -12,6 +12,8 @@ spec:
     workers: 2  # N: each iteration waits for this many gradients
     backupWorkers: 1  # b: extra workers, so that it need not wait for the b slowest
     shards: Auto  # on a cluster, splits the parameter server into one shard per worker
+    adaptiveWait: true  # also uses the backup's gradient if it is only just late
+    overlapForward: true  # starts the forward pass while parameters are still arriving
   training:
     iterations: 400
     batchSize: 32  # per worker
