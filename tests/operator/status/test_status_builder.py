@@ -12,7 +12,14 @@ from hypothesis import strategies as st
 from kubernetes_fakes.pod_rendering import context_of
 from msgspec import structs
 
-from backupsync.control_api import AggregatorStatus, AggregatorTiming, Desired, DesiredMember, MemberStatus
+from backupsync.control_api import (
+    AggregatorStatus,
+    AggregatorTiming,
+    CheckpointIntervals,
+    Desired,
+    DesiredMember,
+    MemberStatus,
+)
 from backupsync.kube.job_status import time_of
 from backupsync.lifecycle import must_persist, plan, strip_metrics
 from backupsync.lifecycle.state.plan_builder import with_condition
@@ -198,6 +205,7 @@ MEMORIES = some(
         refund_from=st.none() | TIME,
         **times_of(WorkerGroup),
     ),
+    intervals_at_launch=st.none() | some(CheckpointIntervals, seconds=st.none() | TIME),
     desired=st.none() | DESIRED,
     progress=st.none() | ANSWERS,
     pending_told=st.lists(TEXT, max_size=2).map(tuple),
