@@ -19,7 +19,7 @@ from backupsync.runtime.inherited_attributes import VARIABLE, AttributeImportHoo
 from backupsync.spec.overrides import Override, Overrides
 from backupsync_client.local.events import NullObserver
 from backupsync_client.python_api import api, serialization
-from backupsync_client.python_api.serialization import Assigned, take_over
+from backupsync_client.python_api.serialization import AttributeRecord, take_over
 
 
 @pytest.mark.integration
@@ -189,7 +189,7 @@ def test_a_non_string_key_is_rejected(job):
 
 def test_a_flag_is_not_sent_without_the_data_that_it_guards():
     module, reported = SimpleNamespace(__name__="mine", LOADED=False, DATA=None), []
-    take_over([Assigned(module, {"LOADED": True}, ["DATA"])], lambda *args: reported.append(args[1]))
+    take_over([AttributeRecord(module, {"LOADED": True}, ["DATA"])], lambda *args: reported.append(args[1]))
     assert module.LOADED is False
     (line,) = reported
     assert mentions(line, "mine", "lack", ": DATA, LOADED")
