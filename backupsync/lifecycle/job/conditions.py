@@ -79,8 +79,7 @@ def set_accepted(draft: PlanBuilder) -> None:
 def is_editable(draft: PlanBuilder) -> bool:
     """Whether the whole spec can be edited, as the job's objects were refused before any pod ran."""
     status = draft.status
-    intents = (status.aggregator, *status.members, *status.shards)
-    any_seen = any(intent.seen for intent in intents)
+    any_seen = status.aggregator.seen or any(intent.seen for intent in (*status.members, *status.shards))
     if any_seen or status.begun or status.aggregator.attempt > 1 or draft.replicas:
         return False
     return bool(_permanent_rejections(draft)) or _may_still_be_rejected(draft)
