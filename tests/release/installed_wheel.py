@@ -18,7 +18,6 @@ import zipfile
 from pathlib import Path
 
 import pytest
-import torch
 from safetensors.torch import load_file
 from tools import ROOT
 
@@ -101,11 +100,8 @@ def test_the_installed_package_is_complete_and_outside_the_checkout(local):
     local.run("pip", "check")
 
 
-@pytest.mark.parametrize(
-    ("template", "file", "load"),
-    [("program", "model.safetensors", load_file), ("loop", "model.pt", torch.load)],
-)
-def test_a_new_job_trains(local, template, file, load):
+@pytest.mark.parametrize("template", ["program", "loop"])
+def test_a_new_job_trains(local, template):
     printed = local.run("backupsync", "init", template, "--template", template)
     assert f"  cd {template}\n  backupsync run job.yaml\n" in printed
 
@@ -113,7 +109,7 @@ def test_a_new_job_trains(local, template, file, load):
 
     assert "Succeeded  after 400 iterations" in printed
     assert float(re.findall(r"accuracy ([\d.]+)", printed)[-1]) > 0.8  # guessing gives 0.33
-    assert load(local.place / template / "out" / file)["4.weight"].shape == (3, 64)
+    assert load_file(local.place / template / "out" / "model.safetensors")["4.weight"].shape == (3, 64)
 
 
 def test_the_extra_cluster_is_enough_to_prepare_a_submission(tmp_path):
