@@ -1,0 +1,21 @@
+apiVersion: backupsync.dev/v1alpha1
+kind: BackupSyncJob
+metadata:
+  name: rollback
+spec:
+  program:
+    entrypoint: sample_programs:Regression
+  aggregation:
+    workers: 1
+    backupWorkers: 0
+  training:
+    iterations: 8
+    batchSize: 8
+    threads: 1
+    seed: 1
+    optimizer:
+      name: Adam
+      lr: 0.01
+  checkpoint:
+    everyIterations: 4
+    resumeIteration: 4
