@@ -151,6 +151,32 @@ def test_a_script_whose_children_lack_ddp_mode_is_told_so(tmp_path, variables):
     assert mentions(result.stderr, "no effect", "enable() in each", "torchrun -m backupsync.ddp")
 
 
+@pytest.mark.parametrize(
+    ("launcher", "variables", "is_refused"),
+    [
+        (["-m", "backupsync.ddp", "--backup-workers", "1"], {}, True),
+        (["-m", "backupsync.ddp", "--backup-workers", "0"], {}, False),
+        ([], {"BACKUPSYNC_OBSERVE": "1"}, False),
+    ],
+    ids=["backups", "no-backups", "observed"],
+)
+def test_separate_copies_fail_unless_they_are_only_observed(tmp_path, launcher, variables, is_refused):
+    (tmp_path / "train.py").write_text("""
+import os, torch
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for _ in range(200):
+    model(torch.ones(2)).square().sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+open(f"trained-{os.environ['RANK']}", "w")
+""")
+    result = run(tmp_path, *TORCHRUN, "--nproc-per-node=2", *launcher, "train.py", **variables)
+    assert (result.returncode != 0) == is_refused, result.stderr
+    assert ("rank 1 trains without a process group" in result.stderr) == is_refused
+    assert (tmp_path / "trained-1").exists() != is_refused
+
+
 def test_a_second_call_names_the_options_that_it_ignores(tmp_path):
     script = "from backupsync.ddp import enable; enable(1); enable(1); enable(2)"
     result = run(tmp_path, sys.executable, "-c", script)

@@ -54,6 +54,10 @@ unless the job has none and its ranks communicate in another way. A script may r
 wraps its model, for example to find a batch size."""
 _ONLY_OBSERVE: Final = "; to only find slow and hung ranks, run without backup workers"
 USE_DDP: Final = "wrap the model in DistributedDataParallel, or turn on your framework's DDP strategy"
+_WITHOUT_DDP: Final = (
+    "run one process, with --workers 1 --backup-workers 0; or call backupsync.join(), and run a manifest "
+    "that has spec.program.script and no spec.program.ddp"
+)
 _REFUSAL_SECONDS: Final = 10.0
 """How long rank 0 pauses when it trains without a process group. If the other ranks do so too, they fail the
 job in that time, before rank 0 saves its copy as the result."""
@@ -80,7 +84,7 @@ class Rank:
 
     `inject` returns an iteration's simulated slowness, and `on_done` receives the timings of each computed or
     skipped backward pass. `on_step_end` is called after each training step, with the number of complete
-    iterations. `on_separate_copy` is called if the rank trains without a process group.
+    iterations.
     """
 
     current: ClassVar["Rank | None"] = None
@@ -98,7 +102,6 @@ class Rank:
         prints: bool = True,
         is_restart: bool = False,
         on_step_end: Callable[[int], None] | None = None,
-        on_separate_copy: Callable[[bool], None] | None = None,
     ) -> None:
         Rank.current = self
         self.backups = backups
@@ -117,18 +120,39 @@ class Rank:
         self._has_checked_torch = False
 
         def install(*_: object) -> None:
-            from backupsync_worker.ddp import reporter, separate_copies  # noqa: PLC0415 -- it imports torch
+            from backupsync_worker.ddp import reporter  # noqa: PLC0415 -- it imports torch
             from backupsync_worker.ddp.stopping import step_ends  # noqa: PLC0415 -- it imports torch
 
             self.hooks = self._create_hooks(reporter.Reporter(self.connection, inject, on_done, self._host))
             self.hooks.reporter.listeners.append(self._check_torch_version)
             if on_step_end is not None:
                 self.hooks.step_ends = step_ends.StepEnds(self.hooks.reporter, on_step_end)
-            if on_separate_copy is not None:
-                self.hooks.separate_copy = separate_copies.SeparateCopyCheck(on_separate_copy)
             self.hooks.install()
 
         after_import("torch", install)
+
+    def refuse_separate_copy(self, refuse: Callable[[str], NoReturn], alternative: str) -> None:
+        """Call `refuse` with an error if this is one of torchrun's ranks, and trains without a process group.
+
+        `alternative` is the remedy for a script that is not meant to be distributed.
+        """
+        rank = int(os.environ["RANK"])
+        world = int(os.environ["WORLD_SIZE"])
+
+        def on_found(has_ended: bool) -> None:
+            if rank:  # rank 0 may be the only rank that trains
+                refuse(f"{_separate_copies(rank, world)}; or {alternative}")
+            if not has_ended:
+                time.sleep(_REFUSAL_SECONDS)
+
+        def watch(*_: object) -> None:
+            from backupsync_worker.ddp import separate_copies  # noqa: PLC0415 -- it imports torch
+
+            assert self.hooks is not None
+            self.hooks.separate_copy = separate_copies.SeparateCopyCheck(on_found)
+
+        if world > 1:
+            after_import("torch", watch)
 
     def stop_connecting(self) -> None:
         """Never reconnect to the aggregator, because this rank is being stopped.
@@ -298,8 +322,8 @@ def in_job(launch: WorkerLaunch, stop: RankStop, refuse: Callable[[str], NoRetur
         prints=rank == 0,
         is_restart=launch.attempt > 1,
         on_step_end=end_step,
-        on_separate_copy=partial(_on_separate_copy, rank, world, refuse) if world > 1 else None,
     )
+    this_rank.refuse_separate_copy(refuse, _WITHOUT_DDP)
     stop.listen(this_rank.activity, on_request=this_rank.stop_connecting)
     watch_claimed_ranks(launch, this_rank.connection.warn)
     uses_network = bool(node) and aggregation.total > 1  # the workers of a local run have no node
@@ -324,14 +348,6 @@ def in_job(launch: WorkerLaunch, stop: RankStop, refuse: Callable[[str], NoRetur
             this_rank.close(finished=finished, watches_exit=finished)
 
 
-def _on_separate_copy(rank: int, world: int, refuse: Callable[[str], NoReturn], has_ended: bool) -> None:
-    """Fail the job, unless this is rank 0, which may be the only rank that trains."""
-    if rank:
-        refuse(_separate_copies(rank, world))
-    if not has_ended:
-        time.sleep(_REFUSAL_SECONDS)
-
-
 def _separate_copies(rank: int, world: int) -> str:
     """Return the error for a rank that trains without a process group, with the remedy for its framework."""
     remedies = []
@@ -350,8 +366,7 @@ def _separate_copies(rank: int, world: int) -> str:
     )
     return (
         f"rank {rank} trains without a process group, so the job's {world} ranks would train separate copies "
-        f"of the model; {'; '.join(remedies)}; or run one process, with --workers 1 --backup-workers 0; or "
-        "call backupsync.join(), and run a manifest that has spec.program.script and no spec.program.ddp"
+        f"of the model; {'; '.join(remedies)}"
     )
 
 

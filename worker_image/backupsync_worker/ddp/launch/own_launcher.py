@@ -19,13 +19,14 @@ import threading
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import msgspec
 
 from backupsync.ddp import standalone
 from backupsync.errors import BackupSyncError
 from backupsync.launch_config import NODE_VARIABLE, OBSERVE_VARIABLE
+from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.tested_torch import untested_torch_warning
 from backupsync.spec import SkipPolicy
 from backupsync.wire.ddp_messages import Heartbeat
@@ -193,6 +194,12 @@ def _credentials(address: str, rank: int) -> Credentials | None:
     return Credentials(f"tcp://{host}:{int(port)}", standalone.JOB, bytes.fromhex(key), rank)
 
 
+def _exit_with_error(message: str) -> NoReturn:
+    """End this rank without an exception, which the script could catch. torchrun then stops the others."""
+    say(f"error: {message}")
+    os._exit(Exit.BAD_INPUT)
+
+
 class _OwnRank(Rank):
     """A rank under the user's own launcher, which must start or find an aggregator by itself.
 
@@ -230,6 +237,7 @@ class _OwnRank(Rank):
         node = os.environ.get(NODE_VARIABLE) or socket.gethostname()
         super().__init__(backups=options.backup_workers, node=node)
         self.connection.start(None)
+        self._require_process_group()
         if _is_first_on_one_of_several_nodes():
             self.check_rdma(f"node {node}")
 
@@ -240,6 +248,13 @@ class _OwnRank(Rank):
         self.connection.has_backups = options.backup_workers > 0
         self.connection.reports_outages = True
         self.is_passive = False
+        self._require_process_group()
+
+    def _require_process_group(self) -> None:
+        # Without backup workers, the job is only observed. Under srun or MPI, another library such as Horovod
+        # may exchange the gradients.
+        if self.backups and "TORCHELASTIC_RUN_ID" in os.environ and launcher_rank() is not None:
+            self.refuse_separate_copy(_exit_with_error, "only observe the ranks, with 0 backup workers")
 
     def _create_hooks(self, reporter: "Reporter") -> "Hooks":
         from backupsync_worker.ddp.agreement import AgreeingHooks  # noqa: PLC0415 -- it imports torch
