@@ -33,6 +33,12 @@ train(torch.nn.parallel.DistributedDataParallel(model), 3)
 dist.destroy_process_group()
 train(model, 200)
 """
+HAS_NO_STEP_LEFT = """
+train(model, 1)
+dist.init_process_group("gloo")
+train(torch.nn.parallel.DistributedDataParallel(model), 0)
+dist.destroy_process_group()
+"""
 AVERAGES_AT_THE_END = """
 train(model, 3)
 dist.init_process_group("gloo")
@@ -80,6 +86,7 @@ def test_a_group_of_one_rank_in_each_worker_is_not_enough(job):
     source = """
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 train(torch.nn.parallel.DistributedDataParallel(model), 3)
+dist.destroy_process_group()
 """
     assert run(job, PRELUDE + source) == 1
     assert_refused(job)
@@ -91,6 +98,7 @@ train(torch.nn.parallel.DistributedDataParallel(model), 3)
         pytest.param("train(model, 200)", 1, id="one rank"),
         pytest.param("train(model, 3 if os.environ['RANK'] == '0' else 0)", 2, id="only rank 0 trains"),
         pytest.param(WARMS_UP, 2, id="warm-up, and a destroyed group"),
+        pytest.param(HAS_NO_STEP_LEFT, 2, id="warm-up, and no step left"),
         pytest.param(AVERAGES_AT_THE_END, 2, id="manual all-reduce"),
         pytest.param(TRAINS_IN_A_CHILD, 2, id="child process"),
     ],

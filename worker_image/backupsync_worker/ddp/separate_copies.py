@@ -68,15 +68,17 @@ class SeparateCopyCheck:
         self._samples: list[_Sample] = []
         self._has_updated = False
         self._deadline: float | None = None
+        self._seen_backend = _latest_backend()
 
     def look_for_group(self, exchanged: object = None) -> None:
         """End the check if there is a process group now. The script may destroy it later.
 
         `exchanged` holds the tensors that the script is about to exchange with other ranks, if any.
         """
-        if self._is_decided or not dist.is_initialized() or dist.get_world_size() == 1:
+        if self._is_decided or not dist.is_initialized():
             return
-        if tensors_in(exchanged) or not _accelerate_runs_alone():
+        self._seen_backend = _latest_backend()
+        if dist.get_world_size() > 1 and (tensors_in(exchanged) or not _accelerate_runs_alone()):
             self._is_decided = True
             self._samples = []
 
@@ -107,7 +109,8 @@ class SeparateCopyCheck:
 
     def after_script(self) -> None:
         """Decide, because the script has succeeded and so will form no process group."""
-        if self._is_watching():
+        # A resumed script with no step left forms and destroys its group without calling any hook.
+        if self._is_watching() and _latest_backend() == self._seen_backend:
             self._look_for_update()
             if self._has_updated:
                 self._found(has_ended=True)
@@ -143,6 +146,11 @@ class SeparateCopyCheck:
     def _found(self, *, has_ended: bool) -> None:
         self._is_decided = True
         self._on_found(has_ended)
+
+
+def _latest_backend() -> object:
+    """Return the backend of the latest default process group, which torch keeps when that is destroyed."""
+    return getattr(dist.distributed_c10d, "_backend", None)
 
 
 def _accelerate_runs_alone() -> bool:
