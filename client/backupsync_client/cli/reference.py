@@ -154,8 +154,7 @@ The client is synchronous, typed and thread-safe. It finds the cluster in the sa
 _PROGRAM: Final = """# The program API
 
 Import these names from `backupsync`; they are implemented in `backupsync_worker`.
-[Keep your own optimizer](../advanced/own-optimizer.md) and [Write a program](../guide/write-a-program.md)
-show how to use them.
+[Write a program](../guide/write-a-program.md) shows how to use them.
 """
 _CALLED: Final = (
     "attach", "__iter__", "batch", "push", "log", "finish", "args", "seed", "rank", "process", "processes",
