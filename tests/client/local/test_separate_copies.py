@@ -82,6 +82,21 @@ def test_a_script_with_one_step_fails(job, workers, processes):
     assert_refused(job)
 
 
+@pytest.mark.parametrize(
+    ("statement", "name"),
+    [
+        ("import backupsync; model = backupsync.prepare(model)", "prepare"),
+        ("from backupsync import broadcast", "broadcast"),
+        ("from backupsync.transformers import Trainer", "backupsync.transformers"),
+    ],
+)
+def test_a_removed_name_fails_without_a_restart_and_points_to_the_upgrade_step(job, statement, name):
+    assert run(job, PRELUDE + statement, workers=1, resumes=True) == 1
+    output = " ".join(job.output.split())
+    assert mentions(output, "ScriptFailed", name, "train.py, line 12", "CHANGELOG.md"), job.explain()
+    assert job.status.group.restarts == 0
+
+
 def test_a_group_of_one_rank_in_each_worker_is_not_enough(job):
     source = """
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

@@ -3,11 +3,14 @@
 import faulthandler
 import os
 import sys
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import msgspec
 
+import backupsync
+from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.termination_message import LOST_PEER
 from backupsync.spec import BackupSyncJob
@@ -35,7 +38,8 @@ def main(files: RankFiles) -> None:
     with ExitStack() as stack:
         try:
             stack.enter_context(in_job(launch, RankStop(files.stop, rank), files.refuse))
-            _run(launch)
+            with _refusing_unknown_names():
+                _run(launch)
         except BaseException as error:
             succeeded = isinstance(error, SystemExit) and error.code in (None, 0)
             if not succeeded and os.getpid() == pid:
@@ -48,6 +52,23 @@ def main(files: RankFiles) -> None:
                 raise
             sys.excepthook(type(error), error, error.__traceback__)  # without our own frames
             sys.exit(1)
+
+
+@contextmanager
+def _refusing_unknown_names() -> Iterator[None]:
+    """Raise ProgramError, which is not retried, if the script uses a name that `backupsync` does not have."""
+    try:
+        yield
+    except (AttributeError, ImportError) as error:
+        if isinstance(error, AttributeError):
+            is_ours = error.obj is backupsync
+        else:
+            is_ours = (error.name or "").partition(".")[0] == backupsync.__name__
+        if not is_ours:
+            raise
+        fact = str(error).partition(" (")[0]  # Python adds the package's path
+        refusal = ProgramError(f"{fact}; if it was removed, CHANGELOG.md has the upgrade step")
+        raise refusal.with_traceback(error.__traceback__) from None
 
 
 def _run(launch: WorkerLaunch) -> None:
