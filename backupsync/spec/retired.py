@@ -6,9 +6,9 @@ from backupsync.spec.pods import value_at
 from backupsync.spec.validation import Problem
 
 UPGRADE_STEP: Final = (
-    "jobs with a chief are no longer supported: remove program.chief and spec.chief. A script that ran with "
-    "a chief must become a torchrun script, with program.ddp: true, or call backupsync.join(), with its "
-    "optimizer in spec.training. CHANGELOG.md has the steps for each kind of script"
+    "jobs with a chief are no longer supported. Make the script a torchrun script, with program.ddp: true, "
+    "or let it call backupsync.join(), with its optimizer in spec.training. Remove program.chief and "
+    "spec.chief from any manifest. CHANGELOG.md has the steps for each kind of script"
 )
 
 

@@ -78,29 +78,29 @@ spec:
         - rule: >-
             !has(self.spec.program.chief) || !self.spec.program.chief || has(self.status)
           message: >-
-            jobs with a chief are no longer supported: remove program.chief and spec.chief. A script that
-            ran with a chief must become a torchrun script, with program.ddp: true, or call backupsync.join(),
-            with its optimizer in spec.training. CHANGELOG.md has the steps for each kind of script
+            jobs with a chief are no longer supported. Make the script a torchrun script, with program.ddp:
+            true, or let it call backupsync.join(), with its optimizer in spec.training. Remove program.chief
+            and spec.chief from any manifest. CHANGELOG.md has the steps for each kind of script
           fieldPath: .spec.program.chief
         - rule: '!has(self.spec.chief) || has(self.status)'
           message: >-
-            jobs with a chief are no longer supported: remove program.chief and spec.chief. A script that
-            ran with a chief must become a torchrun script, with program.ddp: true, or call backupsync.join(),
-            with its optimizer in spec.training. CHANGELOG.md has the steps for each kind of script
+            jobs with a chief are no longer supported. Make the script a torchrun script, with program.ddp:
+            true, or let it call backupsync.join(), with its optimizer in spec.training. Remove program.chief
+            and spec.chief from any manifest. CHANGELOG.md has the steps for each kind of script
           fieldPath: .spec.chief
         - rule: >-
             !has(self.spec.program.chief) || !self.spec.program.chief || (has(oldSelf.spec.program.chief)
             && oldSelf.spec.program.chief)
           message: >-
-            jobs with a chief are no longer supported: remove program.chief and spec.chief. A script that
-            ran with a chief must become a torchrun script, with program.ddp: true, or call backupsync.join(),
-            with its optimizer in spec.training. CHANGELOG.md has the steps for each kind of script
+            jobs with a chief are no longer supported. Make the script a torchrun script, with program.ddp:
+            true, or let it call backupsync.join(), with its optimizer in spec.training. Remove program.chief
+            and spec.chief from any manifest. CHANGELOG.md has the steps for each kind of script
           fieldPath: .spec.program.chief
         - rule: '!has(self.spec.chief) || has(oldSelf.spec.chief)'
           message: >-
-            jobs with a chief are no longer supported: remove program.chief and spec.chief. A script that
-            ran with a chief must become a torchrun script, with program.ddp: true, or call backupsync.join(),
-            with its optimizer in spec.training. CHANGELOG.md has the steps for each kind of script
+            jobs with a chief are no longer supported. Make the script a torchrun script, with program.ddp:
+            true, or let it call backupsync.join(), with its optimizer in spec.training. Remove program.chief
+            and spec.chief from any manifest. CHANGELOG.md has the steps for each kind of script
           fieldPath: .spec.chief
         - rule: >-
             self.spec.program == oldSelf.spec.program || (has(self.status) && !has(self.status.startTime)
