@@ -4,7 +4,7 @@ It runs unchanged with each of these commands:
 
     torchrun --nproc-per-node 3 ddp_digits.py
     torchrun --nproc-per-node 3 -m backupsync.ddp --backup-workers 1 ddp_digits.py
-    backupsync run --ddp --standalone --workers 2 --backup-workers 1 ddp_digits.py
+    backupsync run --standalone --workers 2 --backup-workers 1 ddp_digits.py
 """
 
 import argparse

@@ -28,7 +28,7 @@ def enable(
 
     Rank 0 starts the aggregator, which prints a summary when the script ends. If only some ranks call this,
     the script trains as plain DDP, with a warning. If DDP mode is already on, as under
-    `backupsync run --ddp`, it keeps its options.
+    `backupsync run`, it keeps its options.
 
     Args:
         backup_workers: How many workers may skip each backward pass (b). With 0, the job only reports slow

@@ -4,7 +4,7 @@ It runs unchanged with each of these commands:
 
     torchrun --nproc-per-node 3 train.py
     torchrun --nproc-per-node 3 -m backupsync.ddp --backup-workers 1 train.py
-    backupsync run --ddp --standalone --workers 2 --backup-workers 1 train.py
+    backupsync run --standalone --workers 2 --backup-workers 1 train.py
 """
 
 import argparse
