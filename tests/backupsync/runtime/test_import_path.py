@@ -13,12 +13,12 @@ from backupsync_worker.program import load_program
 
 BOTH = """
 import sys
-from backupsync.runtime.import_path import look_first_in, standard_library_first
+from backupsync.runtime.import_path import prepend_import_path, standard_library_first
 
 standard_library_first()
 import statistics
 ours = statistics
-look_first_in(sys.argv[1])
+prepend_import_path(sys.argv[1])
 import statistics
 print(hasattr(ours, "NormalDist"), statistics.MEAN, sys.path[0] == sys.argv[1], ours is statistics)
 """

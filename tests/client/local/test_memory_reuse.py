@@ -82,10 +82,10 @@ def test_a_gradient_gets_the_memory_of_the_one_before(begins: str) -> None:
 _MOVED = """
 from pathlib import Path
 import torch
-from backupsync.runtime.malloc_tuning import give_back_freed_memory, keep_freed_memory
+from backupsync.runtime.malloc_tuning import release_freed_memory, keep_freed_memory
 
 bytearray(16 << 20)  # read and freed, as data is: glibc would keep smaller blocks from now on
-give_back_freed_memory()
+release_freed_memory()
 model = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024) for _ in range(8)))
 keep_freed_memory()
 first = [layer.weight.data_ptr() for layer in model]
