@@ -129,7 +129,7 @@ def test_after_a_lost_key_a_ddp_job_resumes_without_using_up_a_restart(
 
 @pytest.mark.needs_own_cluster
 @pytest.mark.usefixtures("key")
-@pytest.mark.allow_warnings("OperatorLockedOut")
+@pytest.mark.allow_warnings("OperatorLockedOut", "Suspending", "Suspended", "Resumed")
 def test_suspending_and_resuming_repairs_a_job_that_is_not_known_to_resume(
     ns: Namespace, operator: Operator
 ) -> None:
