@@ -79,7 +79,9 @@ def set_accepted(draft: PlanBuilder) -> None:
 def is_editable(draft: PlanBuilder) -> bool:
     """Whether the whole spec can be edited, as the job's objects were refused before any pod ran."""
     status = draft.status
-    any_seen = status.aggregator.seen or any(intent.seen for intent in (*status.members, *status.shards))
+    seen_workers = any(member.seen for member in status.members)
+    seen_shards = any(shard.seen for shard in status.shards)
+    any_seen = status.aggregator.seen or seen_workers or seen_shards
     if any_seen or status.begun or status.aggregator.attempt > 1 or draft.replicas:
         return False
     return bool(_permanent_rejections(draft)) or _may_still_be_rejected(draft)
