@@ -187,9 +187,9 @@ def test_a_job_with_a_chief_keeps_its_pods_and_what_it_has_stored(
         assert uids(filter(alive, runs.pods())) == pods
         assert runs.status["chief"]["pod"] == "runs-chief-1"
         assert ended.status == last_status
-        for job in (ended, runs):
+        for job, file in ((ended, "model.pt"), (runs, "checkpoint.pt")):
             assert cli("status", job.name).code == 0
-            assert "checkpoint.pt" in cli("files", job.name).out
+            assert file in cli("files", job.name).out
         (fetched,) = cli("get-files", ended.name, "*.json", "-o", "json").json
         assert json.loads((cli.folder / ended.name / fetched["path"]).read_text())["steps"] == 40
 
