@@ -169,7 +169,7 @@ def test_a_program_cannot_exit_with_a_reserved_code(spawn, tmp_path, code):
     ("text", "code", "beginning", "end"),
     [
         ("1/0", Exit.BROKEN, "the program raised ZeroDivisionError\nTraceback (", "Error: division by zero"),
-        ("pass", Exit.BAD_INPUT, "spec.program.script = 'train.py': the script never", "ddp: true)"),
+        ("pass", Exit.BAD_INPUT, "spec.program.script = 'train.py': the script never", "of a manifest"),
         ("raise SystemExit('no data')", Exit.CRASHED, "no data", "no data"),
         ("raise SystemExit(3)", 3, "the program exited with code 3", "3"),
         ("raise MemoryError", Exit.OUT_OF_MEMORY, "out of memory\nTraceback", "MemoryError\nout of memory"),
