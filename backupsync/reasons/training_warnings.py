@@ -157,11 +157,11 @@ NEARLY_ALL_CLIPPED = groups.TRAINING_WARNINGS.declare(
 NOT_REDISTRIBUTED = groups.TRAINING_WARNINGS.declare(
     "NotRedistributed",
     "With `belowQuorum.policy: Redistribute`, the live workers cannot take over the mini-batches of the "
-    "missing ones as usual. If the script reads its own data, a stream's data shards cannot move, or a "
-    "worker has an older image, the job waits for them. If the program fails to accumulate several "
-    "batches, the workers send one gradient for each.",
-    remedy="The message says which it is. Pass the dataset to `attach()`, give the data shards a state, "
-    "update the workers' image, or raise `training.accumulate` to save memory.",
+    "missing ones as usual. If the script reads its own data, or a stream's data shards cannot move, the job "
+    "waits for them. If the program fails to accumulate several batches, the workers send one gradient for "
+    "each.",
+    remedy="The message says which it is. Pass the dataset to `attach()`, give the data shards a state, or "
+    "raise `training.accumulate` to save memory.",
 )
 UPDATES_SHRUNK = groups.TRAINING_WARNINGS.declare(
     "UpdatesShrunk",

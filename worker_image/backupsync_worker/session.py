@@ -19,8 +19,7 @@ from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environ
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, release_freed_memory
 from backupsync.spec import BackupSyncJob
-from backupsync.wire.messages import TENSOR_BLOCKS, exception_reason
-from backupsync.wire.quantization import shared_blocks_warning
+from backupsync.wire.messages import exception_reason
 from backupsync_worker.checks.dataloader_seeding_and_checks import LoaderSource
 from backupsync_worker.checks.program_checks import ProgramChecks
 from backupsync_worker.connection.membership import Membership
@@ -254,9 +253,6 @@ class Session:
         except Stopped:
             self._loop.stop()
             raise SystemExit(Exit.SUCCESS) from None
-        if self._spec.aggregation.wire.packs and self._member.protocol < TENSOR_BLOCKS:
-            warning = shared_blocks_warning("the aggregator")
-            self.notice(warning.reason, warning.fact, warning.remedy)
 
     def __iter__(self) -> Iterator[Iteration]:
         """Run the training loop. The body of the `for` statement must call `push` once each time.

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import zmq
 
 from backupsync.spec import WireSpec
-from backupsync.wire.messages import SHARES, Hello, ParameterOrder, Ready
+from backupsync.wire.messages import Hello, ParameterOrder, Ready
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.network.connection_limits import DISMISSED_LIMIT
@@ -99,7 +99,7 @@ class Peer:
         `lost_shard` means that it has not crashed, and rejoins only because it lost its connection to a
         shard.
         """
-        return MemberJoined(self.member, self.hello.start, lost_shard, self.hello.protocol >= SHARES)
+        return MemberJoined(self.member, self.hello.start, lost_shard)
 
     def became_ready(self, ready: Ready) -> MemberReady:
         """Return the event that tells the training state machine that this worker wants a mini-batch."""

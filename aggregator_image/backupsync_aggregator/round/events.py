@@ -64,8 +64,6 @@ class MemberJoined:
     lost_shard: bool = False
     """Whether the worker rejoins only because it lost its connection to a parameter shard. It has not
     crashed, so its mini-batch is not suspected of causing a crash."""
-    takes_shares: bool = False
-    """Whether the worker can accumulate several batches into one gradient, which an older worker cannot."""
 
 
 @dataclass(frozen=True, slots=True)

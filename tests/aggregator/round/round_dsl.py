@@ -195,8 +195,8 @@ class Job:
         self.now += seconds
         return self.on(events.Tick(frozenset(map(member, silent))))
 
-    def join(self, who: int | tuple[int, int], start: int = 0, *, is_older: bool = False) -> Effects:
-        return self.on(events.MemberJoined(member(who), start, takes_shares=not is_older))
+    def join(self, who: int | tuple[int, int], start: int = 0) -> Effects:
+        return self.on(events.MemberJoined(member(who), start))
 
     def leave(self, who: int | tuple[int, int]) -> Effects:
         return self.on(events.MemberLeft(member(who), "connection lost"))

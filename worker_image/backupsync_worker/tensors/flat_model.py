@@ -101,17 +101,17 @@ class FlatModel(ModelLayout):
         for device in {parameter.device for parameter in self.trainable if parameter.is_cuda}:
             torch.cuda.synchronize(device)
 
-    def buffers(self, *, whole: bool = False) -> memoryview | None:
+    def buffers(self) -> memoryview | None:
         """Return the model's buffers as bytes to send with a gradient, or None if it has none.
 
-        Parameters that forward writes are included, with NaN for each unchanged value. Unless `whole` is set,
-        it also returns None if the buffers total at least 1 MiB and are unchanged since the last `load`.
+        Parameters that forward writes are included, with NaN for each unchanged value. It also returns None
+        if the buffers total at least 1 MiB and are unchanged since the last `load`.
         """
         slots = self.schema.buffer_section
         if not slots:
             return None
         flat = self._read(slots)
-        changed = whole or len(flat) < _LARGE_BUFFER_BYTES
+        changed = len(flat) < _LARGE_BUFFER_BYTES
         for slot in slots:
             if changed and slot.entry.role == "buffer":
                 continue

@@ -19,7 +19,6 @@ from torch import nn
 
 from backupsync import reasons
 from backupsync.runtime.patches import Patch
-from backupsync.wire.messages import OVERLAP
 from backupsync.wire.partition import Piece
 from backupsync.wire.schema import Slot
 from backupsync.zmq_client import ConnectionLost
@@ -210,7 +209,7 @@ class ForwardOverlap:
         """
         guard = self._guard
         self._guard = None
-        self._has_run = self._member.protocol >= OVERLAP and self._member.gradient_memory is None
+        self._has_run = self._member.gradient_memory is None
         if guard is None or self._task is None:
             return
         guard.release()

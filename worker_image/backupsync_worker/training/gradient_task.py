@@ -17,15 +17,8 @@ from backupsync.errors import BackupSyncError, ProgramError
 from backupsync.inject import InjectedStep
 from backupsync.spec import JobSpec
 from backupsync.wire.messages import (
-    BUFFERS_APART,
-    LENGTH_GROUPING,
-    METRIC_WEIGHTS,
-    OVERLAP,
-    ROLES,
     SHORT_BATCH,
     SKIPPED_BATCH,
-    THREADS,
-    WEIGHTS,
     Abandoned,
     Assign,
     Commit,
@@ -341,7 +334,7 @@ class GradientTask:
         must_scale_as_before = (
             self.assign.legacy_data is True and torch.are_deterministic_algorithms_enabled()
         )
-        can_repeat = self._is_program and self._member.protocol >= OVERLAP and not must_scale_as_before
+        can_repeat = self._is_program and not must_scale_as_before
         return self.assign.iteration if can_repeat else None
 
     def take(self) -> Any:
@@ -563,14 +556,7 @@ class GradientTask:
         """Send the aggregator `schema`, the new names, shapes and roles (such as frozen) of the tensors.
 
         It is called after the program has unfrozen, written to or reshaped some of the model's tensors.
-        Raises ProgramError if the aggregator is too old to support that.
         """
-        if self._member.protocol < ROLES:
-            raise ProgramError(
-                "the program changed the model during training "
-                f"({self._flat.first_schema.difference(schema)}), which this job's older aggregator does "
-                "not support; use the same version for aggregator and workers"
-            )
         self._member.report_roles(self.assign, schema)
 
     def _logs(self) -> list[ProcessLog]:
@@ -582,13 +568,13 @@ class GradientTask:
     def _commit(self, computed: ComputedGradient, done_with_parameters: bool) -> None:
         assert self._accumulation is not None
         inbox = self._member.inbox
-        buffers = self._flat.buffers(whole=self._member.protocol < BUFFERS_APART)
+        buffers = self._flat.buffers()
         self.result_is_finite = computed.finite and math.isfinite(computed.loss)
         timing = self.watch.timing()
         logs = self._logs()
         metrics = self._logged.means(logs, previous_accepted=not inbox.last_commit_failed)
-        metric_weights = self._logged.late_weights if self._member.protocol >= METRIC_WEIGHTS else None
-        threads = SCRIPT_THREADS.loads() if self._member.protocol >= THREADS else ()
+        metric_weights = self._logged.late_weights
+        threads = SCRIPT_THREADS.loads()
         commit = Commit(
             epoch=self.assign.epoch,
             attempt=self._attempt,
@@ -625,9 +611,9 @@ class GradientTask:
     def _example_size(self) -> float | None:
         """Return the longest example's length with `groupByLength`, or else tensor elements per example.
 
-        The result is None or 0 if that is unknown, or if the aggregator is too old to receive it.
+        The result is None or 0 if that is unknown.
         """
-        if self.source is None or not self.batches or self._member.protocol < LENGTH_GROUPING:
+        if self.source is None or not self.batches:
             return None
         if (length := self.source.greatest_length(self.ticket)) is not None:
             return length
@@ -653,7 +639,7 @@ class GradientTask:
     def _weight(self) -> float | UnsetType:
         if self._weights is None and self._accumulation and self._accumulation.has_left_out:
             return float(self._accumulation.kept)
-        if self._weights is None or self._member.protocol < WEIGHTS:
+        if self._weights is None:
             return UNSET
         return self._weights.total
 

@@ -33,7 +33,6 @@ from torch import Tensor
 from backupsync.batch_ranges import batch_index
 from backupsync.errors import ProgramError
 from backupsync.spec import JobSpec
-from backupsync.wire.messages import WEIGHTS
 from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.connection.membership import Membership
 from backupsync_worker.data.batches import EndOfData
@@ -201,11 +200,6 @@ class StepRunner:
         has_weight = weight is not None
         if self._passes_weights is None:
             self._passes_weights = has_weight
-            if has_weight and self._member.protocol < WEIGHTS and self._spec.aggregation.workers > 1:
-                _log.warning(
-                    "this job's aggregator runs an older version: it weights gradients by their number of "
-                    "examples and ignores the weights that the program passes with its losses"
-                )
         if self._passes_weights is not has_weight:
             raise ProgramError(
                 "push(): some losses come with a weight and others without; pass one with every loss or none"

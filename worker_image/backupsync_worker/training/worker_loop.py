@@ -8,7 +8,7 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
-from msgspec import UNSET, UnsetType, structs
+from msgspec import UNSET, UnsetType
 
 from backupsync import reasons
 from backupsync.batch_ranges import batch_index
@@ -18,13 +18,8 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import JobSpec, suggestions
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import (
-    DATA_LOADING,
     EXAMPLE_LENGTHS,
-    FINISHING,
     LOCAL_PARAMETERS,
-    OVERLAP,
-    STREAM_STATES,
-    UNREADABLE,
     Abandoned,
     Assign,
     DataFingerprint,
@@ -93,17 +88,11 @@ class FinishRequest:
     def send_if_due(self) -> None:
         """Send the request to end the job, unless it was recently sent on the current connection.
 
-        Raises ProgramError if the aggregator is too old to accept it, and RestartRequired if a new
-        aggregator has lost updates that the program has seen, so that the program has to decide again.
+        Raises RestartRequired if a new aggregator has lost updates that the program has seen, so that the
+        program has to decide again.
         """
         member = self._member
         epoch, iteration = member.began_at
-        if member.protocol < FINISHING:
-            raise ProgramError(
-                "finish(): this job's aggregator runs an older version that does not support finish(); use "
-                "the same version for aggregator and workers, or let the job run for the length set in "
-                "spec.training"
-            )
         if epoch != self._epoch and iteration < self._message.iteration:
             raise RestartRequired(
                 f"the program called finish() at iteration {self._message.iteration}, but the new aggregator "
@@ -284,12 +273,12 @@ class WorkerLoop:
         self._member.enter("data")
 
     def _report_stream(self, message: StreamMessage) -> None:
-        if self._local_rank.process == 0 and self._member.protocol >= STREAM_STATES:
+        if self._local_rank.process == 0:
             with suppress(ConnectionLost):  # the next check notices that
                 self._member.send(message)
 
     def _send_fingerprint(self, message: DataFingerprint) -> None:
-        if message.kind != "shard" and self._member.protocol >= DATA_LOADING:
+        if message.kind != "shard":
             with suppress(ConnectionLost):  # the next check notices that
                 self._member.send(message)
 
@@ -435,18 +424,10 @@ class WorkerLoop:
         elif inbox.assign is not None and self._prepare(inbox.assign):
             self._member.waited(inbox.assign.iteration, time.monotonic() - began)
             SHOWN_OUTPUT.begin_step()
-            return self._begin(self._with_defaults(inbox.begin()))
+            return self._begin(inbox.begin())
         else:
             self._member.wait(1.0)
         return None
-
-    def _with_defaults(self, assign: Assign) -> Assign:
-        """If the aggregator is an older version, mark its assignment to be read by that version's data rules.
-
-        Such an aggregator cannot say so itself. It may have resumed a job, whose mini-batches must keep their
-        examples.
-        """
-        return assign if self._member.protocol >= DATA_LOADING else structs.replace(assign, legacy_data=True)
 
     def _prepare(self, assign: Assign) -> bool:
         """Load the parameters for an assigned mini-batch, and return whether its forward pass can begin.
@@ -529,7 +510,7 @@ class WorkerLoop:
         size = size_in_mini_batches(self._spec, assign)
         injected = self._injector.begin(assign.iteration, assign.ticket, size)
         task = self._create_task(self._member, self._spec, self._launch.attempt, assign, injected)
-        if self._spec.aggregation.adaptive_wait and self._member.protocol >= OVERLAP and not task.is_share:
+        if self._spec.aggregation.adaptive_wait and not task.is_share:
             task.estimate = self._estimate
         if self.overlap is not None:
             self.overlap.begin(task)  # before the read, because the dataset or collate may use the model
@@ -585,9 +566,7 @@ class WorkerLoop:
             if short is not None and any(map(short.fails_only_if_short, short.parts)):
                 self._skip(assign, error, short.explain(error))
                 return False
-            if self._member.protocol < UNREADABLE or not self._batches.try_skip(
-                assign.ticket, error, job_has_trained=assign.iteration > 0
-            ):
+            if not self._batches.try_skip(assign.ticket, error, job_has_trained=assign.iteration > 0):
                 raise
             self._skip(assign, error, unreadable_reason(error, getattr(error, UNREADABLE_INDEX, None)))
             return False
@@ -629,7 +608,7 @@ class WorkerLoop:
 
         Returns None otherwise, and if the job cannot skip such a mini-batch.
         """
-        if self._batches is None or self._member.protocol < UNREADABLE:
+        if self._batches is None:
             return None
         if isinstance(error, (*JOB_ERRORS, *UNRELATED_TO_SIZE)):
             return None

@@ -327,12 +327,10 @@ def test_the_deadline_applies_only_below_the_minimum():
     assert job.tick(1).finish == ("Failed", "BelowQuorum")
 
 
-@pytest.mark.parametrize(
-    ("length", "is_older", "cause"), [(UNSET, False, "its own data"), (LENGTH, True, "an older version")]
-)
-def test_a_job_that_cannot_redistribute_waits_and_says_why(length, is_older, cause):
-    job = job_of(2, length=length)
-    job.join(0, is_older=is_older)
+def test_a_job_that_cannot_redistribute_waits_and_says_why():
+    cause = "its own data"
+    job = job_of(2, length=UNSET)
+    job.join(0)
     job.ready(0)
     job.enter(1)
     assert not warnings(job)
@@ -362,16 +360,6 @@ def test_mini_batches_stay_whole_once_a_script_has_changed_its_dataset():
     job.on(events.MemberReady(member(0), 1, dataset_length=LENGTH - 1))
     finish_iteration(job)
     assert sorted(sizes(job).values()) == [[12], [12], [12, 12]]
-
-
-def test_older_workers_that_take_the_place_of_all_others_finish_the_iteration():
-    job = without(job_of(3), 2)
-    for rank in range(3):
-        job.leave(rank)
-        job.join(rank, 1, is_older=True)
-        job.ready(rank, -1)
-    finish_iteration(job)
-    assert trained(job)[1] == tickets(3, 4, 5)
 
 
 def test_a_job_without_a_spare_worker_pauses_for_its_evaluations():
