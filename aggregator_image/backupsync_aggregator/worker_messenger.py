@@ -32,12 +32,10 @@ class Messenger:
         spec: WireSpec,
         aggregator_attempt: int,
         order: Callable[[], OrderKind | UnsetType],
-        has_legacy_data: Callable[[], bool],
         grouping: LengthGrouping | None = None,
     ) -> None:
         self._order = order
         self._grouping = grouping
-        self._has_legacy_data = has_legacy_data
         self._peers = peers
         self._sender = sender
         self._spec = spec
@@ -88,7 +86,6 @@ class Messenger:
         data_shards = effect.data_shards if peer.hello.protocol >= wire.DATA_SHARDS else None
         stream = effect.stream if peer.hello.protocol >= wire.STREAM_STATES and data_shards is None else None
         shard_position = None if stream is None else stream.shard_position
-        legacy_data = peer.hello.protocol >= wire.DATA_LOADING and self._has_legacy_data()
         assign = wire.Assign(
             self._aggregator_attempt,
             effect.iteration,
@@ -104,7 +101,6 @@ class Messenger:
             order=self._order(),
             stream_state=UNSET if stream is None else stream.state,
             shard_position=UNSET if shard_position is None else shard_position,
-            legacy_data=legacy_data or UNSET,
             data_shards=data_shards or UNSET,
             grouping=self._grouping or UNSET,
         )

@@ -176,7 +176,6 @@ class Service:
         self._batches_per_epoch: int | None = progress.get("batches_per_epoch")
         """The mini-batches per epoch with which this aggregator has started."""
         self._groups_tensors = groups_tensors(launch, progress)
-        self._data_loading = data_loading.DataLoading(progress, replayed_header(launch))
         self._weights = StartingWeights(spec, directory, self._source)
         self._program = ProgramVersions(
             progress.get("program", {}),
@@ -313,9 +312,7 @@ class Service:
         refusals = RefusalLog()
         refuser = RefusalHandler(sender, self._metrics, refusals)
         order = self._order
-        self._messenger = Messenger(
-            peers, sender, wire, launch.epoch, order.for_ticket, self._data_loading.is_legacy, order.grouping
-        )
+        self._messenger = Messenger(peers, sender, wire, launch.epoch, order.for_ticket, order.grouping)
         self._executor = Executor(peers, self._messenger, self._recorder, self._saver, self._clock)
         identity = HandshakeConfig(
             launch.uid, key, launch.epoch, wire, self._shares_memory, self._shards is not None
@@ -402,7 +399,6 @@ class Service:
 
     def _admit(self, hello: Hello) -> None:
         self._order.admit(hello)
-        self._data_loading.admit(hello)
 
     def _feed(self, event: Event) -> None:
         self._loop.feed(event)
@@ -635,7 +631,7 @@ class Service:
             "membership": sorted(list(member) for member in self._handshake.desired),
             "batches_per_epoch": self._current_batches(),
             **self._order.saved(),
-            data_loading.KEY: self._data_loading.version,
+            data_loading.KEY: data_loading.VERSION,
             **self._saved_batching(),
             **self._saved_evaluations(),
             "initial_digest": self._initial_digest,
@@ -685,7 +681,7 @@ class Service:
         header = header_of(self._launch, self._real_clock.started)
         return msgspec.structs.replace(
             header,
-            versions=header.versions | {data_loading.KEY: str(self._data_loading.version)},
+            versions=header.versions | {data_loading.KEY: str(data_loading.VERSION)},
             initial_digest=self._initial_digest,
             batches_per_epoch=self._batches_per_epoch,
             pace=self._schedule.pace,

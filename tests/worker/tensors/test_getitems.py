@@ -150,16 +150,7 @@ def test_loader_processes_share_blocks_wherever_they_give_the_same_batch(dataset
 
 @pytest.mark.parametrize("workers", [0, 1, 8])
 def test_augmentation_of_single_examples_keeps_its_random_numbers(workers):
-    assert (
-        read(AugmentsOneByOne(), workers)[1]
-        == read(Augments())[1]
-        == read(AugmentsOneByOne(), legacy=True)[1]
-    )
-
-
-def test_a_job_of_an_earlier_version_keeps_its_blocks():
-    _, ours = read(Centers(), legacy=True)
-    assert ours[0][0].count([0]) == 32 // BLOCK
+    assert read(AugmentsOneByOne(), workers)[1] == read(Augments())[1]
 
 
 def test_a_finished_batch_without_a_collate_is_refused_with_the_remedy():

@@ -501,8 +501,7 @@ def test_the_seed_of_a_stream_lasts_for_its_pass_and_through_a_restore(stream, g
     assert second.warnings == first.warnings == []
 
 
-@pytest.mark.parametrize("legacy", [False, True])
-def test_a_stream_that_puts_the_random_state_back_is_seeded_as_any_other(legacy):
+def test_a_stream_that_puts_the_random_state_back_is_seeded_as_any_other():
     class Careful(Augmented):
         def order(self):
             states = random.getstate(), np.random.get_state()
@@ -519,4 +518,4 @@ def test_a_stream_that_puts_the_random_state_back_is_seeded_as_any_other(legacy)
     class Plain(Careful):
         order = Rows.order
 
-    assert Worker(Careful(), legacy=legacy).read(0) == Worker(Plain(), legacy=True).read(0)
+    assert Worker(Careful()).read(0) == Worker(Plain()).read(0)

@@ -294,7 +294,6 @@ def test_a_stream_that_was_split_for_one_node_is_shared(hugging):
     for worker in workers:
         worker.begin(job_has_trained=False)
     assert flat([workers[t % 2].get(t)[0].data["row"].tolist() for t in range(8)]) == list(range(24))
-    assert Batches(split_stream(hugging, 0, 1), 3, seed=1, total=2, legacy=True).reads_own_shard
 
 
 @pytest.mark.parametrize(("rank", "world_size"), [(0, 3), (1, 2), (1, 4)])

@@ -128,7 +128,6 @@ class Batches:
         pin_for: torch.device | None = None,
         balanced: bool = False,
         send: Callable[[StreamMessage], None] = lambda _: None,
-        legacy: bool = False,
         checks: DataChecks | None = None,
         is_other_dataset: bool = False,
         lengths: Lengths | None = None,
@@ -139,11 +138,10 @@ class Batches:
         optimizer step, and this process gets `micro_batches` of each.
 
         `balanced` is for a job with `minBatchSize`, whose tickets also encode an offset and a size. `send`
-        tells the job about a stream, including its `state_dict`. `legacy` is for a job that began before
-        version 15 of the wire protocol, whose tickets must keep their examples and random numbers. `checks`
-        look for mistakes such as repeated batches, and outlive this object; with them, `begin` must come
-        before the first `get`. `is_other_dataset` means that a script has switched to this dataset from
-        another. `lengths` are those of the examples, for `groupByLength`.
+        tells the job about a stream, including its `state_dict`. `checks` look for mistakes such as repeated
+        batches, and outlive this object; with them, `begin` must come before the first `get`.
+        `is_other_dataset` means that a script has switched to this dataset from another. `lengths` are those
+        of the examples, for `groupByLength`.
         """
         self._checks = checks
         self._balanced = balanced
@@ -163,7 +161,7 @@ class Batches:
         self._length = None if isinstance(dataset, IterableDataset) else length_of(dataset)
         KEPT_GENERATORS.collect(dataset=dataset, collate=custom)
         self._wrong_split: reasons.Remark | None = None
-        self._source = DataSource(dataset, None, None, local_rank, False, passes, legacy)
+        self._source = DataSource(dataset, None, None, local_rank, False, passes)
         self.stream: StreamProgress | ShardedStream | None = None
         self._read: Callable[[Any], Any]
         if self._length is None:
@@ -190,12 +188,12 @@ class Batches:
         """The latest pass over the dataset for which a mini-batch was requested, counted from 0."""
         self._latest: _Key = 0
         """The mini-batch that was requested last."""
-        self._checks_examples = reading == "first" and not legacy
+        self._checks_examples = reading == "first"
         """Whether the one-time check that reads a few examples twice has yet to run."""
         self._compares_workers = total * local_rank.processes > 1
         self._has_begun = False
         self._has_read = False
-        self._may_need_whole = self._length is not None and not legacy and has_own_getitems(dataset)
+        self._may_need_whole = self._length is not None and has_own_getitems(dataset)
         self._in_blocks: bool | None = None if self._may_need_whole else True
         """Whether examples are read in slices of `BLOCK` examples, each with its own random seed, rather than
         by passing whole micro-batches to the dataset's `__getitems__`. None until a trial read has decided
@@ -227,7 +225,6 @@ class Batches:
             link,
             own,
             reading,
-            legacy=self._source.is_legacy,
             is_other_dataset=is_other_dataset,
         )
         self._wrong_split = None if reading == "all" else wrong_split(self._dataset, *own)
@@ -291,7 +288,7 @@ class Batches:
                 self._checks.check_stream_in_loader()
 
     def _refuse_or_warn_of_split(self, problem: reasons.Remark, *, job_has_trained: bool) -> None:
-        if not job_has_trained and not self._source.is_legacy:
+        if not job_has_trained:
             raise ProgramError(f"dataset: {problem.fact}; {problem.remedy}")
         self._warn_once(problem.reason, problem.fact, problem.remedy)
 

@@ -11,7 +11,8 @@ from torch.utils.data import default_collate
 
 from backupsync.errors import ProgramError
 from backupsync_worker.data.readers import Fetched
-from backupsync_worker.data.stream_cache import StreamExamples, StreamFindings
+from backupsync_worker.data.stream_cache import StreamExamples
+from backupsync_worker.data.stream_sampler import StreamSample
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.seeding import seed_everything
 
@@ -26,7 +27,7 @@ class Collated(NamedTuple):
     share: float = 1.0
     """The micro-batch's fraction of the mini-batch's examples."""
     stream_epoch: int = 0
-    findings: StreamFindings | None = None
+    samples: tuple[StreamSample, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -60,7 +61,7 @@ class Collator:
         collate = self.seeded(ticket)
         of_stream = next((block for block in blocks if isinstance(block, StreamExamples)), StreamExamples())
         return [
-            Collated(collate(part), count, count / mini_batch_size, of_stream.epoch, of_stream.findings)
+            Collated(collate(part), count, count / mini_batch_size, of_stream.epoch, of_stream.samples)
             for part, count, mini_batch_size in self.own_parts(examples)
         ]
 

@@ -15,12 +15,10 @@ from backupsync.wire.messages import DataFingerprint, DataShard
 from backupsync_worker.data.collate import Collated
 from backupsync_worker.data.dataset_checks import LoaderCheck, fingerprints_of_copy
 from backupsync_worker.data.fingerprints import fingerprint, has_different_examples
-from backupsync_worker.data.hugging_face import epoch_changes_examples, node_split
 from backupsync_worker.data.loader_pool import LoaderPool
 from backupsync_worker.data.readers import MapReader, ReadTwice
 from backupsync_worker.data.seeded_generators import GeneratorWatch
-from backupsync_worker.data.stream_cache import StreamFindings
-from backupsync_worker.data.stream_sampler import TIME_PER_HASH
+from backupsync_worker.data.stream_sampler import TIME_PER_HASH, StreamSample
 from backupsync_worker.runtime.local_rank import LocalRank
 from backupsync_worker.tensors.generator_search import find_generators
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
@@ -53,7 +51,6 @@ class DataSource(NamedTuple):
     local_rank: LocalRank
     uses_state: bool
     passes: int
-    is_legacy: bool
 
 
 class DataChecks:
@@ -90,25 +87,13 @@ class DataChecks:
         self._warned: set[str] = set()
 
     def open(self, source: DataSource) -> None:
-        """Start checking a newly opened dataset or stream.
-
-        In a job that an earlier version of BackupSync began, it also warns of that version's faults in
-        reading the stream, which the job keeps.
-        """
+        """Start checking a newly opened dataset or stream."""
         if self._source is not None and source.dataset is not self._source.dataset:
             self._send(DataFingerprint("other-dataset"))
         self._source = source
         self._last_serial = 0
         self._own_reads = DataComparison()
         self._loader_check = LoaderCheck(self._send, self._warn_once)
-        if not source.is_legacy or source.stream is None:
-            return
-        if source.passes > 1 and epoch_changes_examples(source.stream):
-            self._warn_of_legacy(
-                "calls set_epoch, which brings examples that the stream holds out into training"
-            )
-        if source.shard not in (None, (0, 1)) and node_split(source.dataset) == (0, 1):
-            self._warn_of_legacy("gives every worker all of a stream that was split for one node")
 
     def before_read(self, number: int) -> None:
         """Before mini-batch `number` is read, tell the aggregator of seeded generators that keep advancing.
@@ -144,8 +129,8 @@ class DataChecks:
         number_in_job = (number * shards + index) * source.local_rank.processes + source.local_rank.process
         if part.examples:  # otherwise it only pads the short mini-batch of several processes
             self.hash_batch(epoch, number_in_job % _NUMBERS, part.data)
-        if part.findings is not None and shard == source.shard:  # a number does not say of which data shard
-            self._report_findings(source, part.findings)
+        if part.samples and shard == source.shard:  # a number does not say of which data shard
+            self._report_samples(source, part.samples)
         self._loader_check.after_read(epoch)
 
     def hash_batch(self, epoch: int, number: int, batch: Any) -> None:
@@ -171,8 +156,8 @@ class DataChecks:
         now = self._clock()
         self._next_batches_at = now + max(BATCH_INTERVAL_SECONDS, TIME_PER_HASH * (now - began))
 
-    def _report_findings(self, source: DataSource, findings: StreamFindings) -> None:
-        for serial, number, digest in findings.samples:
+    def _report_samples(self, source: DataSource, samples: tuple[StreamSample, ...]) -> None:
+        for serial, number, digest in samples:
             if serial <= self._last_serial:
                 continue
             self._last_serial = serial
@@ -182,10 +167,6 @@ class DataChecks:
             must_repeat = source.shard is not None and not source.uses_state
             if must_repeat and (remark := self._own_reads.add("a worker", message)):
                 self._warn_once(remark.reason, remark.fact, remark.remedy)
-        if findings.has_overwritten_seed:
-            self._warn_of_legacy(
-                "overwrites the stream's seed, so examples that this holds out are trained on"
-            )
 
     def check_examples(
         self, reader: MapReader, task: ReadTwice, pool: LoaderPool | None, *, compares_workers: bool
@@ -208,15 +189,6 @@ class DataChecks:
         """
         assert self._source is not None
         self._loader_check.begin_stream(self._source.stream)
-
-    def _warn_of_legacy(self, fault: str) -> None:
-        """Warn that this job still reads its stream with a `fault` of the BackupSync version it began with.
-
-        Fixing the fault would change which examples each mini-batch has.
-        """
-        fact = f"an earlier version of BackupSync began this job, so it still {fault}"
-        remedy = "start a new job, which reads the stream as a DataLoader does"
-        self._warn_once(reasons.DATA_DIFFERS, fact, remedy)
 
     def _send_all(self, messages: list[DataFingerprint]) -> None:
         for message in messages:

@@ -263,14 +263,13 @@ def _remedy(dataset: Any) -> str:
     return ""
 
 
-def own_shard(dataset: Any, rank: int, total: int, *, legacy: bool = False) -> Any:
+def own_shard(dataset: Any, rank: int, total: int) -> Any:
     """Return this worker's data shard of a stream, or None if every worker reads all of it.
 
-    A stream that `split_dataset_by_node` has split with a world size of 1 counts as not sharded, except in a
-    `legacy` job, which an earlier version of BackupSync began.
+    A stream that `split_dataset_by_node` has split with a world size of 1 counts as not sharded.
     """
     if (split := node_split(dataset)) is not None:
-        return dataset if split.world_size > 1 or legacy else None
+        return dataset if split.world_size > 1 else None
     return dataset.shard(rank, total) if has_shard_method(dataset) else None
 
 

@@ -4,7 +4,7 @@ import dataclasses
 import sys
 from collections import OrderedDict
 from collections.abc import Hashable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -35,23 +35,12 @@ _EMPTY_DICT_BYTES: Final = sys.getsizeof({})
 _SCALARS: Final = (int, str, float, bytes, bytearray, type(None))
 
 
-class StreamFindings(NamedTuple):
-    """What a stream's reader passes to the worker's data checks.
-
-    That is the hashes of recent mini-batches, and whether the job has overwritten a seed that the stream set.
-    """
-
-    samples: tuple[StreamSample, ...]
-    has_overwritten_seed: bool
-    """Whether the user's iterable dataset has seeded a global random generator, and BackupSync has then
-    reseeded it. That happens only in a job that an earlier version of BackupSync began."""
-
-
 class StreamExamples(list[Any]):
     """A mini-batch's examples from an iterable dataset, with their epoch, which only its reader knows."""
 
     epoch = 0
-    findings: StreamFindings | None = None
+    samples: tuple[StreamSample, ...] = ()
+    """The hashes of the reader's recent mini-batches, for the worker's data checks."""
 
     def copied(self) -> "StreamExamples":
         """Return copies of the examples, for a `collate` that may modify them."""

@@ -28,9 +28,6 @@ class StreamBatching(Struct, frozen=True):
     """Which part of the stream is read: the `rank` in its `shard(rank, total)`, which is also the rank of the
     worker that reads this part first. None if every worker reads the whole stream."""
     shards: int
-    keeps_seeds: bool = False
-    """Whether a global random generator that the iterable dataset seeds, as with `random.seed(0)`, continues
-    from that seed instead of being seeded again for each mini-batch. Older checkpoints lack this field."""
     freezes_epoch: bool = False
     """Whether the stream's `set_epoch` is always called with 0. That is done if another epoch would change
     which examples the stream has, as with `take` or `skip` after a shuffle."""
@@ -57,7 +54,7 @@ class Cursor:
         """If the stream was restored from a saved state, its encoded `state_dict` one mini-batch later. It is
         used to check that the next epoch does not begin at the restored position too. None if the stream was
         not restored, or once that check has run."""
-        self.seeds = StreamSeeds(lasts=batching.keeps_seeds)
+        self.seeds = StreamSeeds()
         self._iterator: Iterator[Any] | None = None
         self._stream = ("stream",) if batching.rank is None else ("stream", batching.rank)
 

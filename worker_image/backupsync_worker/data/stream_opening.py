@@ -37,7 +37,6 @@ def open_stream(
     own: DataShard,
     reading: Reading,
     *,
-    legacy: bool,
     is_other_dataset: bool,
 ) -> OpenStream:
     """Prepare an `IterableDataset` for reading: all of it, or this worker's data shard if it is sharded.
@@ -47,16 +46,15 @@ def open_stream(
     run in a loader process.
 
     Unless it reads the whole stream, the reader saves the stream's state, from which another worker can
-    continue. `legacy` means that an earlier version of BackupSync began the job, and `is_other_dataset` that
-    a script has switched to this dataset from another one.
+    continue. `is_other_dataset` means that a script has switched to this dataset from another one.
     """
     saves_state = reading != "all"
-    create_reader = partial(create_reader, saves_state=saves_state, legacy=legacy, cache=BatchCache())
+    create_reader = partial(create_reader, saves_state=saves_state, cache=BatchCache())
     opener = None
     if saves_state and has_shard_method(dataset) and not is_other_dataset:
         with suppress(Exception):  # copying can raise anything
             opener = ShardOpener(dataset)
-    shard = own_shard(dataset, *((0, 1) if reading == "all" else own), legacy=legacy)
+    shard = own_shard(dataset, *((0, 1) if reading == "all" else own))
     KEPT_GENERATORS.collect(shard=shard)
     if shard is None or reading == "all":
         stream = dataset if shard is None else shard

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from backupsync_worker.data.hugging_face import epoch_changes_examples
-from backupsync_worker.data.stream_cache import BatchCache, StreamExamples, StreamFindings
+from backupsync_worker.data.stream_cache import BatchCache, StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
 from backupsync_worker.data.stream_restore import begin_next_pass, restore, starts_where_it_stopped
 from backupsync_worker.data.stream_sampler import StreamSampler
@@ -76,7 +76,6 @@ class StreamReader:
         steps: int = 1,
         shards: int = 1,
         saves_state: bool = False,
-        legacy: bool = False,
         micro_batch_size: int | None = None,
         has_own_collate: bool = False,
         cache: BatchCache | None = None,
@@ -85,14 +84,12 @@ class StreamReader:
 
         `passes` is the number of epochs. If `dataset` is one of `shards` data shards, `rank` is its index.
         Their readers may share a `cache`. With `saves_state`, the dataset's `state_dict` is saved and
-        restored. `legacy` keeps the seeding and `set_epoch` calls of a job that an earlier BackupSync version
-        began. With `has_own_collate`, the examples are copied, as the user's `collate` may modify them.
+        restored. With `has_own_collate`, the examples are copied, as the user's `collate` may modify them.
         """
         self.micro_batch_size = micro_batch_size or batch_size
         self._has_own_collate = has_own_collate
         unit = batch_size // steps if drop_last else 1
-        freezes_epoch = not legacy and epoch_changes_examples(dataset)
-        self.batching = StreamBatching(seed, batch_size, unit, rank, shards, not legacy, freezes_epoch)
+        self.batching = StreamBatching(seed, batch_size, unit, rank, shards, epoch_changes_examples(dataset))
         self.uses_state = saves_state and has_state(dataset)
         self._dataset = dataset
         self._has_one_position = starts_where_it_stopped(dataset)
@@ -142,8 +139,7 @@ class StreamReader:
         if not examples:
             return examples
         result = examples.copied() if self._has_own_collate else copy.copy(examples)
-        has_overwritten_seed = self._cursor is not None and bool(self._cursor.seeds.overwritten)
-        result.findings = StreamFindings(tuple(self._sampler.samples), has_overwritten_seed)
+        result.samples = tuple(self._sampler.samples)
         return result
 
     def _exchange(self, exchange: Exchange) -> Report:

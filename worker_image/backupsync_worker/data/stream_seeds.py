@@ -140,20 +140,10 @@ class StreamSeeds:
     The job would otherwise seed them again for each mini-batch. Their states last until the epoch ends.
     """
 
-    def __init__(self, *, lasts: bool) -> None:
-        """Start to track which global random generators a streamed dataset seeds itself.
-
-        With `lasts`, such a generator continues from one mini-batch to the next. Otherwise its name is only
-        recorded in `overwritten`, and the job seeds it again for the next mini-batch.
-        """
-        self._lasts = lasts
+    def __init__(self) -> None:
         self.states: RandomStates = {}
         """The states, after the last mini-batch was read, of the global random generators that the streamed
         dataset has seeded itself."""
-        self.overwritten: set[str] = set()
-        """The global random generators, by module name, whose seed from the streamed dataset's own code is
-        lost, because the job seeds them again for each mini-batch. That happens only in a job that an earlier
-        version of BackupSync began."""
 
     @contextmanager
     def reading(self, seed: Callable[[], None], *, ignores_seeds: bool = False) -> Iterator[None]:
@@ -175,10 +165,7 @@ class StreamSeeds:
             seeded = set(_calls.seeded)
             if torch.initial_seed() != torch_seed:
                 seeded.add(_TORCH)
-            if self._lasts:
-                self.states = {name: _GET_STATE[name]() for name in sorted(seeded.union(self.states))}
-            else:
-                self.overwritten |= seeded
+            self.states = {name: _GET_STATE[name]() for name in sorted(seeded.union(self.states))}
 
 
 @contextmanager

@@ -327,15 +327,9 @@ class GradientTask:
     def _repeatable_in(self) -> int | None:
         """The current iteration, if a float16 overflow would make the worker recompute the whole mini-batch.
 
-        None means that only the backward pass would be repeated, with a smaller loss scale. That includes
-        deterministic jobs begun by an earlier version of BackupSync: it chose a scale for each micro-batch,
-        so a replay must too.
+        None means that only the backward pass would be repeated, with a smaller loss scale.
         """
-        must_scale_as_before = (
-            self.assign.legacy_data is True and torch.are_deterministic_algorithms_enabled()
-        )
-        can_repeat = self._is_program and not must_scale_as_before
-        return self.assign.iteration if can_repeat else None
+        return self.assign.iteration if self._is_program else None
 
     def take(self) -> Any:
         """Return the next micro-batch's data. Raises ProgramError when there is none left."""

@@ -150,11 +150,7 @@ class WorkerLoop:
         """With `groupByLength`, the program's function that returns the lengths of a dataset's examples."""
         self._dataset: Any = None
         self._batches: Batches | None = None
-        self._create_batches: Callable[..., Batches] | None = None
         self._data_checks = DataChecks(self._send_fingerprint, member.notice)
-        self._legacy_data = False
-        """Whether an older version of BackupSync began this job (before protocol version `DATA_LOADING`), so
-        that it still reads its data as that version did. The aggregator says so in each assignment."""
         self._frozen_key: tuple[int, bytes] | None = None
         """When the model's frozen parameters were loaded: the number of the connection to the aggregator, and
         the hash of the job's list of tensors. They are loaded again when either changes. None if they are not
@@ -212,8 +208,9 @@ class WorkerLoop:
         if dataset is self._dataset:
             return
         training = self._spec.training
-        self._create_batches = partial(
-            Batches,
+        lengths = self._read_lengths(dataset)
+        self.close()
+        self._batches = Batches(
             dataset,
             training.batch_size,
             training.seed,
@@ -234,9 +231,8 @@ class WorkerLoop:
             send=self._report_stream,
             checks=self._data_checks,
             is_other_dataset=self._dataset is not None,
-            lengths=self._read_lengths(dataset),
+            lengths=lengths,
         )
-        self._open_batches()
         self._dataset = dataset
 
     def _read_lengths(self, dataset: Any) -> Lengths | None:
@@ -252,11 +248,6 @@ class WorkerLoop:
         if self._dataset is None:
             PROGRAM_FILES.digests.append((EXAMPLE_LENGTHS, digest_of(lengths)))
         return lengths
-
-    def _open_batches(self) -> None:
-        assert self._create_batches is not None
-        self.close()
-        self._batches = self._create_batches(legacy=self._legacy_data)
 
     def _stream_reading(self) -> Reading:
         """Return how this process reads a sharded stream: "first", "again" or "all".
@@ -295,7 +286,6 @@ class WorkerLoop:
         if self._batches is None:
             raise ProgramError("batch(): there is no dataset; pass one to attach() or to batch()")
         self._member.enter("data")
-        self._follow_data_loading(task.assign)
         is_script = self._spec.program.entrypoint is None
         self._batches.begin(job_has_trained=task.assign.iteration > 0, may_have_changed=is_script)
         if task.is_first_batch:
@@ -314,16 +304,6 @@ class WorkerLoop:
         ):  # a stream's mini-batches are requeued
             self._last_batch = task.assign.ticket, 0 if task.is_share else task.size
         self._member.enter("compute")
-
-    def _follow_data_loading(self, assign: Assign) -> None:
-        """Reopen the dataset if the assignment switches to or from an older version's rules for reading data.
-
-        A job that such a version began keeps its rules, so that each mini-batch keeps its examples.
-        """
-        legacy_data = assign.legacy_data is True
-        if legacy_data != self._legacy_data:
-            self._legacy_data = legacy_data
-            self._open_batches()
 
     def _note_unapplied(self, batches: Batches, ticket: int) -> None:
         """Before reading mini-batch number `ticket`, handle earlier ones whose gradients were not applied.
