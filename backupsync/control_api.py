@@ -23,10 +23,6 @@ SHARD_LOST: Final = reasons.SHARD_LOST
 for the operator or the local runner to replace it. The next one fills all shards from the newest
 checkpoint."""
 
-CONTROL_VERSION: Final = 8
-"""The version of the desired state (`Desired`) that this aggregator understands. The operator or the local
-runner sends that state over HTTP."""
-
 BLOCKED_GRACE_SECONDS: Final = 5.0
 """The time between SIGTERM and SIGKILL for the ranks of a DDP job after a hang or a crash. It is short
 because a rank that waits in a collective, as it does for a dead peer with NCCL, never runs its handler for
@@ -42,7 +38,7 @@ SlowdownCause = Literal["throttling", "contention", "compute"]
 needs more CPU time for its work (compute)."""
 
 
-class DesiredMember(Struct, frozen=True, forbid_unknown_fields=True):
+class DesiredMember(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A worker that the aggregator should admit to the job.
 
     It is identified by its rank and its attempt number, which rises each time that rank's worker is replaced.
@@ -55,7 +51,7 @@ class DesiredMember(Struct, frozen=True, forbid_unknown_fields=True):
     delivers its first complete gradient."""
 
 
-class DesiredShard(Struct, frozen=True, forbid_unknown_fields=True):
+class DesiredShard(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A parameter server shard that should belong to the job.
 
     It is identified by its index and its attempt number, which rises with each replacement. If an index is
@@ -67,7 +63,7 @@ class DesiredShard(Struct, frozen=True, forbid_unknown_fields=True):
     attempt: int
 
 
-class JobOutcome(Struct, frozen=True, forbid_unknown_fields=True):
+class JobOutcome(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """How a DDP job has ended, which the operator or the local runner decides from the workers' exits."""
 
     phase: Literal["Succeeded", "Failed"]
@@ -75,7 +71,7 @@ class JobOutcome(Struct, frozen=True, forbid_unknown_fields=True):
     message: str = ""
 
 
-class DesiredGroup(Struct, frozen=True, kw_only=True):
+class DesiredGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The command to the supervisors, the processes that start and stop the ranks in a DDP job's pods.
 
     Each start of the ranks has a number, the attempt. The one that should run is in `Desired.members`.
@@ -94,7 +90,7 @@ class DesiredGroup(Struct, frozen=True, kw_only=True):
     request."""
 
 
-class CheckpointIntervals(Struct, frozen=True, kw_only=True):
+class CheckpointIntervals(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The values of `checkpoint.everyIterations` and `checkpoint.everySeconds`. At least one is set."""
 
     iterations: int | None = None
@@ -118,8 +114,7 @@ class LiveSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
     window_seconds: float
     suspend_grace_seconds: float
     checkpoint_intervals: CheckpointIntervals | None = None
-    """The edited checkpoint intervals. None, as from an older operator, leaves them as they are. Since
-    `CONTROL_VERSION` 8."""
+    """The edited checkpoint intervals. None leaves them as they are."""
 
     @classmethod
     def of(cls, spec: JobSpec) -> Self:
@@ -135,8 +130,9 @@ class LiveSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):
     """The complete desired state of a running job, which the operator or local runner sends the aggregator.
 
-    The aggregator rejects unknown fields and may be one version older than the sender. A newer field must
-    therefore keep its default, which omits it, unless the aggregator `speaks` that version.
+    A running job keeps its aggregator through an upgrade of the operator, and that rejects unknown fields.
+    Fields at their default are omitted, so a new field may leave its default only in a job that has
+    resolved the feature when it started or resumed.
     """
 
     term: int
@@ -156,14 +152,13 @@ class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     restarted."""
     waiting: bool = False
     """Whether missing workers cannot start yet, which pauses the deadline of `belowQuorum` for having enough
-    workers. Since `CONTROL_VERSION` 2."""
+    workers."""
     notice: str = ""
     """The taints that announce the loss of the aggregator's node, or of the nodes with all copies of some
     shard's parameters. After each change, the aggregator writes checkpoints without waiting for their
-    interval. Since `CONTROL_VERSION` 3."""
+    interval."""
     shards: tuple[DesiredShard, ...] = ()
-    """The shards that belong to the job; empty unless `aggregation.shards` is above 1. Since
-    `CONTROL_VERSION` 4."""
+    """The shards that belong to the job; empty unless `aggregation.shards` is above 1."""
     outcome: JobOutcome | None = None
     """How a DDP job has ended; None while it runs. The aggregator ends the trace with it, and reports it
     until it is told to stop."""
@@ -172,14 +167,13 @@ class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     this one counts on."""
     settings: LiveSettings | None = None
     """The spec's fields that can be edited during training; None until they differ from those that the
-    aggregator was launched with. Since `CONTROL_VERSION` 5."""
+    aggregator was launched with."""
     hand_over: bool = False
     """Whether the aggregator should write a checkpoint and exit as after SIGTERM, so that the next one can
-    continue elsewhere. If the checkpoint fails, it acknowledges this state and keeps training. Since
-    `CONTROL_VERSION` 6."""
+    continue elsewhere. If the checkpoint fails, it acknowledges this state and keeps training."""
     group: DesiredGroup | None = None
     """Tells the pods of a DDP job when to start and stop their ranks; None unless the ranks can restart
-    without new pods. Since `CONTROL_VERSION` 7."""
+    without new pods."""
 
     @property
     def order(self) -> tuple[int, int]:
@@ -350,17 +344,13 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     reason: reasons.Reason = reasons.NONE
     """CamelCase reason for the phase, such as Completed, Diverged or BelowQuorum."""
     message: str = ""
-    speaks: int = 1
-    """Version of the desired state that this aggregator understands (see `CONTROL_VERSION`)."""
     applied: tuple[int, int] = (0, 0)
     """Identifies the latest desired state that the aggregator has applied, by the operator's leadership term
     and the state's generation, which rises with each change."""
     settings: LiveSettings | None = None
-    """The values in use of the spec's fields that can be edited during training; None if the aggregator's
-    control API is older than version 5."""
+    """The values in use of the spec's fields that can be edited during training."""
     trace_limit: int | None = None
-    """The trace's size limit in bytes, which is fixed at launch; None if the aggregator's control API is
-    older than version 5."""
+    """The trace's size limit in bytes, which is fixed at launch."""
     required: int = 0
     backups: int = 0
     fewest_workers: int = 0
@@ -385,7 +375,7 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     received the parameters, and in a job without mirrored shards."""
     shard_silence: ShardSilence | None = None
     """The current or latest period in which the aggregator waited for shards that had stopped answering. None
-    if there was none, and from an older aggregator, which treats such shards as lost."""
+    if there was none."""
     refusals: tuple[Refusal, ...] = ()
     left_out: int = 0
     """The number of mini-batches that were skipped because every worker that tried them exited. Those exits
@@ -395,7 +385,7 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     after_loop: tuple[tuple[int, int], ...] | None = None
     """The workers whose script has left its training loop at the end of training, each as its rank and
     attempt number (which rises with each replacement). None in a job that runs a `Program` class instead of a
-    script, and from an older aggregator."""
+    script."""
     choice: SplitChoice | None = None
     standstill: Hang | None = None
     """In a DDP job that makes no progress, which ranks wait for which. It is set after a few seconds, earlier
@@ -403,10 +393,9 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     explains a timeout, and is cleared by progress or a restart."""
     timing: AggregatorTiming | None = None
     """The aggregator's recent speed compared with its usual one. It is None until the aggregator knows its
-    usual times, and always in a local run, in a DDP job and from an older aggregator."""
+    usual times, and always in a local run and in a DDP job."""
     memory_needs: MemoryNeeds | None = None
-    """The memory that the aggregator and the shards need. None until the model is known, in a DDP job, and
-    from an older aggregator."""
+    """The memory that the aggregator and the shards need. None until the model is known, and in a DDP job."""
     virtual: VirtualStatus | None = None
     """The simulated workers of a job that runs on a simulated clock (virtual time), or None. If it is set,
     this status's own `members` lists the processes that compute the gradients for the simulated workers."""

@@ -10,7 +10,6 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.control_api import (
-    CONTROL_VERSION,
     AggregatorStatus,
     CheckpointIntervals,
     LiveSettings,
@@ -321,7 +320,6 @@ class StatusPublisher:
             phase=phase,
             reason=reason,
             message=append_warnings(message, remarks) if phase == "Succeeded" else message,
-            speaks=CONTROL_VERSION,
             applied=self.applied,
             settings=self.settings,
             trace_limit=self._identity.trace_limit,

@@ -19,7 +19,7 @@ starts and stops from that again.
 import math
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, CheckpointIntervals, MemberStatus
+from backupsync.control_api import AggregatorStatus, MemberStatus
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.job.completion import delete_lost_pods
 from backupsync.lifecycle.job.conditions import forward_warnings, refresh_conditions
@@ -164,8 +164,6 @@ def _record_aggregator_status(draft: PlanBuilder) -> None:
     stored = draft.status.progress
     silence_before = stored.shard_silence if stored is not None and stored.epoch == agg.epoch else None
     draft.update(progress=_status_to_store(draft, agg))
-    if draft.status.intervals_at_launch is None:  # an older operator has started it, and allowed no edit
-        draft.update(intervals_at_launch=CheckpointIntervals.of(draft.spec))
     forward_warnings(draft, agg)
     report_takeovers(draft, parts_before)
     report_silence(draft, silence_before)

@@ -62,8 +62,7 @@ SETTING_HAS_NO_EFFECT = groups.ACCEPTED.declare(
     "SettingHasNoEffect",
     "The job runs, but a setting cannot take effect. `stragglers.mode` cannot act without Prometheus, with "
     "too few workers, with windows that are much shorter than the interval between queries, or in a DDP job "
-    "that cannot restart. An edit of `trace` applies only to the next aggregator, and so does one of the "
-    "checkpoint intervals while an older aggregator runs. An event reports each.",
+    "that cannot restart. An edit of `trace` applies only to the next aggregator. An event reports each.",
     remedy="Follow the message.",
     also=[groups.EVENTS],
 )

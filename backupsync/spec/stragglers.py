@@ -208,8 +208,7 @@ class StragglerSpec(SpecModel):
     """BreakEven replaces a slow worker once it has cost the job twice as much time as a replacement costs.
     Threshold replaces only a worker that exceeds the thresholds in slow, and needs more workers than
     minimumPeers. If unset, the job uses BreakEven, unless it changes slow, late, patience or recovery, it is
-    a DDP job without program.savesOnSigterm, its aggregation.mode is Async, or it was started by an earlier
-    version or has an older image.
+    a DDP job without program.savesOnSigterm, or its aggregation.mode is Async.
     """
     replacement_seconds: float | None = Field(default=None, gt=0)
     """Under the rule BreakEven, the time in seconds that a replacement is taken to cost. If unset, it is the

@@ -86,7 +86,7 @@ class BreakEvenRecords:
         slowdowns = [worker.slowdown for worker in self.slow_workers.values()]
         self._typical_slowdown = median_low(slowdowns) if slowdowns else 1.0
 
-        block = (samples.epoch, samples.blocks or 0)
+        block = (samples.epoch, samples.blocks)
         last_block = history.break_even.block
         # A new aggregator first exports the losses from its checkpoint, which may be long out of date.
         is_same_aggregator = last_block[0] in (0, samples.epoch)

@@ -30,9 +30,7 @@ class Result(NamedTuple):
 
 def mark_of(samples: Samples) -> ProgressMark:
     """Return how far the job had trained at the latest Prometheus scrape, to measure its speed from there."""
-    return ProgressMark(
-        epoch=samples.epoch, at=samples.at, blocks=samples.blocks or 0, examples=samples.examples
-    )
+    return ProgressMark(epoch=samples.epoch, at=samples.at, blocks=samples.blocks, examples=samples.examples)
 
 
 def examples_per_second(since: ProgressMark | None, samples: Samples) -> float:
@@ -69,7 +67,7 @@ def check_follow_up(
         return Result(follow_up)
     if arrived is None or arrived.epoch != samples.epoch:
         return Result(structs.replace(follow_up, arrived=mark_of(samples), warm=None))
-    blocks = (samples.blocks or 0) - arrived.blocks
+    blocks = samples.blocks - arrived.blocks
     if follow_up.warm is None and blocks >= _WARM_UP_BLOCKS:
         return Result(structs.replace(follow_up, warm=mark_of(samples)))
     has_speed = follow_up.warm is not None and samples.at != follow_up.warm.at

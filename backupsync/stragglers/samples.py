@@ -98,9 +98,8 @@ class Samples(Struct, frozen=True, kw_only=True):
     """Median iteration time in seconds; 0 if unknown."""
     epoch: int = 0
     workers: tuple[WorkerSample, ...] = ()
-    blocks: int | None = None
-    """How many blocks (of up to 20 iterations) the aggregator has analyzed for time lost to slow workers;
-    None if its version does not measure that."""
+    blocks: int = 0
+    """How many blocks (of up to 20 iterations) the aggregator has analyzed for time lost to slow workers."""
     slow_workers: tuple[SlowWorker, ...] = ()
     """The workers that the aggregator found slow in the latest block of iterations that it analyzed."""
     examples: float = 0.0
@@ -245,7 +244,7 @@ def _read(scraped: list[Series], epoch: int, newest: float) -> Samples:
             causes[pair] = series.labels.get("cause", "")
         else:
             workers.setdefault(pair, {})[name] = series.value
-    blocks = _count(job_values.pop(BLOCKS, math.nan))
+    blocks = _count(job_values.pop(BLOCKS, math.nan)) or 0
     examples = _amount(job_values.pop(EXAMPLES, None)) or 0.0
     window = _read_window(job_values, workers, epoch, newest)
     if window.problem:

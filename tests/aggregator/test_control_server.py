@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 import msgspec
 import pytest
 
-from backupsync.control_api import CONTROL_VERSION, CheckpointIntervals, Desired
+from backupsync.control_api import CheckpointIntervals, Desired
 from backupsync.launch_config import control_token
 from backupsync.wire import messages as wire
 from backupsync_aggregator.control_server import Mailbox
@@ -34,8 +34,7 @@ def test_a_newer_state_is_applied_and_echoed(aggregator, desired_state):
     aggregator.until_status(lambda s: s.applied == (0, 5), "the newer state")
 
 
-def test_the_status_lists_the_supported_features_and_they_can_be_used(aggregator, desired_state):
-    assert aggregator.status().speaks == CONTROL_VERSION
+def test_the_status_says_that_the_job_waits_for_pending_pods(aggregator, desired_state):
     assert aggregator.post_desired(desired_state(generation=2, waiting=True))[0] == 200
     aggregator.until_status(
         lambda s: "the other workers cannot start yet" in s.message, "the word of the engine"

@@ -44,7 +44,7 @@ def test_the_operator_loses_nothing_of_its_state(name, state, iteration):
     memory = load_state(stored)
     assert (memory.phase, memory.aggregator.attempt) == (state, 1)
     assert 0 < memory.progress.iteration <= iteration  # the state is written less often than the progress
-    assert dump_state(memory) == stored
+    assert load_state(dump_state(memory)) == memory
 
 
 def test_the_lease_keeps_its_suspected_and_cleared_nodes():

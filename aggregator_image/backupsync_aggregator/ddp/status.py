@@ -5,7 +5,7 @@ import math
 from collections import Counter
 from typing import Final, Literal
 
-from backupsync.control_api import CONTROL_VERSION, AggregatorStatus, Desired, LiveSettings, MemberStatus
+from backupsync.control_api import AggregatorStatus, Desired, LiveSettings, MemberStatus
 from backupsync.ddp.server import RankServer
 from backupsync.launch_config import AggregatorLaunch
 from backupsync.reasons import Remark
@@ -70,7 +70,6 @@ class DdpStatus:
             epoch=self._launch.epoch,
             phase="Training" if have_all_joined else "Joining",
             message=recorder.problem,
-            speaks=CONTROL_VERSION,
             applied=desired.order,
             settings=self.settings,
             trace_limit=self._launch.trace_limit,

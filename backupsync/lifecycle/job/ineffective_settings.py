@@ -3,8 +3,6 @@
 from collections.abc import Iterator
 
 from backupsync import reasons
-from backupsync.control_api import CheckpointIntervals
-from backupsync.lifecycle.roles.aggregator_desired_state import INTERVALS_VERSION
 from backupsync.lifecycle.roles.ddp.workers import replacement_counts, why_no_restart
 from backupsync.lifecycle.state.descriptions import can_detect
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
@@ -36,26 +34,6 @@ def ineffective_settings(draft: PlanBuilder) -> Iterator[str]:
             f"trace.limitMebibytes is {trace.limit_mebibytes}, but the aggregator keeps the limit of "
             f"{limit // 2**20} that it started with; suspend and resume the job to apply the new one"
         )
-    yield from _unapplied_intervals(draft)
-
-
-def _unapplied_intervals(draft: PlanBuilder) -> Iterator[str]:
-    progress = draft.status.progress
-    launched = draft.status.intervals_at_launch
-    if progress is None or launched is None or not draft.has_responded:
-        return
-    wanted = CheckpointIntervals.of(draft.spec)
-    if progress.speaks < INTERVALS_VERSION and launched != wanted:
-        yield (
-            f"the edit to {_describe_intervals(wanted)} applies only from the aggregator's next start, "
-            f"because its older version keeps {_describe_intervals(launched)}; suspend and resume the job to "
-            "apply it now"
-        )
-
-
-def _describe_intervals(intervals: CheckpointIntervals) -> str:
-    fields = intervals.manifest_fields.items()
-    return " and ".join(f"checkpoint.{name}: {value:.12g}" for name, value in fields if value is not None)
 
 
 def _obstacles_to_remediation(draft: PlanBuilder) -> Iterator[str]:

@@ -13,7 +13,6 @@ from backupsync.lifecycle.moves.relocation import (
     reserve_room,
 )
 from backupsync.lifecycle.roles.aggregator import durable
-from backupsync.lifecycle.roles.aggregator_desired_state import HANDOVER_VERSION
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Role
 from backupsync.moves import Cause
@@ -29,9 +28,6 @@ def why_aggregator_stays(draft: PlanBuilder) -> str:
         return "its trace is not known to be on a ReadWriteMany volume"
     if membership_is_frozen(draft):
         return "it refuses the operator's key"
-    progress = draft.status.progress
-    if progress is not None and draft.has_responded and progress.speaks < HANDOVER_VERSION:
-        return "its image is too old to hand over"
     return ""
 
 

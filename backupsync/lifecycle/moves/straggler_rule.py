@@ -24,22 +24,16 @@ def choose_rule(draft: PlanBuilder) -> None:
     Threshold applies the limits in `stragglers.slow`. BreakEven weighs the time that the worker has cost the
     job against the time that a replacement costs.
     """
-    choice = draft.status.straggler_rule
-    if draft.status.aggregator.attempt == 0:
-        choice = structs.replace(choice, is_new_job=True)
-    samples = draft.observed.samples
-    if samples is not None and not samples.problem:
-        choice = structs.replace(choice, lacks_metrics=samples.blocks is None)
-    rule, reason = _rule_and_reason(draft, choice)
-    draft.update(straggler_rule=structs.replace(choice, rule=rule, reason=reason))
+    rule, reason = _rule_and_reason(draft)
+    draft.update(straggler_rule=RuleChoice(rule=rule, reason=reason))
 
 
-def _rule_and_reason(draft: PlanBuilder, choice: RuleChoice) -> tuple[StragglerRule, str]:
+def _rule_and_reason(draft: PlanBuilder) -> tuple[StragglerRule, str]:
     settings = draft.spec.stragglers
     if settings.rule is StragglerRule.THRESHOLD:
         return settings.rule, "spec.stragglers.rule selects it"
-    if why := _why_lost_time_is_unknown(draft, choice):
-        return StragglerRule.THRESHOLD, why
+    if draft.spec.aggregation.mode is Mode.ASYNC:
+        return StragglerRule.THRESHOLD, "no worker waits for another in aggregation.mode Async"
     if settings.rule is not None:
         return settings.rule, "spec.stragglers.rule selects it"
     if tuned := settings.tuned_thresholds:
@@ -47,21 +41,7 @@ def _rule_and_reason(draft: PlanBuilder, choice: RuleChoice) -> tuple[StragglerR
     why = why_stop_loses(draft.spec, draft.status) if draft.spec.is_ddp else ""
     if why:
         return StragglerRule.THRESHOLD, f"a replacement would repeat steps, as {why}"
-    if not choice.is_new_job:
-        return StragglerRule.THRESHOLD, "the job was started by an earlier version of BackupSync"
     return StragglerRule.BREAK_EVEN, "it is the default"
-
-
-def _why_lost_time_is_unknown(draft: PlanBuilder, choice: RuleChoice) -> str:
-    """Return why the job cannot measure the time that slow workers cost it, or an empty string if it can.
-
-    `choice` says whether the aggregator's metrics lack that time.
-    """
-    if draft.spec.aggregation.mode is Mode.ASYNC:
-        return "no worker waits for another in aggregation.mode Async"
-    if choice.lacks_metrics:
-        return "the aggregator's image is too old to export what slow workers cost"
-    return ""
 
 
 def time_pod_start(draft: PlanBuilder) -> None:

@@ -5,7 +5,7 @@ DDP job trains without its aggregator, and therefore never fails because of it.
 """
 
 from backupsync import reasons
-from backupsync.control_api import SHARD_LOST, TERMINATED, CheckpointIntervals
+from backupsync.control_api import SHARD_LOST, TERMINATED
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.aggregator_desired_state import is_asked_to_leave, is_removed_without_sigterm
 from backupsync.lifecycle.roles.membership import wait_for_backoff
@@ -209,7 +209,6 @@ def start_aggregator(draft: PlanBuilder) -> None:
         first = draft.status.aggregator.attempt == 1
         replaces = "it replaces the previous aggregator"
         draft.add_action(Start(draft.aggregator_id, "the job has no aggregator yet" if first else replaces))
-        draft.update(intervals_at_launch=CheckpointIntervals.of(draft.spec))
         if draft.kind.needs_aggregator:
             draft.update_aggregator(durable=_durable_next(draft))
 

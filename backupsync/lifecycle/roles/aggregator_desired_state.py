@@ -19,18 +19,6 @@ does not fail the job for the missing workers."""
 _WAITING_DEADLINE_SHARE: Final = 0.25
 """The fraction of `belowQuorum.deadlineSeconds` after which, at the latest, the aggregator is told that the
 job waits for pending pods. That is well before it would fail the job for the missing workers."""
-_WAITING_VERSION: Final = 2
-"""The first version of the aggregator's control protocol in which it can be told that the job waits for
-pending pods (`Desired.waiting`)."""
-_NOTICE_VERSION: Final = 3
-"""The first version of the aggregator's control protocol in which it can be told that a node is about to be
-removed (`Desired.notice`)."""
-HANDOVER_VERSION: Final = 6
-"""The first version of the aggregator's control protocol in which it can be asked to save and exit for a
-successor (`Desired.hand_over`)."""
-INTERVALS_VERSION: Final = 8
-"""The first version of the aggregator's control protocol in which its checkpoint intervals can be changed
-while it runs (`LiveSettings.checkpoint_intervals`)."""
 _UNREACHABLE: Final = "node.kubernetes.io/unreachable"
 """The taint of a node whose kubelet has stopped reporting to the API server."""
 
@@ -63,7 +51,7 @@ def update_desired(draft: PlanBuilder) -> None:
 def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:
     """Return the settings to send to a running aggregator after the spec was edited.
 
-    The result is None if they have not been edited since it started, or if its version cannot apply them.
+    The result is None if they have not been edited since it started.
     """
     agg = draft.aggregator
     current = draft.status.desired
@@ -71,11 +59,7 @@ def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:
     if agg is None:
         return sent
     wanted = LiveSettings.of(draft.spec)
-    if agg.settings is None:  # this aggregator's version cannot apply them
-        return None
-    if agg.speaks < INTERVALS_VERSION:
-        wanted = structs.replace(wanted, checkpoint_intervals=None)
-    was_edited = sent is not None or agg.settings != wanted
+    was_edited = sent is not None or agg.settings not in (None, wanted)
     return wanted if was_edited else None
 
 
@@ -83,7 +67,7 @@ def _termination_notice(draft: PlanBuilder) -> str:
     """Return the node taints that threaten the training state, as a text for the aggregator.
 
     The aggregator writes a checkpoint whenever this text changes to a new notice. It is empty if no state is
-    at risk, or if the aggregator's version does not support it.
+    at risk.
 
     Waiting for SIGTERM is not enough, as it may never come: Karpenter does not evict a `do-not-disrupt` pod,
     even from a spot node, a PodDisruptionBudget protects the shards, and an unreachable kubelet sends none.
@@ -92,8 +76,6 @@ def _termination_notice(draft: PlanBuilder) -> str:
     current = draft.status.desired
     if agg is None:
         return current.notice if draft.has_responded and current is not None else ""
-    if agg.speaks < _NOTICE_VERSION:
-        return ""
     doomed = (copies for copies in _copies_of_state(draft) if all(map(_taint_of, copies)))
     taints = Counter(_taint_of(replica) for copies in doomed for replica in copies)
     # The aggregator saves again whenever this text changes, so an old cordon hides no further notice.
@@ -132,7 +114,7 @@ def is_asked_to_leave(draft: PlanBuilder) -> bool:
     """
     agg = draft.aggregator
     replica = draft.replicas.get(draft.aggregator_id)
-    if agg is None or replica is None or agg.speaks < HANDOVER_VERSION:
+    if agg is None or replica is None:
         return False
     saves = draft.kind.needs_aggregator and draft.kind.keeps_checkpoints(draft)
     return saves and is_removed_without_sigterm(replica)
@@ -148,14 +130,9 @@ def _check_pending_pods(draft: PlanBuilder) -> bool:
     agg = draft.aggregator
     since = draft.status.pending_since
     current = draft.status.desired
-    if agg is None:  # not responding, or a new epoch whose protocol version is still unknown
+    if agg is None:  # not responding, or a new aggregator that has not answered yet
         return draft.has_responded and current is not None and current.waiting
-    if (
-        agg.speaks < _WAITING_VERSION
-        or since is None
-        or not draft.kind.cannot_train(draft)
-        or not list_pending(draft)
-    ):
+    if since is None or not draft.kind.cannot_train(draft) or not list_pending(draft):
         return False
     delay = min(
         WAITING_SECONDS, _WAITING_DEADLINE_SHARE * draft.spec.aggregation.below_quorum.deadline_seconds

@@ -15,7 +15,6 @@ from backupsync.control_api import (
     SHARD_LOST,
     AggregatorStatus,
     AggregatorTiming,
-    CheckpointIntervals,
     Desired,
     PartStatus,
 )
@@ -505,12 +504,6 @@ class RuleChoice(Struct, frozen=True, kw_only=True):
     reason: str = ""
     """Why the job uses `rule` (Threshold or BreakEven) to decide when slow workers are replaced, as a clause
     that can follow `because`; empty before the first reconcile."""
-    is_new_job: bool = False
-    """Whether the job was started by a version of BackupSync that has the straggler rule BreakEven. An older
-    job keeps the rule Threshold by default."""
-    lacks_metrics: bool = False
-    """Whether the latest usable metrics came from an aggregator that is too old to measure the time that slow
-    workers cost, which the rule BreakEven needs."""
 
 
 class StartTimer(Struct, frozen=True, kw_only=True):
@@ -633,9 +626,6 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     """When the job's suspension began; None unless the job is still being suspended."""
     halted_at: Timestamp | None = None
     desired: Desired | None = None
-    intervals_at_launch: CheckpointIntervals | None = None
-    """The checkpoint intervals that the latest aggregator was started with. They are stored because an
-    aggregator of an older version neither applies later edits nor reports its intervals."""
     start_time: float | None = None
     active_seconds: float = 0.0
     """The seconds for which the job has had a pod or process, other than a shard, that had not exited. Time

@@ -6,7 +6,6 @@ from msgspec import structs
 from simulations.simulated_backend import World
 from simulations.simulated_failover import MirroredWorld
 
-from backupsync.lifecycle.roles.aggregator_desired_state import HANDOVER_VERSION
 from backupsync.lifecycle.types import EmitEvent, Start, Stop
 from backupsync.moves import NOTICE_RETRY_SECONDS
 
@@ -172,18 +171,10 @@ def test_a_job_that_stops_training_keeps_no_placeholder(world, end):
     assert (world.placeholders, world.status.desired.hand_over) == ({}, False)
 
 
-@pytest.mark.parametrize(
-    ("kind", "shared", "version", "why"),
-    [
-        ("plain", False, HANDOVER_VERSION, "ReadWriteMany"),
-        ("ddp", False, HANDOVER_VERSION, "its trace"),
-        ("plain", True, HANDOVER_VERSION - 1, "too old"),
-    ],
-)
-def test_the_event_says_why_it_stays(kind, shared, version, why):
+@pytest.mark.parametrize(("kind", "why"), [("plain", "ReadWriteMany"), ("ddp", "its trace")])
+def test_the_event_says_why_it_stays(kind, why):
     world = new_job(kind)
-    world.shared_storage = shared
-    world.aggregator.speaks = version
+    world.shared_storage = False
     world.give_notice(world.epoch)
     world.settle()
     (event,) = world.events("NodeLeaving")

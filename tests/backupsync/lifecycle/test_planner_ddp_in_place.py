@@ -413,18 +413,6 @@ def test_all_pods_are_replaced_if_a_new_pod_runs_but_never_answers():
     assert world.running_attempts() == [3, 3, 3]
 
 
-def test_an_aggregator_that_is_too_old_never_gets_the_new_field():
-    world = SupervisedWorld()
-    world.reconcile()
-    world.boot()
-    world.aggregator.speaks = 6
-    world.run_for(30)
-    assert world.status.desired.group is None
-    world.vanish(world.worker(1))
-    world.settle()
-    assert world.pod_names() == [2, 2, 2]
-
-
 @pytest.mark.parametrize("where", ["in a pod that stays", "in an evicted pod"])
 def test_a_failed_save_is_reported_for_a_pod_that_has_run_earlier_attempts(where):
     world = training_job()

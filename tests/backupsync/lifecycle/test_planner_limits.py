@@ -40,18 +40,16 @@ def test_a_worker_must_join_a_new_aggregator_within_half_of_the_quorum_deadline(
     assert response_timeout(draft_of(world), world.status.members[0]) == timeout
 
 
-@pytest.mark.parametrize(("version", "is_told"), [(1, False), (2, True)])
-def test_the_aggregator_learns_of_pending_pods_after_a_quarter_of_a_short_deadline(version, is_told):
+def test_the_aggregator_learns_of_pending_pods_after_a_quarter_of_a_short_deadline():
     world = World(workers=1, backups=0)
     world.pods = True
     world.aggregation["belowQuorum"] = {"deadlineSeconds": 40}
     world.stuck = {("worker", 0): ("Unschedulable", "0/2 nodes")}
     world.up()
-    world.aggregator.speaks = version
     world.now += 9
     assert not world.reconcile().status.desired.waiting
     world.now += 1
-    assert world.reconcile().status.desired.waiting == is_told
+    assert world.reconcile().status.desired.waiting
 
 
 def test_a_worker_that_is_scaled_away_has_ten_seconds_to_exit(world):

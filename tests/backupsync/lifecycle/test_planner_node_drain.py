@@ -144,12 +144,10 @@ def test_the_aggregator_stays_and_one_event_is_emitted(world, actions_of, durabl
     assert message in event.message
 
 
-@pytest.mark.parametrize("speaks", [2, 3])
-def test_an_aggregator_that_supports_it_receives_its_nodes_notice(world, speaks):
-    world.aggregator.speaks = speaks
+def test_the_aggregator_receives_its_nodes_notice(world):
     world.give_notice(world.epoch)
     world.reconcile()
-    assert bool(world.aggregator.desired.notice) == (speaks == 3)
+    assert world.aggregator.desired.notice
 
 
 def test_a_replacement_gets_its_time_to_load_after_a_long_image_pull(moving):

@@ -182,9 +182,8 @@ def test_when_kubernetes_evicts_it_it_hands_over_although_no_sigterm_arrives(wor
     assert not world.status.desired.hand_over
 
 
-@pytest.mark.parametrize("obstacle", [{"reason": "CheckpointFailed"}, {"speaks": 5}])
-def test_an_evicted_aggregator_that_cannot_save_is_replaced_all_the_same(world, obstacle):
-    vars(world.aggregator).update(obstacle)
+def test_an_evicted_aggregator_that_cannot_save_is_replaced_all_the_same(world):
+    world.aggregator.reason = "CheckpointFailed"
     silence_kubelet(world)
     world.evict(world.epoch)
     run(world, 10)

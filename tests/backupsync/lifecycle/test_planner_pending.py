@@ -239,16 +239,7 @@ def test_pods_that_run_and_have_not_joined_are_left_to_the_aggregators_deadline(
     assert not waiting(world)
 
 
-def test_an_older_aggregator_is_never_sent_fields_that_it_would_reject(make_world):
-    world = pods(make_world, {("worker", 1): FULL, ("worker", 2): FULL})
-    world.aggregator.speaks = 1
-    for _ in range(3):
-        world.now += 30
-        world.reconcile()
-    assert not waiting(world)
-
-
-def test_a_new_epoch_is_not_told_to_wait_until_its_protocol_version_is_known(make_world):
+def test_a_new_epoch_is_not_told_to_wait_until_it_has_answered(make_world):
     world = pods(make_world, {("worker", 1): FULL, ("worker", 2): FULL})
     world.now += 60
     world.reconcile()

@@ -1,9 +1,7 @@
 """An edited setting reaches the aggregator, and a setting that cannot take effect is reported."""
 
-import msgspec
 import pytest
 from message_facts import mentions
-from msgspec import structs
 from simulations.slow_workers import begin, members
 
 from backupsync.control_api import CheckpointIntervals, LiveSettings
@@ -46,14 +44,7 @@ def test_a_grace_period_that_is_edited_with_the_suspension_applies_to_it(running
     assert running.aggregator.settings.suspend_grace_seconds == 5
 
 
-def test_an_older_aggregator_is_sent_no_settings(running):
-    running.aggregator.speaks, running.aggregator.settings = 4, None
-    running.stragglers = {"window": {"seconds": 20}}
-    running.reconcile()
-    assert "settings" not in msgspec.to_builtins(running.status.desired)
-
-
-def test_the_next_aggregator_is_launched_without_them_as_it_may_be_older(running):
+def test_the_next_aggregator_is_launched_without_them_as_its_manifest_has_them(running):
     running.stragglers = {"window": {"seconds": 20}}
     running.reconcile()
     running.vanish(running.epoch)
@@ -74,43 +65,6 @@ def test_checkpoint_intervals_are_set_changed_and_removed_without_a_restart(runn
         assert running.aggregator.settings.checkpoint_intervals == intervals
         assert not running.reconcile().actions
     assert (set(running.replicas), running.events("SettingHasNoEffect")) == (replicas, [])
-
-
-@pytest.fixture(params=["this operator", "an older operator"])
-def with_version_7(running, request):
-    """A job whose aggregator applies edited windows but no intervals, by who has started it."""
-    running.aggregator.speaks = 7
-    running.aggregator.settings = structs.replace(running.aggregator.settings, checkpoint_intervals=None)
-    if request.param == "an older operator":
-        running.status = structs.replace(running.status, intervals_at_launch=None)
-    running.reconcile()
-    assert (running.status.desired.settings, running.events("SettingHasNoEffect")) == (None, [])
-    return running
-
-
-def test_an_older_aggregator_keeps_its_intervals_and_still_takes_other_edits(with_version_7):
-    world = with_version_7
-    world.sections["checkpoint"] = {"everySeconds": 600}
-    world.stragglers = {"window": {"seconds": 20}}
-    facts = ("checkpoint.everySeconds: 600", "next start", "checkpoint.everyIterations: 100", "suspend")
-    assert mentions(warning(world), *facts)
-    assert world.aggregator.settings.window_seconds == 20
-    assert "checkpoint_intervals" not in msgspec.to_builtins(world.status.desired.settings)
-    world.sections["checkpoint"] = {}
-    world.reconcile()
-    assert world.condition("Accepted").reason == "Accepted"
-
-
-def test_the_warning_about_intervals_ends_with_the_older_aggregator(with_version_7):
-    world = with_version_7
-    world.sections["checkpoint"] = {"everySeconds": 600}
-    assert warning(world)
-    world.vanish(world.epoch)
-    world.up()
-    world.aggregator.speaks = 7
-    world.reconcile()
-    assert (world.status.progress.epoch, world.status.progress.speaks) == (2, 7)
-    assert world.condition("Accepted").reason == "Accepted"
 
 
 def test_an_edited_trace_limit_is_reported(running):

@@ -7,8 +7,7 @@ from simulations.simulated_backend import World
 from simulations.slow_workers import members, message
 
 from backupsync import reasons
-from backupsync.lifecycle.types import RuleChoice
-from backupsync.stragglers import Samples, unusable_samples
+from backupsync.stragglers import Samples
 from backupsync.waiting.slow_workers import SlowWorker
 
 DDP = {"script": "train.py", "ddp": True, "resumes": True}
@@ -60,33 +59,6 @@ def test_the_manifest_decides_the_rule(program, settings, rule, reason):
     scrape(world, 1)
     assert world.status.straggler_rule.rule == rule
     assert reason in world.status.straggler_rule.reason
-
-
-def test_a_job_from_before_the_upgrade_keeps_the_thresholds_unless_it_has_not_started():
-    started = new_job().up()
-    started.status = structs.replace(started.status, straggler_rule=RuleChoice())
-    scrape(started, 1)
-    assert started.status.straggler_rule.rule == "Threshold"
-    assert "earlier version" in started.status.straggler_rule.reason
-
-    queued = new_job()
-    queued.held = "the queue has no quota"
-    queued.reconcile()
-    queued.status = structs.replace(queued.status, straggler_rule=RuleChoice())
-    queued.held = ""
-    assert queued.up().status.straggler_rule.rule == "BreakEven"
-
-
-@pytest.mark.parametrize("rule", [None, "BreakEven"])
-def test_an_older_image_gets_the_thresholds_also_while_prometheus_is_down(rule):
-    world = new_job(rule=rule).up()
-    scrape(world, None)
-    world.samples = unusable_samples(reasons.METRICS_STALE, "the latest scrape is old")
-    world.reconcile()
-    assert world.status.straggler_rule.rule == "Threshold"
-    warnings = "\n".join(event.message for event in world.events("SettingHasNoEffect"))
-    assert mentions(warnings, "requires 5 workers", "image is too old")
-    assert ("stragglers.rule is BreakEven" in warnings) == (rule is not None)
 
 
 def test_a_script_without_a_handler_and_an_asynchronous_job_get_the_thresholds():

@@ -233,7 +233,7 @@ class PricedJob(SimulatedJob):
         return structs.replace(
             samples,
             workers=samples.workers if self.window else (),
-            blocks=self.totals.blocks if "rule" in self.scene else None,
+            blocks=self.totals.blocks if "rule" in self.scene else 0,
             slow_workers=self.totals.current(),
             examples=self.examples,
         )

@@ -15,7 +15,6 @@ from msgspec import structs
 from backupsync.control_api import (
     AggregatorStatus,
     AggregatorTiming,
-    CheckpointIntervals,
     Desired,
     DesiredMember,
     MemberStatus,
@@ -205,7 +204,6 @@ MEMORIES = some(
         refund_from=st.none() | TIME,
         **times_of(WorkerGroup),
     ),
-    intervals_at_launch=st.none() | some(CheckpointIntervals, seconds=st.none() | TIME),
     desired=st.none() | DESIRED,
     progress=st.none() | ANSWERS,
     pending_told=st.lists(TEXT, max_size=2).map(tuple),
@@ -286,7 +284,8 @@ def test_non_finite_numbers_are_omitted():
 
 
 def big(workers: int) -> dict[str, Any]:
-    job = context_of({"aggregation": {"workers": workers, "backupWorkers": 0}}).job
+    aggregation = {"workers": workers, "backupWorkers": 0}
+    job = context_of({"aggregation": aggregation, "stragglers": {"rule": "Threshold"}}).job
     first = plan(job, Observed(pods=True, durable=True), JobStatus(), NOW)
     members = tuple(
         MemberStatus(

@@ -4,7 +4,6 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.control_api import (
-    CONTROL_VERSION,
     SHARD_LOST,
     AggregatorStatus,
     AggregatorTiming,
@@ -33,7 +32,6 @@ class Aggregator:
         self.saved: int | None = None
         """Iteration of the newest checkpoint; None means the current iteration."""
         self.phase = "Joining"
-        self.speaks = CONTROL_VERSION
         self.settings: LiveSettings | None = None
         self.trace_limit: int | None = None
         self.asynchronous = False
@@ -192,7 +190,6 @@ class Aggregator:
             phase=self.phase,
             reason=reason,
             message=message,
-            speaks=self.speaks,
             settings=self.settings,
             trace_limit=self.trace_limit,
             applied=self.desired.order,

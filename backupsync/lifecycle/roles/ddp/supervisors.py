@@ -6,7 +6,6 @@ the exit of a pod, so that failures are judged in one way.
 """
 
 from collections.abc import Iterator
-from typing import Final
 
 from backupsync.control_api import BLOCKED_GRACE_SECONDS, AggregatorStatus, DesiredGroup, SupervisorStatus
 from backupsync.launch_config import WorkerLaunch
@@ -15,10 +14,6 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import JobStatus, MemberIntent, Replica, ReplicaId
 from backupsync.runtime.exit_codes import ExitKind, kind_of
 from backupsync.spec import JobSpec
-
-SUPERVISOR_VERSION: Final = 7
-"""The first version of the aggregator's control protocol in which it can relay restarts of DDP ranks inside
-their pods (`Desired.group`)."""
 
 
 def with_supervision(launch: WorkerLaunch, spec: JobSpec, status: JobStatus) -> WorkerLaunch:
@@ -37,12 +32,9 @@ def with_supervision(launch: WorkerLaunch, spec: JobSpec, status: JobStatus) -> 
 def relaying_aggregator(draft: PlanBuilder) -> AggregatorStatus | None:
     """Return the aggregator's status if it can relay restart orders to the DDP workers' pods.
 
-    The result is None if the aggregator does not respond, or if its version is too old.
+    The result is None if the aggregator does not respond.
     """
-    agg = draft.aggregator
-    if agg is None or draft.observed.aggregator_overdue or agg.speaks < SUPERVISOR_VERSION:
-        return None
-    return agg
+    return None if draft.observed.aggregator_overdue else draft.aggregator
 
 
 def reports(draft: PlanBuilder) -> dict[ReplicaId, SupervisorStatus]:
@@ -165,14 +157,10 @@ def grace_seconds(draft: PlanBuilder) -> float:
 def desired_group(draft: PlanBuilder) -> DesiredGroup | None:
     """Return the orders to stop or restart DDP ranks inside their pods, which the aggregator is to relay.
 
-    The result is None if no pod can restart its ranks, or if the aggregator is not known to support these
-    orders.
+    The result is None if no pod can restart its ranks, or if the aggregator has not answered yet.
     """
     status = draft.status
-    progress = status.progress
-    if progress is None or not draft.has_responded or progress.speaks < SUPERVISOR_VERSION:
-        return None
-    if not any(member.supervised for member in status.members):
+    if not draft.has_responded or not any(member.supervised for member in status.members):
         return None
     replacement = status.group.replacement
     is_stopping = replacement is not None and replacement.stage == "Stopping"

@@ -8,7 +8,7 @@ from typing import Literal
 from typing_extensions import override
 
 from backupsync import reasons
-from backupsync.control_api import CONTROL_VERSION, AggregatorStatus, Desired, MemberStatus, SupervisorStatus
+from backupsync.control_api import AggregatorStatus, Desired, MemberStatus, SupervisorStatus
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.spec import BelowQuorum
 from backupsync_client.simulate.cluster.job import Job
@@ -118,7 +118,6 @@ class Training(ABC):
             epoch=EPOCH,
             phase="Failed" if failure else phase,
             reason=failure,
-            speaks=CONTROL_VERSION,
             applied=self.desired.order,
             required=self._job.workers,
             backups=self._job.backups,
