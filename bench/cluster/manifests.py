@@ -46,7 +46,8 @@ def _manifest(
         "metadata": {"name": name},
         "spec": {
             "program": {"entrypoint": "digits:Digits", "args": {"hidden": 64}},
-            "aggregation": {"mode": "BackupSync", "workers": workers, "backupWorkers": backup},
+            "aggregation": {"mode": "BackupSync", "workers": workers, "backupWorkers": backup, "shards": 1},
+            "stragglers": {"mode": "Observe"},
             "training": {
                 "iterations": iterations,
                 "batchSize": 32,

@@ -31,6 +31,7 @@ def job_manifest(name: str, **changes: Any) -> Object:
         "aggregation": {
             "workers": 2,
             "backupWorkers": 0,
+            "shards": 1,
             "wire": {"heartbeatSeconds": 0.5, "timeoutSeconds": 5},
         },
         "training": {
@@ -40,6 +41,7 @@ def job_manifest(name: str, **changes: Any) -> Object:
             "optimizer": {"name": "SGD", "lr": 0.05},
         },
         "checkpoint": {"everyIterations": 10},
+        "stragglers": {"mode": "Observe"},
         "worker": {"template": worker_template()},
         "aggregator": {"template": pod_template("aggregator")},
     }

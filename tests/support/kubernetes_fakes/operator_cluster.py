@@ -30,8 +30,12 @@ def settings(**changes: Any) -> Settings:
 
 
 def job(name: str = "digits", workers: int = 2, backups: int = 1, **spec: Any) -> Object:
+    """A small job that has no shards and only observes stragglers, unless `spec` says otherwise."""
     small = {"aggregation": {"workers": workers, "backupWorkers": backups}, "training": training(5)}
-    return job_document({"name": name, "namespace": "default"}, small | spec)
+    sections = small | spec
+    sections["aggregation"] = {"shards": 1, **sections["aggregation"]}
+    sections["stragglers"] = {"mode": "Observe", **sections.get("stragglers", {})}
+    return job_document({"name": name, "namespace": "default"}, sections)
 
 
 def forever(*, durable: bool = False) -> Object:
