@@ -26,7 +26,7 @@ from backupsync.lifecycle.job.conditions import forward_warnings, refresh_condit
 from backupsync.lifecycle.job.job_key import handle_lockout, observe_key
 from backupsync.lifecycle.job.job_time import record_time
 from backupsync.lifecycle.kinds.job_kinds import job_kind
-from backupsync.lifecycle.moves.relocation import release_placeholders
+from backupsync.lifecycle.moves.relocation import release_placeholder
 from backupsync.lifecycle.moves.straggler_remediation import durable_history
 from backupsync.lifecycle.moves.straggler_rule import choose_rule, time_pod_start
 from backupsync.lifecycle.roles.aggregator import silence_reported_at
@@ -69,7 +69,7 @@ def plan(job: BackupSyncJob, observed: Observed, status: JobStatus, now: float) 
     # 2. Decide. The job's kind has the main steps, and the others apply to every kind in every phase.
     draft.kind.reconcile(draft)
     handle_lockout(draft)
-    release_placeholders(draft)
+    release_placeholder(draft)
     delete_lost_pods(draft)
 
     # 3. Report the result.

@@ -1,4 +1,4 @@
-"""The operator moves an aggregator or a DDP job off a cordoned node by way of placeholder pods."""
+"""The operator moves an aggregator off a cordoned node by way of a placeholder pod."""
 
 from collections.abc import Callable
 from typing import Any
@@ -127,10 +127,10 @@ def test_another_jobs_placeholder_cannot_take_the_room_of_a_job_that_has_stopped
             await cluster.until("its placeholder", lambda: waiting in cluster.pods())
             unschedulable = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
             await cluster.api.change("pods", waiting, {"status": {"conditions": [unschedulable]}})
-            await train(cluster, ddp_job(), "digits-worker-1-1")
+            await train(cluster, job(**forever(), **SHARED), "digits-aggregator-1")
             cluster.kubelet.runs = lambda _: False
             await run_placeholder(cluster)
-            await cluster.until("the successors", lambda: "digits-worker-2-2" in cluster.pods())
+            await cluster.until("the successor", lambda: "digits-aggregator-2" in cluster.pods())
             await cluster.quiet()
             assert not {waiting, PLACEHOLDER} & cluster.pods()
             cluster.kubelet.runs = lambda _: True

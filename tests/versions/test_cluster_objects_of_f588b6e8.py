@@ -44,7 +44,12 @@ def test_the_operator_loses_nothing_of_its_state(name, state, iteration):
     memory = load_state(stored)
     assert (memory.phase, memory.aggregator.attempt) == (state, 1)
     assert 0 < memory.progress.iteration <= iteration  # the state is written less often than the progress
-    assert load_state(dump_state(memory)) == memory
+    written = json.loads(json.dumps(dump_state(memory)))
+    later_conditions = stored.pop("later_conditions", [])
+    stored["conditions"] += later_conditions
+    # These told the versions of aggregators and operators apart, which nothing does any more.
+    del stored["progress"]["speaks"], stored["intervals_at_launch"], stored["straggler_rule"]["is_new_job"]
+    assert written == stored
 
 
 def test_the_lease_keeps_its_suspected_and_cleared_nodes():

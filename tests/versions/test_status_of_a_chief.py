@@ -8,7 +8,7 @@ import pytest
 
 from backupsync.kube.job_status import conditions_of, job_time
 from backupsync.lifecycle.types import JobStatus
-from backupsync.lifecycle.types.stored_status import nest_aggregator
+from backupsync.lifecycle.types.stored_status import upgrade_status
 
 DATA = Path(__file__).parent / "data" / "chief"
 
@@ -20,7 +20,7 @@ def test_the_status_keeps_its_phase_progress_conditions_and_time(name, phase):
     stored = json.loads((DATA / f"status-{name}.json").read_text())
     assert stored["desired"]["chief"] == 1
 
-    status = msgspec.convert(nest_aggregator(stored), JobStatus, str_keys=True)
+    status = msgspec.convert(upgrade_status(stored), JobStatus, str_keys=True)
 
     assert (status.phase, status.progress.iteration) == (phase, stored["progress"]["iteration"])
     assert status.desired.generation == stored["desired"]["generation"]

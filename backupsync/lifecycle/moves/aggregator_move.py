@@ -6,8 +6,8 @@ has written a checkpoint, and `check_aggregator` then allocates the next epoch.
 
 from backupsync import reasons
 from backupsync.lifecycle.job.job_key import membership_is_frozen
+from backupsync.lifecycle.moves.new_pods import MoveRequest
 from backupsync.lifecycle.moves.relocation import (
-    MoveRequest,
     cancel_relocation,
     placeholder_problem,
     reserve_room,
@@ -41,7 +41,7 @@ def move_aggregator(draft: PlanBuilder, cause: str) -> None:
     request = None
     if cause and replica is not None and not why_aggregator_stays(draft):
         request = MoveRequest((replica,), cause, Cause.NOTICE if replica.notice else Cause.SLOW)
-    reserve_room(draft, "aggregator", request, can_stop=request is not None and _can_hand_over(draft))
+    reserve_room(draft, request, can_stop=request is not None and _can_hand_over(draft))
 
 
 def _check_handover(draft: PlanBuilder) -> None:

@@ -1,19 +1,27 @@
 """Applies the policy in `backupsync.moves` to what the planner observes, for every kind of move."""
 
 import math
-from typing import Final
+from typing import Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.lifecycle.moves.straggler_rule import measured_start
 from backupsync.lifecycle.roles.aggregator import briefly_silent
 from backupsync.lifecycle.state.descriptions import describe_exit, name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import Replica, ReplicaId
+from backupsync.lifecycle.types import Replica, ReplicaId, Role
 from backupsync.moves import POLICIES, Cause, Move, NewPod, Stage, TakeOver, Timing, Wait, Withdraw, advance
 
 BEYOND_QUOTA: Final = 1
 """The number of replacement pods that a job may run in addition to those for which its queue has reserved
 quota."""
+
+
+class MoveRequest(NamedTuple):
+    """Replicas of one role that should leave their nodes, and why."""
+
+    replicas: tuple[Replica, ...]
+    cause: str
+    policy: Cause = Cause.NOTICE
 
 
 def observe_pod(draft: PlanBuilder, id_: ReplicaId, name: str, *, was_seen: bool = False) -> NewPod:
@@ -120,3 +128,13 @@ def on_terminating_node(draft: PlanBuilder, id_: ReplicaId) -> Replica | None:
 def notice_text(replica: Replica) -> str:
     """Say that a replica's node is about to be removed, and name the taint that announces it."""
     return f"node {replica.node} is about to be removed ({replica.notice})"
+
+
+def report_cancellation(draft: PlanBuilder, role: Role, why: str, *, needed: bool) -> None:
+    """Emit an event that the move of a role's replicas to other nodes is cancelled, and why.
+
+    It is a warning if the move is still `needed`.
+    """
+    subject = "the workers" if role == "worker" else f"the {role}"
+    message = f"the move of {subject} is cancelled because {why}"
+    draft.emit_event("Warning" if needed else "Normal", reasons.MOVE_CANCELLED, message)

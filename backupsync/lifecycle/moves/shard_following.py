@@ -85,7 +85,7 @@ def _is_settled(draft: PlanBuilder) -> bool:
     status = draft.status
     if agg is None or agg.phase != "Training" or not draft.fails_over or draft.kind.cannot_train(draft):
         return False
-    if is_paused(draft) or exceeds_quota(draft) or draft.observed.rejections or status.relocations:
+    if is_paused(draft) or exceeds_quota(draft) or draft.observed.rejections or status.relocation:
         return False
     wanted = set(draft.intended(candidates=False))
     pods = (pod for pod in draft.observed.replicas if pod.phase != "Exited")

@@ -98,7 +98,7 @@ def _follow_replacement(draft: PlanBuilder) -> None:
     if state.attempt in (0, attempt):
         return
     move = state.move
-    relocation = draft.status.relocation("aggregator")
+    relocation = draft.status.relocation
     if move is None or move.successor or relocation is None or relocation.stage == "Backoff":
         _update(draft, attempt=0, reported=None, told=(), move=None)
     else:

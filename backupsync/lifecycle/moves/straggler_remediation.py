@@ -189,7 +189,6 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
         backups = aggregation.backup_workers
     else:
         workers, backups = aggregation.in_force(agg.required, agg.backups)
-    pulls_beforehand = all(member.supervised for member in draft.status.members)
     return JobView(
         workers=workers,
         backups=backups,
@@ -206,7 +205,7 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
         starts_fail=has_start_failures(draft),
         rule=draft.status.straggler_rule.rule,
         start_seconds=measured_start(draft),
-        pull_seconds=draft.status.start_timer.pull_seconds if pulls_beforehand else 0.0,
+        pull_seconds=draft.status.start_timer.pull_seconds if draft.spec.program.resumes else 0.0,
     )
 
 

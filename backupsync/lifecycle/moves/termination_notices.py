@@ -8,8 +8,7 @@ from backupsync import reasons
 from backupsync.formatting import name_workers
 from backupsync.lifecycle.moves.aggregator_move import move_aggregator, why_aggregator_stays
 from backupsync.lifecycle.moves.ddp.leaving_nodes import move_workers, why_workers_stay
-from backupsync.lifecycle.moves.new_pods import notice_text, on_terminating_node
-from backupsync.lifecycle.moves.relocation import MoveRequest
+from backupsync.lifecycle.moves.new_pods import MoveRequest, notice_text, on_terminating_node
 from backupsync.lifecycle.moves.slow_aggregator import handle_slow_aggregator
 from backupsync.lifecycle.roles.aggregator import durable
 from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm

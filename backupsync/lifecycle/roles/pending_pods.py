@@ -107,20 +107,6 @@ def _straggler_replacements(draft: PlanBuilder) -> set[ReplicaId]:
     return {m.id for m in draft.status.members if m.id.attempt > slow_attempts.get(m.rank, m.id.attempt)}
 
 
-def _waits_only_for_replacements(draft: PlanBuilder) -> bool:
-    """Whether a DDP job waits only for new pods that replace slow ones, and some still have no node.
-
-    That wait must not fail the job, which has given up the slow pods by choice. A slow pod is gone before its
-    replacement has a node if sleeping placeholder pods have reserved room for the replacement, or if an
-    earlier version of the operator has deleted it.
-    """
-    if not draft.spec.is_ddp:  # any other job gives up only the pods that it can do without
-        return False
-    not_running = {id_ for id_ in draft.needed() if not draft.is_running(id_)}
-    scheduled = {replica.id for replica in draft.observed.replicas if replica.node}
-    return bool(not_running - scheduled) and not_running <= _straggler_replacements(draft)
-
-
 def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
     if held := describe_held_volume(draft, replica):
         return PendingPod(name_of(replica.id), reasons.CHECKPOINT_VOLUME_STUCK, held, replica.pod)
@@ -214,7 +200,6 @@ def watch_pending(draft: PlanBuilder) -> None:
     if (
         not draft.kind.cannot_train(draft)
         or _aggregator_unreachable(draft)
-        or _waits_only_for_replacements(draft)
         or (not pending and not may_be_rejected(draft))
     ):
         draft.update(pending_since=None)

@@ -5,7 +5,6 @@ local backend stores it in a file, the operator in the custom resource's status.
 and those that a timer counts from are declared as `Timestamp`.
 """
 
-from operator import attrgetter
 from typing import Literal
 
 from msgspec import Struct
@@ -18,9 +17,8 @@ from backupsync.control_api import (
     Desired,
     PartStatus,
 )
-from backupsync.lifecycle.types.observed import ReplicaId, Role
+from backupsync.lifecycle.types.observed import ReplicaId
 from backupsync.lifecycle.types.quota_order import QuotaWait
-from backupsync.lifecycle.types.stored_status import FLAT_FIELDS
 from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.memory_needs import MemoryNeeds
 from backupsync.reasons import Remark
@@ -70,8 +68,9 @@ class MemberIntent(Struct, frozen=True, kw_only=True):
     """In a DDP job, each restart of the ranks is a new attempt, and a pod can outlast several. This is the
     attempt in which the worker's pod was created; 0 means the worker's current `attempt`."""
     supervised: bool = False
-    """In a DDP job, whether the worker's pod runs a supervisor, which can restart the ranks without a new
-    pod. A pod that is created with this flag starts its ranks only when the operator tells it to."""
+    """In a DDP job, whether the supervisor in the worker's pod has reported, or waits for orders. Only
+    then does the pod stay through a restart. A pod that is created with this flag starts its ranks only when
+    the operator tells it to."""
 
     @property
     def id(self) -> ReplicaId:
@@ -156,27 +155,28 @@ class Migration(Struct, frozen=True, kw_only=True):
 
 
 class Relocation(Struct, frozen=True, kw_only=True):
-    """The stored state of a move of the aggregator, or of DDP workers, to other nodes.
+    """The stored state of a move of the aggregator to another node.
 
-    These replicas must stop before their successors start, so placeholder pods first reserve room for them.
-    DDP workers move this way only if their image is too old to start new pods beside the old ones.
+    It must stop before its successor starts, so a placeholder pod first reserves room there.
     """
 
-    role: Role
     attempt: int
-    """The attempt number, which rises with each replacement, of the aggregator or DDP workers that are being
-    moved to other nodes. Once their successors are being started (stage Starting), it is that of the
-    successors."""
+    """The attempt number of the aggregator that is being moved, or in the stage Starting, of its
+    successor."""
     stage: RelocationStage
     since: Timestamp
-    """When the move to other nodes entered its current `stage`, such as Reserving or Backoff."""
+    """When the move entered its current `stage`."""
     cause: str = ""
     nodes: tuple[str, ...] = ()
-    """The nodes that the moving replicas, the aggregator or DDP workers, are to leave."""
-    placeholders: tuple[int, ...] = ()
-    """The numbers of the placeholder pods that should exist. Each reserves room on another node for one of
-    the replicas that move."""
+    """The node that the aggregator is to leave."""
+    placeholder: int = 0
+    """The number of the placeholder pod that should exist; 0 for none."""
     tries: int = 1
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the aggregator has been told to stop, and its successor has no node yet."""
+        return self.stage in ("Stopping", "Starting")
 
 
 class RankHistory(Struct, frozen=True, kw_only=True):
@@ -347,7 +347,7 @@ class Replacement(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The nodes that the DDP workers' new pods should avoid if they can, such as those of recent crashes."""
     pods: tuple[MemberIntent, ...] = ()
     """The new pods, one for each DDP worker that is being replaced. It is empty during the backoff after a
-    failed try, and if idle placeholder pods reserve room on other nodes instead."""
+    failed try."""
     must_leave: tuple[int, ...] = ()
     """The ranks of the DDP workers that crash so often that keeping their current pods would fail the job.
     Their pods may be deleted before the new ones have a node."""
@@ -604,9 +604,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     key: JobKey = JobKey()
     restarts: tuple[RestartIntent, ...] = ()
     moves: tuple[Migration, ...] = ()
-    relocations: tuple[Relocation, ...] = ()
-    """The moves of replicas to other nodes, on which idle placeholder pods first reserve room: at most one
-    for the aggregator, and one for the workers of a DDP job."""
+    relocation: Relocation | None = None
     last_placeholder: int = 0
     """The highest number given so far to a placeholder, a pod that reserves room on a node for a replica that
     will move there. It is stored so that no pod name is used twice."""
@@ -705,14 +703,10 @@ class JobStatus(Struct, frozen=True, kw_only=True):
         replacement = self.group.replacement
         return self.members if replacement is None else (*self.members, *replacement.pods)
 
-    def relocation(self, role: Role) -> Relocation | None:
-        """Return the stored move of a role's replicas to other nodes, or None if there is none."""
-        return next((relocation for relocation in self.relocations if relocation.role == role), None)
-
     @property
     def handover(self) -> Relocation | None:
         """The aggregator's move to another node, while it is being asked to save and exit; otherwise None."""
-        relocation = self.relocation("aggregator")
+        relocation = self.relocation
         if relocation is None or relocation.stage != "Stopping":
             return None
         return relocation if relocation.attempt == self.aggregator.attempt else None
@@ -733,7 +727,3 @@ class JobStatus(Struct, frozen=True, kw_only=True):
             return ()
         ended = last.reason == SHARD_LOST or last.phase in ("Suspended", "Succeeded", "Failed")
         return () if ended else last.parts
-
-
-for _name, _path in FLAT_FIELDS.items():  # for programs that read these attributes
-    setattr(JobStatus, _name, property(attrgetter(f"aggregator.{_path}")))

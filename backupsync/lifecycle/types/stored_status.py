@@ -1,7 +1,14 @@
-"""Converts a serialized `JobStatus` to and from the form that every version stores and reads."""
+"""Converts a `JobStatus` to and from the form that is stored, and migrates the forms of earlier commits.
+
+The operator omits defaults, so a field's default must never change.
+"""
 
 from collections.abc import Mapping
 from typing import Any, Final
+
+from msgspec import Struct
+
+from backupsync.control_api import Desired, DesiredMember, DesiredShard, JobOutcome
 
 FLAT_FIELDS: Final = {
     "aggregator_attempt": "attempt",
@@ -20,6 +27,8 @@ FLAT_FIELDS: Final = {
 }
 """Maps each top-level `aggregator_*` field of the persisted status to its attribute path within
 `JobStatus.aggregator`. Attributes that are not listed here are not persisted."""
+_CONDITION_KEYS: Final = ("conditions", "later_conditions", "key_conditions", "slow_aggregator_conditions")
+"""The keys over which the operator of f588b6e8 spread the conditions, in their order."""
 
 
 def flatten_aggregator(status: Mapping[str, Any]) -> dict[str, Any]:
@@ -33,26 +42,46 @@ def flatten_aggregator(status: Mapping[str, Any]) -> dict[str, Any]:
     return stored | {name: values[path] for name, path in FLAT_FIELDS.items() if path in values}
 
 
-def nest_aggregator(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Gather the `aggregator_*` fields of a persisted status into a nested `aggregator` mapping.
+def upgrade_status(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a status that any commit has stored, in the form that converts to today's `JobStatus`.
 
-    The result can be converted to a `JobStatus`, also if an earlier version has stored it.
+    Malformed parts are passed on, so that the conversion reports them.
     """
+    status = {**stored, "aggregator": _nested_aggregator(stored)}
+    if any(stored.get(key) for key in _CONDITION_KEYS[1:]):
+        status["conditions"] = [condition for key in _CONDITION_KEYS for condition in stored.get(key) or ()]
+    relocations = stored.get("relocations")
+    for relocation in relocations if isinstance(relocations, list) else ():
+        if isinstance(relocation, Mapping) and relocation.get("role") == "aggregator":
+            numbers = relocation.get("placeholders") or (0,)
+            status["relocation"] = {**relocation, "placeholder": numbers[0]}
+    if isinstance(desired := stored.get("desired"), Mapping):
+        status["desired"] = _known_desired(desired)
+    return status
+
+
+def _nested_aggregator(stored: Mapping[str, Any]) -> dict[str, Any]:
     aggregator: dict[str, Any] = {"history": {"rank": 0}}
     for name, path in FLAT_FIELDS.items():
         if name in stored:
             parent, _, field = path.rpartition(".")
             target = aggregator[parent] if parent else aggregator
             target[field] = stored[name]
-    return {**_without_retired_fields(stored), "aggregator": aggregator}
+    return aggregator
 
 
-def _without_retired_fields(stored: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Remove `desired.chief` from the status of a job that ran with a chief.
+def _known_desired(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Remove the fields that `Desired` lacks, such as `chief`. The other parts of a status ignore such."""
+    desired: dict[str, Any] = _known_fields(stored, Desired)
+    for name, kind in (("members", DesiredMember), ("shards", DesiredShard)):
+        if isinstance(listed := desired.get(name), list):
+            desired[name] = [_known_fields(item, kind) for item in listed]
+    if "outcome" in desired:
+        desired["outcome"] = _known_fields(desired["outcome"], JobOutcome)
+    return desired
 
-    `Desired` rejects unknown fields, whereas the other parts of a `JobStatus` ignore them.
-    """
-    desired = stored.get("desired")
-    if not isinstance(desired, Mapping):
+
+def _known_fields(stored: Any, kind: type[Struct]) -> Any:
+    if not isinstance(stored, Mapping):
         return stored
-    return {**stored, "desired": {name: value for name, value in desired.items() if name != "chief"}}
+    return {key: value for key, value in stored.items() if key in kind.__struct_fields__}

@@ -22,7 +22,7 @@ from backupsync.checkpoints.layout import CheckpointKey, complete_checkpoints
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
-from backupsync.lifecycle.types.stored_status import flatten_aggregator, nest_aggregator
+from backupsync.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
 from backupsync.spec import BackupSyncJob, stored_job
 from backupsync.spec.retired import is_retired
 from backupsync.spec.store_urls import is_store_url
@@ -276,7 +276,7 @@ class JobDirectory:
         """Return the saved status, or an empty one."""
         stored = self._decode(self.status_file, dict[str, Any]) if self.status_file.exists() else {}
         with _decoding(self.status_file):
-            return msgspec.convert(nest_aggregator(stored), JobStatus, str_keys=True)
+            return msgspec.convert(upgrade_status(stored), JobStatus, str_keys=True)
 
     def write_status(self, status: JobStatus, *, durable: bool = True) -> None:
         """Save the job's status to status.json, with fsync if `durable`.

@@ -1,4 +1,4 @@
-"""Keeps exactly the placeholder pods that a job's relocations list, and reports their state."""
+"""Keeps exactly the placeholder pod that a job's relocation names, and reports its state."""
 
 import logging
 from collections.abc import Callable, Iterable
@@ -7,7 +7,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.kube import names, pod_status
-from backupsync.lifecycle.types import JobStatus, Placeholder, Relocation
+from backupsync.lifecycle.types import JobStatus, Placeholder
 from backupsync_operator.controller.child_objects import ChildObjects, rejection
 from backupsync_operator.k8s.api import ApiError, Invalid, Object
 from backupsync_operator.k8s.informer_cache import InformerCache
@@ -69,7 +69,7 @@ class Placeholders:
         Returns the seconds after which to requeue the job, if any. Call this right before the job's new pods
         are created, so that they get the room of their placeholders.
         """
-        if not (context.status.relocations or self._pods(record)):
+        if not (context.status.relocation or self._pods(record)):
             record.rejected_placeholders.clear()
             return None
         jobs = list(jobs)
@@ -88,7 +88,7 @@ class Placeholders:
         return RECHECK_SECONDS if record.withdrawn_placeholders else None
 
     async def _delete_unwanted(self, record: JobRecord, status: JobStatus) -> None:
-        wanted = {number for relocation in status.relocations for number in relocation.placeholders}
+        wanted = set() if status.relocation is None else {status.relocation.placeholder}
         for number in record.rejected_placeholders.keys() - wanted:
             del record.rejected_placeholders[number]
         for number, pod in self._pods(record).items():
@@ -96,30 +96,23 @@ class Placeholders:
                 await self._children.delete(PODS, pod, 0.0)
 
     async def _create_missing(self, record: JobRecord, context: JobContext) -> bool:
-        """Create the missing placeholder pods that reserve room for moves.
-
-        Returns False if the API server rejects one.
-        """
+        """Create the job's placeholder pod if it is missing. Return False if the API server rejects it."""
+        relocation = context.status.relocation
         skipped = {*self._pods(record), *record.rejected_placeholders, *record.withdrawn_placeholders}
-        missing: list[tuple[Relocation, int]] = []
-        for relocation in context.status.relocations:
-            if relocation.stage == "Reserving":
-                missing += [
-                    (relocation, number) for number in relocation.placeholders if number not in skipped
-                ]
-        if missing:
-            context = replace(context, leaving=terminating_nodes(self._store.nodes, self._notice_keys))
-        for relocation, number in missing:
-            name = names.placeholder_name(record.key.name, number)
-            _log.info("job %s: starting %s: %s", record.key, name, relocation.cause)
-            try:
-                await self._children.ensure(record, placeholder_pod(context, relocation, number))
-            except Invalid as error:
-                rejected = rejection(error)
-                record.rejected_placeholders[number] = Placeholder(
-                    number=number, problem=f"was rejected: {rejected.message}", rejection=rejected
-                )
-                return False
+        if relocation is None or relocation.stage != "Reserving" or relocation.placeholder in skipped:
+            return True
+        number = relocation.placeholder
+        context = replace(context, leaving=terminating_nodes(self._store.nodes, self._notice_keys))
+        name = names.placeholder_name(record.key.name, number)
+        _log.info("job %s: starting %s: %s", record.key, name, relocation.cause)
+        try:
+            await self._children.ensure(record, placeholder_pod(context, relocation))
+        except Invalid as error:
+            rejected = rejection(error)
+            record.rejected_placeholders[number] = Placeholder(
+                number=number, problem=f"was rejected: {rejected.message}", rejection=rejected
+            )
+            return False
         return True
 
     async def _withdraw_unschedulable(self, job: JobRecord) -> None:
@@ -168,11 +161,9 @@ class Placeholders:
 
 
 def _has_precedence(status: JobStatus, now: float) -> bool:
-    """Whether a job has just stopped pods to move them, and so has first claim to free room on nodes.
+    """Whether a job has just stopped its aggregator to move it, and so has first claim to free room.
 
-    That lasts until their successors have nodes, but at most `PRECEDENCE_SECONDS`.
+    That lasts until the successor has a node, but at most `PRECEDENCE_SECONDS`.
     """
-    return any(
-        relocation.stage in ("Stopping", "Starting") and now < relocation.since + PRECEDENCE_SECONDS
-        for relocation in status.relocations
-    )
+    relocation = status.relocation
+    return relocation is not None and relocation.has_stopped and now < relocation.since + PRECEDENCE_SECONDS

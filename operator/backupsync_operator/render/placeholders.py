@@ -1,7 +1,7 @@
-"""Renders the pod that shows that a replica fits on another node, and holds that room for it.
+"""Renders the pod that shows that the aggregator fits on another node, and holds that room for it.
 
-It has the replica's requests, constraints, host ports and persistent volumes, but only sleeps. It has no
-role label, no named port and never becomes ready, so that nothing takes it for the replica.
+It has the aggregator's requests, constraints, host ports and persistent volumes, but only sleeps. It has no
+role label, no named port and never becomes ready, so that nothing takes it for the aggregator.
 """
 
 import math
@@ -29,43 +29,40 @@ _CONTAINER_ANNOTATIONS: Final = ("container.apparmor.", "kubectl.kubernetes.io/"
 because they refer to that pod's containers or ports."""
 
 
-def placeholder_pod(context: JobContext, relocation: Relocation, number: int) -> Object:
-    """Return an idle pod that reserves room on another node for a pod that `relocation` is about to move.
-
-    It has that pod's requests, constraints and persistent volumes. `number` goes into its name.
-    """
-    replica = pod(context, ReplicaId(relocation.role, 0, relocation.attempt))
+def placeholder_pod(context: JobContext, relocation: Relocation) -> Object:
+    """Return an idle pod that reserves room on another node for the aggregator that is about to move."""
+    replica = pod(context, ReplicaId("aggregator", 0, relocation.attempt))
     spec = {key: value for key, value in replica["spec"].items() if key not in ("hostname", "subdomain")}
-    _replace_containers(context, relocation.role, spec)
-    leave_nodes(context, spec, relocation.role, relocation.nodes)
-    if terms := list(_implied_anti_affinity(context, relocation.role, replica)):
+    _replace_containers(context, spec)
+    leave_nodes(context, spec, "aggregator", relocation.nodes)
+    if terms := list(_implied_anti_affinity(context, replica)):
         spec["affinity"] = avoid_pods(spec.get("affinity"), terms)
     spec["automountServiceAccountToken"] = False
     spec["terminationGracePeriodSeconds"] = 0
     spec["readinessGates"] = [{"conditionType": f"{names.GROUP}/never-ready"}]
-    metadata = _metadata(context, relocation.role, number, replica["metadata"])
+    metadata = _metadata(context, relocation.placeholder, replica["metadata"])
     return replica | {"metadata": metadata, "spec": spec}
 
 
-def _metadata(context: JobContext, role: Role, number: int, given: Object) -> Object:
+def _metadata(context: JobContext, number: int, given: Object) -> Object:
     """Return a placeholder pod's metadata, given that of the pod for which it reserves room.
 
     The user's labels and annotations are kept, because admission policies and affinities may depend on them.
     """
     labels = {key: value for key, value in given["labels"].items() if key not in _REPLICA_LABELS}
-    labels |= {"app.kubernetes.io/component": "placeholder", names.PLACEHOLDER_LABEL: role}
+    labels |= {"app.kubernetes.io/component": "placeholder", names.PLACEHOLDER_LABEL: "aggregator"}
     metadata = context.metadata(names.placeholder_name(context.name, number), labels)
     annotations = given.get("annotations", {}).items()
     kept = {key: value for key, value in annotations if not key.startswith(_CONTAINER_ANNOTATIONS)}
     return metadata | {"annotations": kept}
 
 
-def _replace_containers(context: JobContext, role: Role, spec: Object) -> None:
+def _replace_containers(context: JobContext, spec: Object) -> None:
     """Replace each container in a placeholder pod's `spec` with one that only sleeps.
 
     Each keeps its resources, so that quotas and LimitRanges treat the pod like the one that it stands in for.
     """
-    main = next(container for container in spec["containers"] if container.get("name") == role)
+    main = next(container for container in spec["containers"] if container.get("name") == "aggregator")
     others = [container for container in spec["containers"] if container is not main]
     init_containers = spec.get("initContainers") or []
     mounted = set()
@@ -114,7 +111,7 @@ def _host_ports(container: Object, spec: Object) -> list[Object]:
     return [{key: value for key, value in port.items() if key != "name"} for port in taken]
 
 
-def _implied_anti_affinity(context: JobContext, role: Role, replica: Object) -> Iterator[Object]:
+def _implied_anti_affinity(context: JobContext, replica: Object) -> Iterator[Object]:
     """Yield the anti-affinity terms that keep a placeholder pod off nodes that `replica` could not use.
 
     `replica` is the pod for which the placeholder reserves room. The job's own constraints select it by
@@ -123,21 +120,17 @@ def _implied_anti_affinity(context: JobContext, role: Role, replica: Object) -> 
     without such pods is certain to admit its replacement.
     """
     labels = replica["metadata"]["labels"]
-    siblings = {"matchLabels": {names.UID_LABEL: context.uid, names.PLACEHOLDER_LABEL: role}}
-    roles: tuple[Role, ...] = (
-        ("aggregator", "shard", "worker") if context.shards else ("aggregator", "worker")
-    )
+    roles: tuple[Role, ...] = ("shard", "worker") if context.shards else ("worker",)
     for other in roles:
         affinity = pod(context, ReplicaId(other, 0, 1))["spec"].get("affinity") or {}
         for term in (affinity.get("podAntiAffinity") or {}).get(_REQUIRED) or ():
             if _selects(term.get("labelSelector"), labels):
-                selector = siblings if other == role else {"matchLabels": context.selector(other)}
+                selector = {"matchLabels": context.selector(other)}
                 yield {"labelSelector": selector, "topologyKey": term["topologyKey"]}
     for spread in replica["spec"].get("topologySpreadConstraints") or ():
         is_required = spread.get("whenUnsatisfiable") == "DoNotSchedule"
         if is_required and _selects(spread.get("labelSelector"), labels):
-            for selector in (spread["labelSelector"], siblings):
-                yield {"labelSelector": selector, "topologyKey": spread["topologyKey"]}
+            yield {"labelSelector": spread["labelSelector"], "topologyKey": spread["topologyKey"]}
 
 
 def _selects(selector: Object | None, labels: Mapping[str, str]) -> bool:

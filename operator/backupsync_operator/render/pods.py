@@ -274,7 +274,7 @@ def _nodes_to_avoid(status: JobStatus, replica: ReplicaId) -> _Avoidance:
             return _Avoidance(shard.avoid, (shard.leaves,) if shard.leaves else (), (shard.index,))
     intent = next((worker for worker in status.workers if worker.id == replica), None)
     suspected = () if intent is None else intent.avoid
-    relocation = status.relocation(replica.role)
+    relocation = status.relocation if replica.role == "aggregator" else None
     if relocation is not None and (relocation.stage, relocation.attempt) == ("Starting", replica.attempt):
         return _Avoidance(suspected, relocation.nodes)
     # Only a surge replica must avoid its predecessor's node: a slow worker is better than none, and a small

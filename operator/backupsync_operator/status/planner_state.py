@@ -11,29 +11,15 @@ import msgspec
 from msgspec import NODEFAULT, Struct, structs
 
 from backupsync import reasons
-from backupsync.control_api import Desired, DesiredMember, DesiredShard
 from backupsync.kube import names
 from backupsync.kube.job_status import finite
 from backupsync.lifecycle import strip_metrics
 from backupsync.lifecycle.types import JobKey, JobStatus
-from backupsync.lifecycle.types.stored_status import flatten_aggregator, nest_aggregator
+from backupsync.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
 
-_FIRST_CONDITIONS: Final = frozenset(
-    ("Accepted", "Ready", "Suspended", "Succeeded", "Failed", "StragglersPresent", "MetricsAvailable")
-)
-"""The types of job conditions that every operator version can read from `status.memory`. Newer types are
-stored under other keys, so that a downgrade is safe."""
-_LATER: Final = "later_conditions"
-"""The key in `status.memory` for conditions whose types the first operator versions did not know, except
-those in `_OWN_KEYS`. An older operator ignores the key after a downgrade, instead of rejecting the state."""
-_OWN_KEYS: Final = {"KeyMismatch": "key_conditions", "SlowAggregator": "slow_aggregator_conditions"}
-"""For each of the newest types of job conditions, the key in `status.memory` under which it is stored. They
-get keys of their own, because some older operators would reject them under `later_conditions`. They must be
-the last types of `JobCondition`, in the same order."""
 _SAME_NODES: Final = "avoids_same_nodes"
 """The key in `status.memory` that replaces a worker's list of nodes to avoid if it equals the previous
-worker's, as for all workers that start together. An earlier operator ignores the key, and then merely does
-not know that the worker should avoid those nodes."""
+worker's, as for all workers that start together."""
 
 
 def dump_state(memory: JobStatus) -> dict[str, Any]:
@@ -46,34 +32,19 @@ def dump_state(memory: JobStatus) -> dict[str, Any]:
         memory = structs.replace(memory, progress=strip_metrics(memory.progress))
     data = flatten_aggregator(finite(_plain(memory)))
     _omit_repeated_nodes(data.get("members", ()))
-    for condition in data.pop("conditions", ()):
-        kind = condition["type"]
-        key = "conditions" if kind in _FIRST_CONDITIONS else _OWN_KEYS.get(kind, _LATER)
-        data.setdefault(key, []).append(condition)
     return data
 
 
 def load_state(stored: Mapping[str, Any] | None) -> JobStatus:
     """Deserialize what the operator remembers of a job between reconciles, from its `status.memory`.
 
-    Fields of newer operators are ignored. Raises msgspec.ValidationError.
+    Unknown fields are ignored. Raises msgspec.ValidationError.
     """
     if not stored:
         return JobStatus()
     if not isinstance(stored, Mapping):
         raise msgspec.ValidationError(f"expected an object, got {type(stored).__name__}")
-    fields = nest_aggregator(stored)
-    for key in (_LATER, *_OWN_KEYS.values()):
-        if later := fields.pop(key, None):
-            fields["conditions"] = [*(fields.get("conditions") or ()), *later]
-    if isinstance(fields.get("desired"), Mapping):  # the only struct that rejects unknown fields
-        desired = _known_fields(fields["desired"], Desired)
-        for name, kind in (("members", DesiredMember), ("shards", DesiredShard)):
-            if isinstance(listed := desired.get(name), list):
-                desired[name] = [
-                    _known_fields(item, kind) if isinstance(item, Mapping) else item for item in listed
-                ]
-        fields["desired"] = desired
+    fields = upgrade_status(stored)
     if isinstance(members := fields.get("members"), list):
         fields["members"] = _with_repeated_nodes(members)
     return msgspec.convert(fields, type=JobStatus)
@@ -97,10 +68,6 @@ def _with_repeated_nodes(members: list[Any]) -> list[Any]:
             previous = previous if member.get(_SAME_NODES) else member.get("avoid", ())
         restored.append({**member, "avoid": previous} if isinstance(member, Mapping) else member)
     return restored
-
-
-def _known_fields(given: Mapping[str, Any], kind: type[Struct]) -> dict[str, Any]:
-    return {key: value for key, value in given.items() if key in kind.__struct_fields__}
 
 
 def _plain(value: Any) -> Any:
@@ -168,7 +135,7 @@ def restored_state(memory: JobStatus, uid: str, origin: str, pods: Iterable[str]
         shards=(),
         restarts=(),
         moves=(),
-        relocations=(),
+        relocation=None,
         group=structs.replace(memory.group, replacement=None, downtime=None),
         stragglers=structs.replace(memory.stragglers, under_way=None),
         time=memory.time.interrupted(),

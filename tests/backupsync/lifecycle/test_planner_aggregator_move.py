@@ -55,7 +55,7 @@ def test_only_the_aggregator_is_replaced_and_no_failure_is_counted(kind):
     assert events[2:] in ([], [("Normal", "TrainingResumed")]), "if it has resumed from a checkpoint"
     history = world.status.aggregator.history
     assert (world.epoch.attempt, history.losses_total, history.crashes_total) == (2, 0, 0)
-    assert (world.status.relocations, world.condition("Ready").status) == ((), "True")
+    assert (world.status.relocation, world.condition("Ready").status) == (None, "True")
 
 
 def test_the_placeholder_holds_the_room_until_the_successor_starts(world):
@@ -103,7 +103,7 @@ def test_a_withdrawn_notice_cancels_the_move(world):
     world.give_notice(world.epoch, notice="")
     world.settle()
     assert [event.kind for event in world.events("MoveCancelled")] == ["Normal"]
-    assert (trains_in_place(world), world.status.relocations) == (True, ())
+    assert (trains_in_place(world), world.status.relocation) == (True, None)
 
 
 def test_it_keeps_training_if_the_final_checkpoint_fails(world):

@@ -9,7 +9,7 @@ from simulations.simulated_backend import World
 
 from backupsync.lifecycle.state.backoff import restart_delay
 from backupsync.lifecycle.types import JobStatus
-from backupsync.lifecycle.types.stored_status import flatten_aggregator, nest_aggregator
+from backupsync.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
 
 TRACEBACK = "Traceback ...\nRuntimeError: file /data/shard-17 is truncated"
 
@@ -141,7 +141,7 @@ def test_a_job_from_an_earlier_version_keeps_its_crash_count():
     del kept["aggregator_trained_since"]
     for rank in kept["ranks"]:
         del rank["trained_since"]
-    world.status = msgspec.convert(nest_aggregator(kept), JobStatus)
+    world.status = msgspec.convert(upgrade_status(kept), JobStatus)
     train(world, 10, 300.0)
     assert world.history(1).crashes == 0
     crash(world)

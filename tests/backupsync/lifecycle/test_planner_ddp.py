@@ -6,7 +6,8 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 from simulations.simulated_backend import World
-from simulations.slow_workers import begin, message
+from simulations.simulated_supervisors import SupervisedWorld
+from simulations.slow_workers import RULE, SlowWorkers, begin, message
 
 from backupsync.lifecycle import reopen
 from backupsync.lifecycle.state.backoff import RESET_SECONDS
@@ -279,15 +280,17 @@ def test_a_failed_local_job_can_be_run_again():
 
 @BACKENDS
 def test_a_straggler_is_replaced_by_one_restart_that_avoids_its_node(pods):
-    windows = begin(lambda **sizes: new_job(**sizes, resumes=True), {2: 1}, pods=pods)
-    world = windows.world
+    world = SupervisedWorld(4, 1, pods=pods, nodes=6, program={"resumes": True})
+    windows = SlowWorkers(world.up(), lambda rank, attempt: 3.0 if (rank, attempt) == (2, 1) else 1.0)
+    world.stragglers = RULE
     windows.until(lambda: "WorkersRestarted" in world.announced())
-    assert {(m.attempt, m.avoid) for m in world.status.members} == {(2, ("n-2-1",) * pods)}
+    assert world.node_of(2) == "n5" * pods
+    world.run_for(5, step=1)
     windows.until(lambda: "StragglerRecovered" in world.announced())
-    expected = ["StragglerDetected", "WorkersRestarted", "TrainingResumed", "StragglerReplaced"]
-    expected.append("StragglerRecovered")
+    expected = ["StragglerDetected", "StragglerSurged", "WorkersRestarted", "TrainingResumed"]
+    expected += ["StragglerReplaced", "StragglerRecovered"]
     assert world.announced()[1:] == expected
-    assert {m.attempt for m in world.status.members} == {2}
+    assert (world.running_attempts(), world.pod_names()) == ([2] * 5, [1, 1, 2, 1, 1])
 
 
 @pytest.mark.parametrize(

@@ -5,12 +5,13 @@ from collections.abc import Callable
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulations.simulated_backend import World
-from simulations.slow_workers import begin
+from simulations.simulated_supervisors import SupervisedWorld
+from simulations.slow_workers import RULE, SlowWorkers
 
 from backupsync.lifecycle.types import EmitEvent, ReplicaId
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.runtime.termination_message import LOST_PEER, SAVE_FAILED, RankFailure, format_rank_failure
+from backupsync.wire import ddp_messages as wire
 
 DISK_FULL = f"{SAVE_FAILED}: rank 0 raised OSError: No space left on device"
 PEER_GONE = f"{SAVE_FAILED}: rank 1 {LOST_PEER}"
@@ -21,7 +22,7 @@ ENDS = {
     "killed": ({"exit_code": 137}, ("worker 0", "killed", "suspendGraceSeconds (60)")),
     "out of memory": ({"exit_code": 137, "exit": ExitKind.OUT_OF_MEMORY}, ("worker 0", "memory")),
 }
-STOPS: dict[str, Callable[[World], None]] = {
+STOPS: dict[str, Callable[[SupervisedWorld], None]] = {
     "suspension": lambda world: world.policy.update(suspend=True),
     "Ctrl-C": lambda world: setattr(world, "stop_requested", True),
     "eviction": lambda world: world.evict(world.worker(0)),
@@ -30,31 +31,34 @@ STOPS: dict[str, Callable[[World], None]] = {
 }
 
 
-def new_job(workers: int = 2, backups: int = 0, *, saves: bool = True, **policy) -> World:
-    world = World(workers, backups, **policy)
-    world.pods = True
-    program = {"script": "train.py", "ddp": True, "resumes": True, "savesOnSigterm": saves}
-    world.sections = {"program": program, "training": {}}
-    return world
+def new_job(workers: int = 2, *, saves: bool = True) -> SupervisedWorld:
+    return SupervisedWorld(workers, nodes=workers + 2, program={"resumes": True, "savesOnSigterm": saves})
 
 
-def stop(world: World, how: str) -> None:
+def stop(world: SupervisedWorld, how: str) -> None:
     STOPS[how](world)
     for _ in range(3):
         world.reconcile()
         world.boot()
 
 
-def end(world: World, rank: int, **state) -> None:
-    """Remove a stopped worker of the first attempt, which no plan has seen to exit."""
+def end(world: SupervisedWorld, rank: int, **state) -> None:
+    """End a worker's first attempt, as no plan has seen yet: with its pod if that is being deleted."""
     worker = ReplicaId("worker", rank, 1)
-    assert world.replicas[worker].stopping
-    world.removed += (structs.replace(world.replicas[worker], phase="Exited", **state),)
-    world.vanish(worker)
+    if world.replicas[worker].stopping:
+        world.removed += (structs.replace(world.replicas[worker], phase="Exited", **state),)
+        world.vanish(worker)
+    elif "exit" in state or "reason" in state:  # the whole container has ended
+        world.replicas[worker] = structs.replace(world.replicas[worker], phase="Exited", **state)
+        del world.supervisors[worker]
+    else:
+        assert isinstance(world.supervisors[worker].command, wire.StopRanks)
+        world.supervisors[worker].change(was_stopped=True)
+        world.end_ranks(worker, state["exit_code"], state.get("message", ""))
     world.reconcile()
 
 
-def says_no_step_is_lost(world: World) -> bool:
+def says_no_step_is_lost(world: SupervisedWorld) -> bool:
     return any("no step is lost" in action.message for action in world.log if isinstance(action, EmitEvent))
 
 
@@ -75,11 +79,11 @@ def test_a_failed_save_is_one_warning_in_the_events_and_the_status(how, ending):
 
 
 def test_a_failed_save_before_the_replacement_of_a_straggler_is_a_warning():
-    windows = begin(new_job, {2: 1}, pods=True)
-    world = windows.world
-    old = world.replicas[world.worker(0)]
+    world = new_job(5)
+    world.stragglers = RULE
+    windows = SlowWorkers(world.up(), lambda rank, _: 3.0 if rank == 2 else 1.0)
     windows.until(lambda: "WorkersRestarted" in world.announced())
-    world.removed = (structs.replace(old, phase="Exited", stopping=True, exit_code=75, message=DISK_FULL),)
+    world.end_ranks(world.worker(0), 75, DISK_FULL)
     world.reconcile()
     assert "No space left" in world.events("SaveFailed")[0].message
 
@@ -122,6 +126,7 @@ def test_workers_that_are_killed_after_a_crash_had_nothing_to_save():
     world = new_job().up()
     world.oom(world.worker(1))
     world.reconcile()
+    world.relay()
     end(world, 0, exit_code=137)
     assert world.events("SaveFailed") == []
 

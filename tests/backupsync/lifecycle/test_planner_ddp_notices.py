@@ -5,69 +5,39 @@ import random
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulations.simulated_backend import World
+from simulations.simulated_supervisors import SAVES, SupervisedWorld
 
 from backupsync import reasons
 from backupsync.lifecycle import plan
-from backupsync.lifecycle.types import Stop
 from backupsync.reasons import Remark
 from backupsync.status_fields import Hang
 
-SAVES = {"resumes": True, "savesOnSigterm": True}
 NO_HANDLER = Remark(reasons.NO_SIGTERM_HANDLER, "rank 1 has no handler", "install one")
 
 
-def new_job(program: dict = SAVES, limit: int = 0) -> World:
-    world = World(2, 1, backoffLimit=limit)
-    world.pods = True
-    world.sections = {"program": {"script": "train.py", "ddp": True, **program}, "training": {}}
-    return world.up()
+def new_job(program: dict = SAVES, limit: int = 0, spare_nodes: int = 3) -> SupervisedWorld:
+    return SupervisedWorld(2, 1, nodes=3 + spare_nodes, program=program, backoffLimit=limit).up()
 
 
-def attempts(world: World) -> list[int]:
-    return [id_.attempt for id_ in world.alive() if id_.role == "worker"]
+def new_pods(world: SupervisedWorld) -> int:
+    return len(world.worker_pods()) - len(world.status.members)
 
 
-def stopped_workers(world: World) -> list[Stop]:
-    return [action for action in world.log if isinstance(action, Stop) and action.replica.role == "worker"]
-
-
-def run_for(world: World, seconds: int) -> None:
-    for _ in range(seconds // 10):
-        world.reconcile()
-        world.obey()
-        world.boot()
-        world.train()
-        world.now += 10
+def is_undisturbed(world: SupervisedWorld) -> bool:
+    return world.running_attempts() == [1, 1, 1] and not world.events("WorkersRestarted")
 
 
 def test_all_workers_restart_once_each_noticed_one_has_a_place():
-    world = new_job()
-    world.room = 1
+    world = new_job(spare_nodes=1)
     world.give_notice(world.worker(0), world.worker(2))
-    run_for(world, 60)
-    assert (len(world.placeholders), stopped_workers(world)) == (2, [])
-    world.room = 2
-    world.boot()
-    world.reconcile()
-    world.reconcile()
-    assert (len(stopped_workers(world)), len(world.placeholders)) == (3, 2), (
-        "the room is held while they save"
-    )
-    world.reap()
-    world.reconcile()
-    assert (attempts(world), world.placeholders) == ([2, 2, 2], {})
+    world.taken.add("n0")
+    world.run_for(60)
+    assert (new_pods(world), is_undisturbed(world)) == (2, True)
+    world.nodes.append("new")
+    world.settle()
+    assert (world.running_attempts(), world.pod_names()) == ([2, 2, 2], [2, 1, 2])
     assert "workers 0, 2" in world.events("NodeLeaving")[0].message
     assert "node n2 is about to be removed (spot)" in world.events("WorkersRestarted")[0].message
-
-
-def test_a_placeholder_need_not_have_pulled_its_image():
-    world = new_job()
-    world.give_notice(world.worker(1))
-    world.reconcile()
-    world.placeholders[1] = structs.replace(world.placeholders[1], node="n3")
-    world.reconcile()
-    assert len(stopped_workers(world)) == 3
 
 
 def test_moves_do_not_count_against_the_backoff_limit():
@@ -75,25 +45,25 @@ def test_moves_do_not_count_against_the_backoff_limit():
     for _ in range(10):
         world.give_notice(world.worker(1))
         world.settle()
-    assert (world.status.phase, attempts(world)) == ("Running", [11, 11, 11])
+    assert (world.status.phase, world.running_attempts()) == ("Running", [11, 11, 11])
 
 
 def test_a_cordon_without_room_never_stops_the_job():
-    world = new_job()
-    world.room = 0
-    world.give_notice(world.worker(1))
-    run_for(world, 2000)
-    assert (stopped_workers(world), len(world.events("NodeLeaving"))) == ([], 1)
+    world = new_job(spare_nodes=0)
+    world.give_notice(world.worker(2))
+    world.run_for(2000)
+    assert (is_undisturbed(world), len(world.events("NodeLeaving"))) == (True, 1)
 
 
-def test_the_placeholders_follow_the_notices():
+def test_the_new_pods_follow_the_notices():
     world = new_job()
     counts = []
     for rank, notice in [(0, "spot"), (1, "spot"), (0, ""), (1, "")]:
         world.give_notice(world.worker(rank), notice=notice)
         world.reconcile()
-        counts.append(len(world.placeholders))
-    assert (counts, stopped_workers(world)) == ([1, 2, 1, 0], [])
+        world.reap()
+        counts.append(new_pods(world))
+    assert (counts, is_undisturbed(world)) == ([1, 2, 1, 0], True)
 
 
 @pytest.mark.parametrize(("program", "kind"), [({}, "Warning"), ({"resumes": True}, "Normal")])
@@ -101,10 +71,10 @@ def test_any_other_job_gets_one_event_for_each_notice(program, kind):
     world = new_job(program)
     for notice in ("spot", "", "cordon"):
         world.give_notice(world.worker(0), world.worker(1), notice=notice)
-        run_for(world, 30)
+        world.run_for(30)
     assert [event.kind for event in world.events("NodeLeaving")] == [kind, kind]
     assert mentions(world.events("NodeLeaving")[0].message, "n2", "spot", "spec.program.savesOnSigterm")
-    assert (stopped_workers(world), world.status.last_placeholder) == ([], 0)
+    assert (is_undisturbed(world), new_pods(world)) == (True, 0)
 
 
 def test_a_missing_handler_is_remembered_after_the_aggregator_is_replaced():
@@ -116,7 +86,7 @@ def test_a_missing_handler_is_remembered_after_the_aggregator_is_replaced():
     world.give_notice(world.worker(1))
     world.settle()
     assert mentions(world.events("NodeLeaving")[0].message, "no handler", "savesOnSigterm")
-    assert stopped_workers(world) == []
+    assert is_undisturbed(world)
 
 
 @pytest.mark.parametrize(("seconds", "kind"), [(59, "Normal"), (60, "Warning")])
@@ -146,22 +116,22 @@ def test_a_suspension_says_what_it_loses(has_handler, says):
 
 
 @pytest.mark.parametrize(("noticed", "attempt"), [(1, 2), (2, 1)])
-def test_a_queued_job_runs_one_placeholder_beyond_its_quota_at_most(noticed, attempt):
+def test_a_queued_job_runs_one_pod_beyond_its_quota_at_most(noticed, attempt):
     world = new_job()
     world.quota = True
     world.give_notice(*map(world.worker, range(noticed)))
     world.settle()
-    assert attempts(world) == [attempt] * 3
+    assert world.running_attempts() == [attempt] * 3
     assert ("quota" in world.events("NodeLeaving")[0].message) == (attempt == 1)
 
 
-def _waits_for_a_rank(world: World) -> None:
+def _waits_for_a_rank(world: SupervisedWorld) -> None:
     world.aggregator.standstill = Hang(
         cause="Stuck", seconds=9, ranks=(0,), workers=(0,), message="evaluating"
     )
 
 
-def _finishes(world: World) -> None:
+def _finishes(world: SupervisedWorld) -> None:
     members = world.aggregator.members
     members[0, 1] = structs.replace(members[0, 1], finished=True)
 
@@ -174,10 +144,10 @@ def test_workers_that_could_not_stop_after_one_step_are_left_alone(event):
     world.boot()
     event(world)
     world.reconcile()
-    assert stopped_workers(world) == []
+    assert is_undisturbed(world)
 
 
-def test_the_aggregator_moves_only_after_the_workers_have_stopped():
+def test_the_aggregator_moves_only_after_the_ranks_have_restarted():
     world = new_job()
     world.shared_storage = True
     world.give_notice(world.worker(1), world.epoch)
@@ -185,9 +155,9 @@ def test_the_aggregator_moves_only_after_the_workers_have_stopped():
     world.boot()
     for _ in range(3):
         world.reconcile()
-    assert (len(stopped_workers(world)), world.status.desired.hand_over) == (3, False)
+    assert (world.status.group.awaits_start, world.status.desired.hand_over) == (True, False)
     world.settle()
-    assert (attempts(world), world.epoch.attempt, world.placeholders) == ([2, 2, 2], 2, {})
+    assert (world.running_attempts(), world.epoch.attempt, world.placeholders) == ([2, 2, 2], 2, {})
 
 
 def test_under_random_faults_workers_are_stopped_for_a_notice_only_if_there_is_room():
@@ -198,25 +168,26 @@ def test_under_random_faults_workers_are_stopped_for_a_notice_only_if_there_is_r
         world.shared_storage = True
         for _ in range(60):
             observed = world.observe()
+            before = world.status
             world.log.clear()
             result = world.reconcile(lose=[choose.randrange(8)])
-            assert plan(world.job, observed, result.status, world.now).status == result.status, seed
+            again = plan(world.job, observed, result.status, world.now).status
+            assert [w.id for w in again.workers] == [w.id for w in result.status.workers], seed
             if any("about to be removed" in event.message for event in world.events("WorkersRestarted")):
-                noticed = [r for r in observed.replicas if r.notice and r.id.role == "worker"]
-                assert sum(bool(p.node) for p in observed.placeholders) >= len(noticed), seed
+                nodes = {replica.id: replica.node for replica in observed.replicas}
+                assert all(nodes[pod.id] for pod in before.group.replacement.pods), seed
                 moves += 1
-            assert len(set(attempts(world))) <= 1, seed
-            assert world.status.active or not world.placeholders, seed
+            assert len(set(world.running_attempts())) <= 1, seed
             for step in choose.sample([world.boot, world.obey, world.train], 2):
                 step()
             world.now += choose.choice([0.1, 5, 60])
-            world.room = choose.choice([0, 1, 4])
+            world.taken = set(world.nodes[choose.choice([3, 4, 6]) :])
             world.policy["suspend"] = choose.random() < 0.03
             if world.alive() and choose.random() < 0.3:
-                fault = choose.choice([World.give_notice] * 4 + [World.evict, World.vanish])
-                fault(world, choose.choice(world.alive()))
+                fault = choose.choice([world.give_notice] * 4 + [world.evict, world.vanish])
+                fault(choose.choice(world.alive()))
         world.policy["suspend"] = False
-        world.room = 4
+        world.taken = set()
         world.settle(rounds=200)
         assert not any(world.replicas[id_].notice for id_ in world.alive()), seed
         assert (world.status.phase, len(world.alive()), world.placeholders) == ("Running", 4, {}), seed

@@ -3,12 +3,11 @@
 import pytest
 from message_facts import mentions
 from msgspec import structs
-from simulations.simulated_backend import World
-from simulations.simulated_supervisors import SAVES, SupervisedWorld
-from simulations.slow_workers import RULE, SlowWorkers, begin, message
+from simulations.simulated_supervisors import SupervisedWorld
+from simulations.slow_workers import RULE, SlowWorkers, message
 
 from backupsync import reasons
-from backupsync.lifecycle.types import Placeholder, Rejection, Stop
+from backupsync.lifecycle.types import Stop
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import ExitKind
 
@@ -102,18 +101,6 @@ def test_a_try_that_may_get_no_quota_is_not_announced_as_certain():
     announcement = message(with_straggler(pod_quota=5), "StragglerSurged")
     assert mentions(announcement, "worker 2", "only if the replacement becomes ready")
     assert "Enforce" not in announcement
-
-
-@pytest.mark.parametrize("has_stopped", [False, True])
-def test_a_slow_pod_stays_that_an_earlier_version_was_about_to_delete_first(has_stopped):
-    world = with_straggler(pod_quota=5)
-    replacement = structs.replace(world.status.group.replacement, pods=(), stage="Stopping")
-    group = structs.replace(world.status.group, replacement=replacement, stop_requests=1)
-    world.status = structs.replace(world.status, group=group)
-    for supervisor in world.supervisors.values() if has_stopped else ():
-        supervisor.change(phase="Stopping")
-    world.run_for(60)
-    assert (world.running_attempts(), world.pod_names()) == ([1 + has_stopped] * 5, [1] * 5)
 
 
 def test_a_stop_that_is_called_off_keeps_the_slow_worker_and_frees_the_new_pods_gpu():
@@ -252,35 +239,3 @@ def test_a_notice_takes_precedence_over_a_straggler():
     world.run_for(30)
     assert world.pod_names() == [2, 1, 1, 1, 1]
     assert "about to be removed" in message(world, "SurgeCancelled")
-
-
-def old_image_with_straggler():
-    def new_job(**sizes):
-        world = World(**sizes)
-        world.room = 0
-        world.sections = {"program": {"script": "train.py", "ddp": True, **SAVES}, "training": {}}
-        return world
-
-    windows = begin(new_job, {2: 1}, cooldown={"seconds": 3000})
-    windows.until(lambda: bool(windows.world.placeholders))
-    return windows
-
-
-def test_a_job_with_an_old_image_keeps_its_pods_if_no_placeholder_finds_room():
-    windows = old_image_with_straggler()
-    windows.until(lambda: "MoveCancelled" in windows.world.announced())
-    windows.window()
-    assert (windows.world.events("WorkersRestarted"), windows.world.placeholders) == ([], {})
-    assert windows.world.status.stragglers.under_way is None
-
-
-def test_a_job_with_an_old_image_reserves_room_for_all_pods_and_keeps_them_under_a_full_quota():
-    world = old_image_with_straggler().world
-    assert (len(world.placeholders), world.status.relocation("worker").nodes) == (5, ("n-2-1",))
-    rejection = Rejection(reason=reasons.FORBIDDEN, message="exceeded quota: q")
-    world.placeholders[1] = Placeholder(
-        number=1, problem="was rejected: exceeded quota: q", rejection=rejection
-    )
-    world.reconcile()
-    assert (world.events("WorkersRestarted"), world.placeholders) == ([], {})
-    assert "exceeded quota" in message(world, "MoveCancelled")

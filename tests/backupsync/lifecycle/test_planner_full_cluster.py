@@ -11,9 +11,6 @@ from simulations.simulated_supervisors import SupervisedWorld
 from simulations.slow_workers import message
 
 from backupsync import reasons
-from backupsync.lifecycle.kinds.job_kinds import job_kind
-from backupsync.lifecycle.roles.ddp.workers import restart_workers
-from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Rejection, Start, StartTimer
 from backupsync.runtime.exit_codes import Exit
 from backupsync.stragglers import NodeSuspicion, RankRecord, Samples, remaining_budget
@@ -355,18 +352,6 @@ def test_a_queued_ddp_job_does_not_spend_its_last_restart_on_moving_several_work
     job.machines["node2"].slowdown = 2
     job.advance(3600)
     assert job.status.group.restarts == restarts
-
-
-def test_a_ddp_job_does_not_fail_if_an_earlier_version_has_given_its_slow_pod_away():
-    world = run_ddp(SupervisedWorld(pendingDeadlineSeconds=100).up(), 20)
-    draft = PlanBuilder(world.job, world.observe(), world.status, world.now, job_kind(world.job.spec))
-    restart_workers(draft, "worker 2 is slow", counts=False, leaving=[2])
-    world.status = draft.status
-    world.has_rival = True
-    assert (run_ddp(world, 2000).status.phase, world.taken) == ("Running", {"n2"})
-    world.has_rival = False
-    world.taken.clear()
-    assert len(run_ddp(world, 100).running_attempts()) == 3
 
 
 @pytest.mark.parametrize("is_ddp", [False, True])

@@ -120,14 +120,15 @@ class LifecycleMachine(RuleBasedStateMachine):
     def check_relocations(self, observed, before, status):
         """The aggregator is asked to leave only if it has room elsewhere, which is never held in vain."""
         if status.handover is not None and before.handover is None:
-            (number,) = status.handover.placeholders
+            number = status.handover.placeholder
             assert any(p.number == number and p.running and not p.problem for p in observed.placeholders)
             assert observed.shared_storage
         if not status.active or status.halting_since is not None:
             assert self.world.placeholders == {}
         if self.world.epoch not in self.world.replicas:
             return
-        assert all(r.attempt == status.aggregator.attempt for r in status.relocations if r.placeholders)
+        if status.relocation is not None and status.relocation.placeholder:
+            assert status.relocation.attempt == status.aggregator.attempt
 
     @precondition(lambda self: self.pods and self.world.epoch in self.world.alive())
     @rule(room=st.sampled_from([0, 1, 1]), steps=st.integers(0, 6))
@@ -145,7 +146,7 @@ class LifecycleMachine(RuleBasedStateMachine):
         for number, placeholder in self.world.placeholders.items():
             self.world.placeholders[number] = structs.replace(placeholder, problem="was deleted")
 
-    @precondition(lambda self: self.world.status.moves or self.world.status.relocations)
+    @precondition(lambda self: self.world.status.moves or self.world.status.relocation)
     @rule()
     def notices_are_withdrawn(self):
         self.world.give_notice(*self.world.alive(), notice="")
@@ -342,7 +343,7 @@ class LifecycleMachine(RuleBasedStateMachine):
         world.frozen.intersection_update(stay)
         world.room = 1
         world.settle(rounds=120)
-        assert (world.status.relocations, world.placeholders) == ((), {})
+        assert (world.status.relocation, world.placeholders) == (None, {})
         assert world.reconcile().actions == (), "a converged job needs no action"
         if world.status.phase in ("Succeeded", "Failed", "Suspended"):
             assert world.alive() == []

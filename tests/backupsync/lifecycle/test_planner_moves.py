@@ -5,7 +5,7 @@ from functools import partial
 from typing import NamedTuple
 
 import pytest
-from simulations.simulated_cluster import CORDON, DdpJob, Node, OldImageDdpJob, ProgramJob
+from simulations.simulated_cluster import CORDON, DdpJob, Node, ProgramJob
 
 from backupsync.control_api import AggregatorTiming
 from backupsync.lifecycle.types import Placeholder
@@ -28,7 +28,6 @@ ROLES = {
     "aggregator": Role(partial(ProgramJob, 5, 0), lambda job: job.epoch),
     "DDP worker": Role(partial(DdpJob, 5, 0), lambda job: job.worker(3)),
     "DDP aggregator": Role(partial(DdpJob, 5, 0), lambda job: job.epoch),
-    "old DDP image": Role(partial(OldImageDdpJob, 5, 0), lambda job: job.worker(3)),
 }
 
 
@@ -123,8 +122,6 @@ MINUTES = {
     ("DDP worker", "threshold"): (8, 13, 368, 368, 18),
     ("DDP worker", "crashes"): (2, 7, EARLY, EARLY, 2),
     ("DDP aggregator", "notice"): (1, 6, 127, 122, 1),
-    ("old DDP image", "notice"): (1, 6, 127, 122, 2),
-    ("old DDP image", "slow"): (6, 11, 134, 134, 8),
 }
 """When the old pod has gone and the job trains again, for each of the obstacles. A start takes a minute."""
 

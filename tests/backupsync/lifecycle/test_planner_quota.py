@@ -271,8 +271,8 @@ def test_freed_quota_goes_to_a_job_that_has_trained_before_an_older_waiting_one(
     assert not waiting.status.begun
 
 
-def restart_with_a_waiting_job(monkeypatch, interrupt):
-    """Interrupt a DDP job whose worker 0 keeps saving, while a job waits that fits into the freed quota."""
+def restart_with_a_waiting_job(monkeypatch):
+    """Restart a DDP job whose worker 0 keeps saving, while a job waits that fits into the freed quota."""
     namespace = Namespace(6)
     trained = namespace.add("trained", 4, kind="ddp", seconds=10**6)
     trained.sections["program"] |= {"resumes": True, "savesOnSigterm": True}
@@ -288,13 +288,12 @@ def restart_with_a_waiting_job(monkeypatch, interrupt):
         trained.replicas[saving] = replica
 
     monkeypatch.setattr(trained, "reap", reap_the_others)
-    interrupt(trained, trained.worker(1))
+    trained.evict(trained.worker(1))
     return namespace, trained, waiting
 
 
-@pytest.mark.parametrize("interrupt", [Job.give_notice, Job.evict])
-def test_a_restarting_job_keeps_its_quota_during_a_long_save(monkeypatch, interrupt):
-    namespace, trained, waiting = restart_with_a_waiting_job(monkeypatch, interrupt)
+def test_a_restarting_job_keeps_its_quota_during_a_long_save(monkeypatch):
+    namespace, trained, waiting = restart_with_a_waiting_job(monkeypatch)
     namespace.run(int(2 * RETRY_SECONDS[-1]))
     monkeypatch.undo()
     namespace.run(30)
@@ -303,7 +302,7 @@ def test_a_restarting_job_keeps_its_quota_during_a_long_save(monkeypatch, interr
 
 
 def test_a_restart_that_never_ends_does_not_block_the_namespace(monkeypatch):
-    namespace, _, waiting = restart_with_a_waiting_job(monkeypatch, Job.evict)
+    namespace, _, waiting = restart_with_a_waiting_job(monkeypatch)
     namespace.run(int(RESTART_SECONDS) + 30)
     assert waiting.status.begun
 

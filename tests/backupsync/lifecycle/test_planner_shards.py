@@ -9,7 +9,7 @@ from simulations.simulated_backend import World
 
 from backupsync.lifecycle import is_idle
 from backupsync.lifecycle.types import JobStatus, Rejection, ReplicaId, Stop
-from backupsync.lifecycle.types.stored_status import nest_aggregator
+from backupsync.lifecycle.types.stored_status import upgrade_status
 from backupsync_client.local.state_directory import status_document
 
 
@@ -43,7 +43,7 @@ def test_a_job_without_shards_stores_nothing_about_them(shards):
     world.aggregation["shards"] = shards
     stored = msgspec.json.encode(status_document(world.up().status))
     assert b"shard" not in stored.lower()
-    assert msgspec.convert(nest_aggregator(msgspec.json.decode(stored)), JobStatus) == world.status
+    assert msgspec.convert(upgrade_status(msgspec.json.decode(stored)), JobStatus) == world.status
 
 
 @pytest.mark.parametrize("pods", [False, True])

@@ -72,7 +72,7 @@ def test_enforce_moves_it_suspects_its_node_and_reports_the_gain(cause):
     report(world, SLOW, cause=cause)
     assert mentions(message(world), "node-a", "2.4 s instead of 0.3 s", "CPU")
     assert mentions(world.events("AggregatorMoving")[0].message, "875 s", "30 s")
-    assert world.status.relocation("aggregator").nodes == ("node-a",)
+    assert world.status.relocation.nodes == ("node-a",)
     world.settle()
     report(world, HEALTHY, "node-b")
     assert [action.replica for action in world.log if isinstance(action, Start | Stop)] == [world.epoch]

@@ -4,6 +4,7 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 from simulations.simulated_backend import World
+from simulations.simulated_supervisors import SupervisedWorld
 from simulations.slow_workers import members, message
 
 from backupsync import reasons
@@ -61,6 +62,15 @@ def test_the_manifest_decides_the_rule(program, settings, rule, reason):
     assert reason in world.status.straggler_rule.reason
 
 
+def test_an_asynchronous_job_that_asks_for_break_even_is_told_why_it_gets_the_thresholds():
+    world = new_job(rule="BreakEven")
+    world.aggregation["mode"] = "Async"
+    scrape(world.up(), 1)
+    warnings = [event.message for event in world.events("SettingHasNoEffect")]
+    assert mentions(warnings, "stragglers.rule is BreakEven", "Threshold", "Async")
+    assert mentions(warnings, "requires 5 workers", "Async")
+
+
 def test_a_script_without_a_handler_and_an_asynchronous_job_get_the_thresholds():
     world = new_job(SAVES).up()
     world.status = structs.replace(world.status, remarked=(reasons.NO_SIGTERM_HANDLER,))
@@ -111,7 +121,7 @@ def test_a_start_lasts_from_scheduling_to_training_and_is_the_price_if_the_job_s
 
 
 @pytest.mark.parametrize("reason", ["Pulling", "Initializing"])
-def test_a_start_includes_the_image_pull(reason):
+def test_a_start_includes_the_image_pull_and_the_price_does_not(reason):
     world = new_job(SAVES)
     world.reconcile()
     schedule(world)
@@ -121,7 +131,7 @@ def test_a_start_includes_the_image_pull(reason):
     start_within(world, 40)
     scrape(world, 1)
     timer = world.status.start_timer
-    assert (timer.seconds, timer.load_seconds, world.status.stragglers.break_even.price) == (280, 40, 280)
+    assert (timer.seconds, timer.load_seconds, world.status.stragglers.break_even.price) == (280, 40, 40)
 
 
 def test_the_planner_looks_out_for_the_first_iteration():
@@ -156,14 +166,13 @@ def test_a_parameter_server_job_gets_a_surge_replica():
 
 @pytest.mark.parametrize(("program", "counted"), [(SAVES, 0), (DDP, 1)])
 def test_a_ddp_job_restarts_once_for_all_slow_workers(program, counted):
-    world = new_job(program, rule="BreakEven")
-    world.aggregation["workers"] = 4
-    world.up().train()
+    world = SupervisedWorld(4, nodes=6, program=program, backoffLimit=counted)
+    world.stragglers = {"mode": "Enforce", "rule": "BreakEven"}
+    world.up()
     scrape(world, 30, costly(1), costly(2))
     scrape(world, 31, costly(1), costly(2))
-    world.boot()
-    world.reconcile()
-    assert members(world) == [(rank, 2, False) for rank in range(4)]
+    world.run_for(8, step=1)
+    assert (world.running_attempts(), world.pod_names()) == ([2] * 4, [1, 2, 2, 1])
     assert world.status.group.restarts == counted
     assert sum("no restarts left" in event.message for event in world.events("SettingHasNoEffect")) == counted
     assert mentions(message(world, "WorkersRestarted"), "worker 1", "130 s", "2 slow workers", "260 s")

@@ -19,17 +19,16 @@ REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 SHARED = {"volumeClaimTemplate": {"spec": {"accessModes": ["ReadWriteMany"]}}}
 DDP = {"program": {"script": "train.py", "ddp": True}, "training": {}, "checkpoint": SHARED}
 CORDONED = {"n2": [{"key": CORDON, "effect": "NoSchedule"}]}
-WORKERS = {"matchLabels": {names.ROLE_LABEL: "worker"}}
-SIBLINGS = {"matchLabels": {names.UID_LABEL: "u-1", names.PLACEHOLDER_LABEL: "worker"}}
+AGGREGATOR = {"matchLabels": {names.ROLE_LABEL: "aggregator"}}
 
 
-def rendered(worker: Object | None = None, role: str = "worker", **fields) -> tuple[Object, Object]:
-    """Return a successor of `role` and its placeholder, given the spec of the workers' template."""
-    relocation = Relocation(role=role, attempt=2, stage="Starting", since=0.0, nodes=("n2",))
-    spec = DDP | {"worker": {"template": {"spec": worker or {}}}}
-    context = context_of(spec, status=JobStatus(relocations=(relocation,)))
+def rendered(template: Object | None = None, role: str = "aggregator", **fields) -> tuple[Object, Object]:
+    """Return the aggregator's successor and its placeholder, given the spec of the template of `role`."""
+    relocation = Relocation(attempt=2, stage="Starting", since=0.0, nodes=("n2",), placeholder=7)
+    spec = DDP | {role: {"template": {"spec": template or {}}}}
+    context = context_of(spec, status=JobStatus(relocation=relocation))
     context = replace(context, **{"leaving": CORDONED, **fields})
-    return pod(context, ReplicaId(role, 0, 2)), placeholder_pod(context, relocation, 7)
+    return pod(context, ReplicaId("aggregator", 0, 2)), placeholder_pod(context, relocation)
 
 
 def anti_affinity(made: Object) -> list[tuple[Object, str]]:
@@ -45,35 +44,34 @@ def test_it_has_the_replicas_sizes_and_constraints_but_none_of_its_code():
     template = {
         "containers": [
             container("logs", "1"),
-            container("worker", "8", securityContext={"privileged": True}),
+            container("aggregator", "8", securityContext={"privileged": True}),
         ],
         "initContainers": [container("fetch", "9"), container("proxy", "2", restartPolicy="Always")],
         "volumes": [{"name": "token", "secret": {"secretName": "private"}}],
         "priorityClassName": "high",
         "tolerations": [{"key": "gpu", "operator": "Exists"}],
     }
-    real, made = rendered(template, placements={"worker": Placement(node_selector={"flavor": "a100"})})
+    real, made = rendered(template, placements={"aggregator": Placement(node_selector={"flavor": "a100"})})
     for field in ("priorityClassName", "tolerations", "nodeSelector"):
         assert made["spec"][field] == real["spec"][field]
     containers = [*made["spec"]["containers"], *made["spec"]["initContainers"]]
     sizes = [(c["resources"]["limits"]["cpu"], c.get("restartPolicy")) for c in containers]
     assert sizes == [("8", None), ("1", None), ("9", None), ("2", "Always")]
-    assert {c["image"] for c in containers} == {"worker"}
+    assert {c["image"] for c in containers} == {"aggregator"}
     assert not [word for word in ("private", "privileged", "BACKUPSYNC_") if word in json.dumps(made)]
     assert not any(c["securityContext"]["allowPrivilegeEscalation"] for c in containers)
 
 
 def test_it_mounts_the_checkpoints_read_only():
-    _, made = rendered(role="aggregator")
+    _, made = rendered()
     (volume,) = made["spec"]["volumes"]
     (mount,) = made["spec"]["containers"][0]["volumeMounts"]
     assert volume["persistentVolumeClaim"] == {"claimName": "digits-checkpoint"}
     assert (mount["name"], mount["readOnly"]) == (volume["name"], True)
 
 
-@pytest.mark.parametrize("role", ["worker", "aggregator"])
-def test_nothing_selects_it_as_a_replica(role):
-    _, made = rendered(role=role)
+def test_nothing_selects_it_as_a_replica():
+    _, made = rendered()
     context = context_of(DDP)
     selectors = [service["spec"]["selector"] for service in services(context, 2)]
     selectors += [budget["spec"]["selector"]["matchLabels"] for budget in budgets(context)]
@@ -86,7 +84,7 @@ def test_nothing_selects_it_as_a_replica(role):
 def test_it_takes_the_host_ports_without_their_names():
     real, made = rendered({"hostNetwork": True})
     ports = made["spec"]["containers"][0]["ports"]
-    assert [port["containerPort"] for port in ports] == [names.METRICS_PORT, names.RENDEZVOUS_PORT]
+    assert [port["containerPort"] for port in ports] == [5555, 8080]
     assert (made["spec"]["hostNetwork"], any("name" in port for port in ports)) == (True, False)
     assert len(real["spec"]["containers"][0]["ports"]) == len(ports)
 
@@ -99,8 +97,8 @@ def test_the_old_node_is_avoided_only_if_no_taint_keeps_pods_off_it(tolerations,
     successor, _ = rendered({"tolerations": tolerations}, leaving=leaving)
     assert ("n2" in json.dumps(successor["spec"].get("affinity"))) == avoided
     assert REQUIRED not in json.dumps(successor)
-    predecessor = ReplicaId("worker", 1, 2)
-    pod_nodes = {ReplicaId("worker", 0, 2): "n1", predecessor: "n2", ReplicaId("aggregator", 0, 1): "n2"}
+    predecessor = ReplicaId("aggregator", 0, 1)
+    pod_nodes = {ReplicaId("worker", 0, 2): "n1", predecessor: "n2", ReplicaId("worker", 1, 2): "n2"}
     _, made = rendered({"tolerations": tolerations}, leaving=leaving, pod_nodes=pod_nodes, status=JobStatus())
     assert repelled_by(made["spec"].get("affinity")) == ({predecessor} if avoided else set())
 
@@ -108,29 +106,25 @@ def test_the_old_node_is_avoided_only_if_no_taint_keeps_pods_off_it(tolerations,
 @pytest.mark.parametrize(
     ("selector", "matches"),
     [
-        (WORKERS, True),
-        ({"matchExpressions": [{"key": names.RANK_LABEL, "operator": "Exists"}]}, True),
-        ({"matchExpressions": [{"key": names.ROLE_LABEL, "operator": "In", "values": ["worker"]}]}, True),
-        ({"matchExpressions": [{"key": names.ROLE_LABEL, "operator": "NotIn", "values": ["worker"]}]}, False),
+        (AGGREGATOR, True),
+        ({"matchExpressions": [{"key": names.ROLE_LABEL, "operator": "Exists"}]}, True),
+        ({"matchExpressions": [{"key": names.ROLE_LABEL, "operator": "In", "values": ["aggregator"]}]}, True),
+        (
+            {"matchExpressions": [{"key": names.ROLE_LABEL, "operator": "NotIn", "values": ["aggregator"]}]},
+            False,
+        ),
         ({"matchLabels": {"app": "database"}}, False),
     ],
 )
-def test_placeholders_repel_each_other_if_their_workers_do(selector, matches):
+def test_it_avoids_the_workers_that_would_repel_the_aggregator(selector, matches):
     term = {"labelSelector": selector, "topologyKey": "rack"}
-    _, made = rendered({"affinity": {"podAntiAffinity": {REQUIRED: [term]}}})
-    assert anti_affinity(made)[0] == (selector, "rack")
-    assert ((SIBLINGS, "rack") in anti_affinity(made)) == matches
+    _, made = rendered({"affinity": {"podAntiAffinity": {REQUIRED: [term]}}}, role="worker")
+    assert anti_affinity(made) == [({"matchLabels": context_of(DDP).selector("worker")}, "rack")] * matches
 
 
-def test_it_avoids_the_workers_that_would_repel_the_aggregator():
-    term = {"labelSelector": {"matchLabels": {names.ROLE_LABEL: "aggregator"}}, "topologyKey": "rack"}
-    _, made = rendered({"affinity": {"podAntiAffinity": {REQUIRED: [term]}}}, role="aggregator")
-    assert anti_affinity(made) == [({"matchLabels": context_of(DDP).selector("worker")}, "rack")]
-
-
-@pytest.mark.parametrize(("rule", "terms"), [("DoNotSchedule", [WORKERS, SIBLINGS]), ("ScheduleAnyway", [])])
+@pytest.mark.parametrize(("rule", "terms"), [("DoNotSchedule", [AGGREGATOR]), ("ScheduleAnyway", [])])
 def test_a_required_spread_needs_an_empty_domain(rule, terms):
-    spread = {"maxSkew": 1, "topologyKey": "rack", "whenUnsatisfiable": rule, "labelSelector": WORKERS}
+    spread = {"maxSkew": 1, "topologyKey": "rack", "whenUnsatisfiable": rule, "labelSelector": AGGREGATOR}
     _, made = rendered({"topologySpreadConstraints": [spread]})
     assert anti_affinity(made) == [(selector, "rack") for selector in terms]
 

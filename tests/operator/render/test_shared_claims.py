@@ -180,9 +180,9 @@ def test_on_openshift_the_annotation_adds_no_group():
 
 @pytest.mark.parametrize(("read_only", "metadata"), [(True, None), (False, KEEPS)])
 def test_a_placeholder_changes_no_more_than_its_replica(read_only, metadata):
-    context = context_of(DDP | mounting("worker", read_only=read_only), metadata)
-    relocation = Relocation(role="worker", attempt=2, stage="Starting", since=0.0, nodes=("n2",))
-    assert changed_claims(placeholder_pod(context, relocation, 1)) == set()
+    context = context_of(DDP | mounting("aggregator", read_only=read_only), metadata)
+    relocation = Relocation(attempt=2, stage="Starting", since=0.0, nodes=("n2",), placeholder=1)
+    assert changed_claims(placeholder_pod(context, relocation)) == set()
 
 
 def test_the_upload_pod_can_write_to_its_claim_and_changes_no_other():

@@ -191,7 +191,7 @@ MEMORIES = some(
     ),
     restarts=st.lists(some(RestartIntent), max_size=2).map(tuple),
     moves=st.lists(some(Migration, at=TIME, **times_of(Migration)), max_size=2).map(tuple),
-    relocations=st.lists(some(Relocation, since=TIME), max_size=2).map(tuple),
+    relocation=st.none() | some(Relocation, since=TIME),
     crash_nodes=st.lists(some(CrashNode, at=TIME, **times_of(CrashNode)), max_size=2).map(tuple),
     volume_holder=st.none() | some(VolumeHolder, since=TIME),
     quota_wait=st.none() | some(QuotaWait, since=TIME, **times_of(QuotaWait)),

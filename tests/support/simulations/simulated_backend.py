@@ -28,7 +28,7 @@ from backupsync.lifecycle.types import (
     Start,
     Stop,
 )
-from backupsync.lifecycle.types.stored_status import flatten_aggregator, nest_aggregator
+from backupsync.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
 from backupsync.runtime.exit_codes import ExitKind, kind_of
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import Samples
@@ -112,9 +112,10 @@ class World:
         """
         made = plan(self.job, self.observe(), self.status, self.now)
         stored = flatten_aggregator(msgspec.json.decode(msgspec.json.encode(made.status)))
-        self.status = msgspec.convert(nest_aggregator(stored), JobStatus)
+        self.status = msgspec.convert(upgrade_status(stored), JobStatus)
         assert self.status == made.status
-        numbers = (number for relocation in self.status.relocations for number in relocation.placeholders)
+        relocation = self.status.relocation
+        numbers = [relocation.placeholder] if relocation is not None and relocation.placeholder else []
         self.placeholders = {n: self.placeholders.get(n, Placeholder(number=n)) for n in numbers}
         for index, action in enumerate(made.actions):
             if index not in lose:
@@ -174,10 +175,13 @@ class World:
     def new_aggregator(self, epoch: int, desired: Desired) -> Aggregator:
         return Aggregator(epoch, desired, self.saved if self.checkpoint else 0)
 
-    def boot(self) -> None:
-        """Bring up the started replicas; shards connect, and then workers join."""
+    def run_placeholders(self) -> None:
         for number in sorted(self.placeholders)[: self.room]:
             self.placeholders[number] = structs.replace(self.placeholders[number], node="n3", running=True)
+
+    def boot(self) -> None:
+        """Bring up the started replicas; shards connect, and then workers join."""
+        self.run_placeholders()
         for id_, replica in list(self.replicas.items()):
             if replica.phase == "Pending" and (id_.role, id_.rank) not in self.stuck and replica.node_ready:
                 self.replicas[id_] = structs.replace(replica, phase="Running", reason="", message="")

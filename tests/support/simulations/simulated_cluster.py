@@ -1,7 +1,7 @@
 """A simulated cluster for planner tests: nodes that fail, a scheduler, a quota, long starts and other jobs.
 
-Each node has one GPU, which a worker needs. The other pods fit on any node. `ProgramJob`, `DdpJob` and
-`OldImageDdpJob` put the simulated jobs of the neighbouring modules on it.
+Each node has one GPU, which a worker needs. The other pods fit on any node. `ProgramJob` and `DdpJob`
+put the simulated jobs of the neighbouring modules on it.
 
 As in a cloud, a node can be cut off, lose only its kubelet, or be deleted, and a disk stays attached to a
 lost node. The planner runs only when the real operator would reconcile.
@@ -15,8 +15,7 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, TERMINATED
-from backupsync.lifecycle.types import Rejection, ReplicaId, Start, Stop
-from backupsync.runtime.exit_codes import Exit
+from backupsync.lifecycle.types import Rejection, Start, Stop
 from backupsync.stragglers import Samples
 from backupsync.waiting.slow_workers import SlowWorker
 from backupsync_aggregator.checkpoints.interval import PREEMPTION_WINDOW_SECONDS
@@ -25,7 +24,7 @@ from backupsync_operator.controller.reconciler import RESYNC_SECONDS
 from backupsync_operator.prometheus import poller as prometheus_poller
 from simulations.simulated_backend import World
 from simulations.simulated_failover import MirroredWorld
-from simulations.simulated_supervisors import SAVES, SupervisedWorld
+from simulations.simulated_supervisors import SupervisedWorld
 from simulations.slow_workers import SlowWorkers
 
 CORDON = "node.kubernetes.io/unschedulable"
@@ -208,15 +207,13 @@ class OnCluster(World):
         if role != "worker":
             return nodes
         used = {self.replicas[id_].node for id_ in self.alive() if id_.role == "worker"}
-        if (relocation := self.status.relocation("worker")) is not None:
-            used |= {p.node for number, p in self.placeholders.items() if number in relocation.placeholders}
         return [name for name in nodes if name not in used and self.machines[name].taken_until <= self.now]
 
     def _choose_node(self, id_):
         """Follow the constraints that the operator renders."""
         intent = next((one for one in (*self.status.workers, *self.status.shards) if one.id == id_), None)
         avoided = set(() if intent is None else intent.avoid)
-        if (relocation := self.status.relocation(id_.role)) is not None:
+        if id_.role == "aggregator" and (relocation := self.status.relocation) is not None:
             avoided.update(relocation.nodes)
         nodes = self.free_nodes(id_.role)
         target = ""
@@ -242,9 +239,8 @@ class OnCluster(World):
             else:
                 self.change(pod.id, reason=reasons.UNSCHEDULABLE, message=NO_ROOM)
         self._schedule_competitors(created_before=math.inf)
-        for relocation in self.status.relocations:
-            for number in relocation.placeholders:
-                self._run_placeholder(self.placeholders[number], relocation)
+        for placeholder in list(self.placeholders.values()):
+            self._run_placeholder(placeholder, self.status.relocation)
 
     def _schedule_competitors(self, created_before):
         while self.competitors and self.competitors[0][0] <= created_before and (free := self.free_nodes()):
@@ -256,7 +252,7 @@ class OnCluster(World):
         if placeholder.problem:
             return
         if not node:
-            node = next((n for n in self.free_nodes(relocation.role) if n not in relocation.nodes), "")
+            node = next((n for n in self.free_nodes("aggregator") if n not in relocation.nodes), "")
             self._scheduled_at[placeholder.number] = self.now
         is_useless = node and (self.machines[node].notice or not self.machines[node].is_up)
         self.placeholders[placeholder.number] = structs.replace(
@@ -626,11 +622,6 @@ class DdpJob(OnCluster, SupervisedWorld):
         interval = int(CHECKPOINT_SECONDS / STEP_SECONDS)
         self.saved_steps += (self._steps() - self.saved_steps) // interval * interval
 
-    def obey(self):
-        if self.aggregator is not None and self.aggregator.reason == TERMINATED:
-            self.exit(ReplicaId("aggregator", 0, self.aggregator.epoch), Exit.RESTART)
-        super().obey()
-
     def boot(self):
         super().boot()
         if self.has_loaded() and self.now < self.outage_until:
@@ -646,11 +637,3 @@ class DdpJob(OnCluster, SupervisedWorld):
         if self.can_train() and any(self.node_of(m.rank) == name for m in self.status.members):
             self.repeated_steps += self._steps() - self.saved_steps
         super().fail_node(name, **how)
-
-
-class OldImageDdpJob(OnCluster):
-    """A DDP job whose image is too old to restart its ranks in place."""
-
-    def __init__(self, *sizes, **policy):
-        super().__init__(*sizes, **policy)
-        self.sections = {"program": {"script": "train.py", "ddp": True, **SAVES}, "training": {}}

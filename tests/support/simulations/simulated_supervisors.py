@@ -113,6 +113,7 @@ class SupervisedWorld(World):
         agg.supervisors = table.statuses()
 
     def boot(self):
+        self.run_placeholders()
         for id_, pod in list(self.replicas.items()):
             if pod.phase != "Pending" or pod.stopping or (id_.role, id_.rank) in self.stuck:
                 continue
@@ -170,7 +171,7 @@ class SupervisedWorld(World):
             elif isinstance(command, wire.Dismiss) and state.phase == "Waiting":
                 self.exit(id_, state.exit_code or 75, state.message)
         agg = self.aggregator
-        if agg is not None and (agg.desired.suspend or agg.desired.stop):
+        if agg is not None and (agg.desired.suspend or agg.desired.stop or agg.reason == reasons.TERMINATED):
             super().obey()
         self.reap()
 

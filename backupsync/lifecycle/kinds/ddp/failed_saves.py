@@ -98,6 +98,8 @@ def _should_have_saved(draft: PlanBuilder, worker: Replica) -> bool:
     is_current = worker.id in map(attempt_id, draft.status.members)
     if is_current and worker.id.rank in draft.status.group.finished:
         return False
+    if draft.status.group.awaits_start and worker.exit is ExitKind.OUT_OF_MEMORY:
+        return True  # the supervisor has ended too, and cannot report that it had stopped the ranks
     is_suspending = draft.status.halting_since is not None or bool(requested_suspension(draft))
     return worker.stopping or bool(worker.disruption) or (is_current and is_suspending)
 

@@ -1,7 +1,4 @@
-"""Moves the workers of a DDP job off their nodes, by restarting all ranks once there is room elsewhere.
-
-The new pods themselves find that room. Workers whose image is too old for that use placeholders instead.
-"""
+"""Moves the workers of a DDP job off their nodes, by restarting all ranks once there is room elsewhere."""
 
 from collections.abc import Mapping
 
@@ -9,8 +6,14 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.ddp import replacement as replacement_pods
 from backupsync.lifecycle.moves.ddp import stragglers
-from backupsync.lifecycle.moves.new_pods import BEYOND_QUOTA, back_off, follow, notice_text
-from backupsync.lifecycle.moves.relocation import MoveRequest, report_cancellation, reserve_room
+from backupsync.lifecycle.moves.new_pods import (
+    BEYOND_QUOTA,
+    MoveRequest,
+    back_off,
+    follow,
+    notice_text,
+    report_cancellation,
+)
 from backupsync.lifecycle.roles.ddp.pods import assign_pods
 from backupsync.lifecycle.roles.ddp.saving import why_stop_loses
 from backupsync.lifecycle.roles.ddp.workers import restart_workers, restarts_left, update_group
@@ -41,15 +44,7 @@ def move_workers(draft: PlanBuilder, request: MoveRequest | None) -> None:
         request = None
     if request is not None:
         stragglers.cancel_replacement(draft, request.cause)
-    if replacement_pods.is_supervised(draft):
-        reserve_room(draft, "worker", None, can_stop=False)
-        _move_with_new_pods(draft, request)
-    elif request is None and draft.status.group.replacement is not None:
-        stragglers.move_with_placeholders(draft, draft.status.group.replacement)
-    else:
-        can_stop = request is not None and replacement_pods.can_stop_together(draft)
-        if reserve_room(draft, "worker", request, can_stop=can_stop) and request is not None:
-            restart_workers(draft, request.cause, counts=False, keeps_pods=False)
+    _move_with_new_pods(draft, request)
 
 
 def _move_with_new_pods(draft: PlanBuilder, request: MoveRequest | None) -> None:

@@ -10,14 +10,6 @@ from backupsync.lifecycle.types import MemberIntent, Replacement
 from backupsync.moves import Cause, Move, NewPod, Stage
 
 
-def is_supervised(draft: PlanBuilder) -> bool:
-    """Whether all DDP workers can restart their ranks inside their pods.
-
-    Only then can a new pod start beside them and wait for the next restart.
-    """
-    return all(member.supervised for member in draft.status.members)
-
-
 def can_stop_together(draft: PlanBuilder) -> bool:
     """Whether the aggregator reports that all DDP workers train, so that they can stop after the same step.
 

@@ -11,7 +11,6 @@ from backupsync.formatting import name_workers
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.ddp import replacement as replacement_pods
 from backupsync.lifecycle.moves.new_pods import follow
-from backupsync.lifecycle.moves.relocation import MoveRequest, reserve_room
 from backupsync.lifecycle.moves.replacement_room import (
     OVER_QUOTA,
     ROOM_ON_ANOTHER_NODE,
@@ -41,9 +40,6 @@ from backupsync.stragglers.surges import UNTRIED_NODE, cause_of, follow_ups_in_p
 
 _ROOM_MAY_BE_TAKEN: Final = "another job could take its room, and training would then stand still"
 _ROOM_ON_THIS_NODE: Final = "room for one more worker; free some, or add a node"
-_ROOM_FOR_ALL: Final = (
-    "room and quota for a second set of workers, as the image is too old to restart in place"
-)
 
 
 def replace_straggler(draft: PlanBuilder) -> None:
@@ -59,7 +55,7 @@ def replace_straggler(draft: PlanBuilder) -> None:
         cancel_replacement(draft, f"all workers would have to restart, and {blocked}")
     elif not is_enforcing(draft):
         cancel_replacement(draft, "the job no longer replaces stragglers")
-    elif replacement_pods.is_supervised(draft):
+    else:
         _advance(draft, replacement_pods.store(draft, replacement))
 
 
@@ -84,9 +80,7 @@ def _why_not_now(draft: PlanBuilder) -> str:
         return f"moving {slow_workers} workers one at a time would use up spec.runPolicy.backoffLimit"
     if reasons.PROGRAM_EDITED in draft.status.remarked:
         return "they would then run the edited script, which may not work"
-    if reasons.GRACE_PERIOD_TOO_SHORT in draft.status.remarked and not replacement_pods.is_supervised(draft):
-        return "their image is too old to wait for a step that is longer than the grace period"
-    is_moving = group.replacement is not None or draft.status.relocation("worker") is not None
+    is_moving = group.replacement is not None
     return "a worker has to leave its node first" if is_moving and _current(draft) is None else ""
 
 
@@ -101,10 +95,8 @@ def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
     replacement = Replacement(
         purpose="Straggler", cause=cause, ranks=ranks, nodes=nodes, avoid=avoid, since=draft.now
     )
-    if replacement_pods.is_supervised(draft):
-        replacement = _with_pods(draft, replacement)
-        draft.emit_event("Normal", reasons.STRAGGLER_SURGED, _describe_request(remedy, ranks))
-    update_group(draft, replacement=replacement)
+    update_group(draft, replacement=_with_pods(draft, replacement))
+    draft.emit_event("Normal", reasons.STRAGGLER_SURGED, _describe_request(remedy, ranks))
     draft.update(stragglers=waiting_for(draft.status.stragglers, ""))
 
 
@@ -145,7 +137,8 @@ def cancel_replacement(
         return
     if not has_failed:
         retry_later(draft, replacement.ranks, waits_for)
-    _forget(draft)
+    update_group(draft, replacement=None)
+    draft.update(stragglers=structs.replace(draft.status.stragglers, under_way=None))
     message = (
         f"the replacement of {name_workers(replacement.ranks)} is cancelled, and training continues "
         f"with the slow worker, because {why}"
@@ -155,15 +148,7 @@ def cancel_replacement(
     draft.emit_event("Warning", reasons.SURGE_CANCELLED, message)
 
 
-def _forget(draft: PlanBuilder) -> None:
-    update_group(draft, replacement=None)
-    draft.update(stragglers=structs.replace(draft.status.stragglers, under_way=None))
-
-
 def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
-    if len(replacement.pods) < len(replacement.ranks):  # an earlier version meant to delete them first
-        cancel_replacement(draft, "the slow pod would have to be deleted before its replacement has a node")
-        return
     obstacle = ""
     if replacement.stage == "Starting":
         if node := _useless_node(draft, replacement):
@@ -270,26 +255,3 @@ def restart_after_step(draft: PlanBuilder) -> None:
     has_begun = any(report.phase == "Stopping" or report.exit_code == Exit.RESTART for report in own_reports)
     if has_begun and all(can_stay(draft, member) for member in members):
         restart_workers(draft, replacement.cause, counts=replacement_counts(draft))
-
-
-def move_with_placeholders(draft: PlanBuilder, replacement: Replacement) -> None:
-    """Replace a DDP job's slow worker by giving all workers new pods, as they cannot restart in place.
-
-    The old pods are stopped only once a placeholder pod has reserved room for each new one.
-    """
-    if draft.observed.has_queue_quota:
-        why = (
-            "the image is too old to restart in place, and a queued job has no quota for a second set of pods"
-        )
-        cancel_replacement(draft, why)
-        return
-    pods = tuple(draft.replicas_of(draft.status.members))
-    request = MoveRequest(
-        pods, replacement.cause, cause_of(draft.status.straggler_rule.rule), replacement.nodes
-    )
-    can_stop = replacement_pods.can_stop_together(draft)
-    if not draft.observed.uses_pods or reserve_room(draft, "worker", request, can_stop=can_stop):
-        restart_workers(draft, replacement.cause, counts=replacement_counts(draft), keeps_pods=False)
-    elif (relocation := draft.status.relocation("worker")) is not None and relocation.stage == "Backoff":
-        retry_later(draft, replacement.ranks, _ROOM_FOR_ALL)  # its event has given the reason
-        _forget(draft)
