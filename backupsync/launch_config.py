@@ -47,7 +47,7 @@ class _Launch(Struct, frozen=True, kw_only=True):
     uid: str
     """The job's UID. The aggregator admits only peers whose handshake names the same one."""
     manifest: dict[str, Any]
-    """The complete manifest with defaults filled in (`BackupSyncJob.model_dump(by_alias=True)`)."""
+    """The job's manifest, with the defaults that the backend has resolved."""
     key_file: str
     """File with the job's key (32 bytes as 64 hex digits), readable only by this user."""
     endpoint: str
@@ -144,12 +144,6 @@ class PodGracePeriods(Struct, frozen=True, kw_only=True):
     shard_from_template: bool = False
     """Whether the shards' pod template sets their grace period. If not, it is derived from
     `runPolicy.suspendGraceSeconds`."""
-
-
-DECLINED_ANNOTATION: Final = "backupsync.dev/declined"
-"""An annotation in the manifest passed to the aggregator, which lists as JSON the fields of `aggregation`
-that the user has explicitly turned off. The aggregator does not recommend those. Older images would reject
-the fields themselves, but ignore an annotation."""
 
 
 class AggregatorLaunch(_Launch, frozen=True, kw_only=True):

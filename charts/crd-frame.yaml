@@ -93,7 +93,7 @@ spec:
               fieldPath: .spec.chief
             # crd_rules.py adds the rules for a stragglers.mode that can never act.
             # Mutable fields: aggregation.workers, aggregation.backupWorkers, stragglers, runPolicy, the checkpoint
-            # intervals and a larger checkpoint.storage at any time; templates, shards and mirrors while
+            # intervals and a larger checkpoint.storage at any time; templates and the fields that say so while
             # suspended; everything in a job that was not accepted and has never started.
             - rule: >-
                 self.spec.program == oldSelf.spec.program || $NEVER_ACCEPTED
@@ -113,11 +113,19 @@ spec:
                 checkpoint.everyIterations and a larger checkpoint.storage. $NEW_JOB
               fieldPath: .spec.checkpoint
             - rule: >-
-                !has(self.spec.checkpoint.storage) || !has(oldSelf.spec.checkpoint.storage) ||
-                !quantity(self.spec.checkpoint.storage).isLessThan(quantity(oldSelf.spec.checkpoint.storage))
-                || $NEVER_ACCEPTED
+                (has(self.spec.checkpoint.storage) ?
+                !quantity(self.spec.checkpoint.storage).isLessThan(quantity($OLD_STORAGE)) :
+                !has(oldSelf.spec.checkpoint.storage)) || $NEVER_ACCEPTED
               message: >-
-                checkpoint.storage can only grow, because Kubernetes cannot shrink a volume
+                checkpoint.storage can only grow, because Kubernetes cannot shrink a volume: keep at least the
+                size in spec.checkpoint.storage or status.defaults
+              fieldPath: .spec.checkpoint.storage
+            - rule: >-
+                !has(self.spec.checkpoint.storage) || $OLD_STORAGE != '0' || !has(self.status) ||
+                !has(self.status.startTime) || $FULLY_SUSPENDED || $NEVER_ACCEPTED
+              message: >-
+                checkpoint.storage can be added to a job without a volume only while the job is suspended: set
+                runPolicy.suspend to true, and wait until the job's state is Suspended
               fieldPath: .spec.checkpoint.storage
             - rule: >-
                 self.spec.security == oldSelf.spec.security || $NEVER_ACCEPTED
@@ -130,16 +138,22 @@ spec:
                 aggregation.mode cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.mode
             - rule: >-
-                self.spec.aggregation.belowQuorum == oldSelf.spec.aggregation.belowQuorum || $NEVER_ACCEPTED
+                (self.spec.aggregation.belowQuorum.deadlineSeconds ==
+                oldSelf.spec.aggregation.belowQuorum.deadlineSeconds &&
+                self.spec.aggregation.belowQuorum.minimum == oldSelf.spec.aggregation.belowQuorum.minimum) ||
+                $NEVER_ACCEPTED
               message: >-
-                aggregation.belowQuorum cannot be changed once the job exists. $NEW_JOB
+                aggregation.belowQuorum cannot be changed once the job exists, except for its policy. $NEW_JOB
               fieldPath: .spec.aggregation.belowQuorum
-            - rule: >-
-                (has(self.spec.aggregation.droppedBatches) ? self.spec.aggregation.droppedBatches : 'Discard')
-                == (has(oldSelf.spec.aggregation.droppedBatches) ? oldSelf.spec.aggregation.droppedBatches :
-                'Discard') || $NEVER_ACCEPTED
+            - rule: $NEW_POLICY == $OLD_POLICY || $FULLY_SUSPENDED || $NEVER_ACCEPTED
               message: >-
-                aggregation.droppedBatches cannot be changed once the job exists. $NEW_JOB
+                aggregation.belowQuorum.policy can be changed only while the job is suspended: set
+                runPolicy.suspend to true, and wait until the job's state is Suspended
+              fieldPath: .spec.aggregation.belowQuorum.policy
+            - rule: $NEW_DROPPED_BATCHES == $OLD_DROPPED_BATCHES || $FULLY_SUSPENDED || $NEVER_ACCEPTED
+              message: >-
+                aggregation.droppedBatches can be changed only while the job is suspended: set runPolicy.suspend
+                to true, and wait until the job's state is Suspended
               fieldPath: .spec.aggregation.droppedBatches
             - rule: >-
                 (has(self.spec.aggregation.choose) ? self.spec.aggregation.choose : 'Never') ==
@@ -235,19 +249,16 @@ spec:
               fieldPath: .spec.shard
             # Unlike a template, S must wait until the suspension is complete: the last checkpoint is read from the
             # shards, and a suspension can be refused or withdrawn.
-            - rule: >-
-                (has(self.spec.aggregation.shards) ? self.spec.aggregation.shards : 1) ==
-                (has(oldSelf.spec.aggregation.shards) ? oldSelf.spec.aggregation.shards : 1) || $FULLY_SUSPENDED
-                || $NEVER_ACCEPTED
+            - rule: $NEW_SHARDS == $OLD_SHARDS || $FULLY_SUSPENDED || $NEVER_ACCEPTED
               message: >-
                 aggregation.shards can be changed only while the job is suspended: set runPolicy.suspend to
                 true, and wait until the job's state is Suspended
               fieldPath: .spec.aggregation.shards
             - rule: >-
                 (has(self.spec.aggregation.mirrorShards) ? self.spec.aggregation.mirrorShards :
-                has(self.spec.aggregation.shards) && self.spec.aggregation.shards == 'Auto') ==
+                $NEW_SHARDS == 'Auto') ==
                 (has(oldSelf.spec.aggregation.mirrorShards) ? oldSelf.spec.aggregation.mirrorShards :
-                has(oldSelf.spec.aggregation.shards) && oldSelf.spec.aggregation.shards == 'Auto') ||
+                $OLD_SHARDS == 'Auto') ||
                 $FULLY_SUSPENDED || $NEVER_ACCEPTED
               message: >-
                 aggregation.mirrorShards can be changed only while the job is suspended: set runPolicy.suspend
@@ -261,10 +272,7 @@ spec:
                 aggregation.adaptiveWait can be changed only while the job is suspended: set runPolicy.suspend
                 to true, and wait until the job's state is Suspended
               fieldPath: .spec.aggregation.adaptiveWait
-            - rule: >-
-                (has(self.spec.aggregation.overlapForward) && self.spec.aggregation.overlapForward) ==
-                (has(oldSelf.spec.aggregation.overlapForward) && oldSelf.spec.aggregation.overlapForward) ||
-                $FULLY_SUSPENDED || $NEVER_ACCEPTED
+            - rule: $NEW_OVERLAP_FORWARD == $OLD_OVERLAP_FORWARD || $FULLY_SUSPENDED || $NEVER_ACCEPTED
               message: >-
                 aggregation.overlapForward can be changed only while the job is suspended: set runPolicy.suspend
                 to true, and wait until the job's state is Suspended
@@ -659,9 +667,14 @@ spec:
                   description: Version of the operator that wrote this status.
                   type: string
                   maxLength: 128
+                defaults:
+                  description: >-
+                    The values that the job got for unset fields when it started or resumed, by their path below
+                    spec. A field that has been set since then overrides its value here.
+                  type: object  # crd.py adds the fields of backupsync/spec/defaults.py
                 images:
                   description: >-
-                    The job's images, pinned when it was accepted, so that an operator upgrade does not mix
+                    The job's images, fixed when it started or resumed, so that an operator upgrade does not mix
                     versions within a job.
                   type: object
                   properties:
@@ -671,6 +684,10 @@ spec:
                       maxLength: 4096
                     aggregator:
                       description: Image of the aggregator container, and the default image of the shards.
+                      type: string
+                      maxLength: 4096
+                    shard:
+                      description: Image of the shard container, if the shards' template names one.
                       type: string
                       maxLength: 4096
                     installer:

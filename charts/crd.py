@@ -14,7 +14,7 @@ from typing import Any, Final
 import yaml
 from msgspec import inspect as types
 
-from backupsync.spec import BackupSyncJob
+from backupsync.spec import BackupSyncJob, defaults
 from backupsync.status_fields import Aggregator, AppliedRule, JobTime, Member, Progress, Shard, Workers
 from charts import crd_rules
 
@@ -52,6 +52,9 @@ def text() -> str:
     top["spec"] = _structural(model["properties"]["spec"], model["$defs"], top["spec"])
     crd_rules.complete(root)
     status = top["status"]["properties"]
+    status["defaults"]["properties"] = {
+        rule.path: _recorded(top["spec"], rule.path) for rule in defaults.RULES
+    }
     objects = {
         "workers": Workers,
         "aggregator": Aggregator,
@@ -64,6 +67,16 @@ def text() -> str:
     for name, item in (("ranks", Member), ("shards", Shard)):
         status[name]["items"] = _status_schema(types.type_info(item), item.__doc__, status[name]["items"])
     return _HEADER + yaml.dump(crd, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=100)
+
+
+def _recorded(spec: Schema, path: str) -> Schema:
+    """Return the schema of a field's entry in `status.defaults`."""
+    field = spec
+    for name in path.split("."):
+        field = field["properties"][name]
+    kept = {key: field[key] for key in ("type", "x-kubernetes-int-or-string") if key in field}
+    length = {"maxLength": 32} if kept.get("type") == "string" else {}
+    return {"description": f"The default of spec.{path}."} | kept | length
 
 
 def _status_schema(kind: types.Type, description: str | None, frame: Schema) -> Schema:

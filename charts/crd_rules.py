@@ -9,7 +9,9 @@ from collections.abc import Iterator
 from string import Template
 from typing import Any, Final
 
-from backupsync.spec import ddp, features, worker_minimum
+from pydantic.alias_generators import to_snake
+
+from backupsync.spec import ddp, defaults, features, worker_minimum
 from backupsync.spec.features import Feature, On, Rule
 from backupsync.spec.retired import UPGRADE_STEP
 
@@ -27,6 +29,15 @@ _CLAUSES: Final = {
     "!has(self.status.startTime) || (has(self.status.state) && self.status.state == 'Suspended')))",
 }
 """The clauses that the rules in crd-frame.yaml use as `$NAME`."""
+_WITHOUT_DEFAULT: Final = {
+    "checkpoint.storage": "'0'",
+    "aggregation.droppedBatches": "''",  # it then depends on the data, so any value may be a change
+    "aggregation.shards": "dyn(1)",
+    "aggregation.overlapForward": "false",
+    "aggregation.belowQuorum.policy": "'Wait'",
+}
+"""What a field means that is neither set nor in `status.defaults`. The rules in crd-frame.yaml get its value
+after and before an edit as `$NEW_NAME` and `$OLD_NAME`."""
 NEW_JOB: Final = (
     "To continue with the change, run `backupsync submit FILE --resume` when the job is suspended or has "
     "ended. Or note its metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; "
@@ -41,6 +52,10 @@ def complete(root: Schema) -> None:
     clauses = _CLAUSES | {
         "SAME_FIXED_CHECKPOINT_FIELDS": _same_fixed_fields(spec["properties"]["checkpoint"])
     }
+    for path in _WITHOUT_DEFAULT:
+        name = to_snake(path.rpartition(".")[2]).upper()
+        clauses[f"NEW_{name}"] = _value_in_force("self", path)
+        clauses[f"OLD_{name}"] = _value_in_force("oldSelf", path)
     messages = {"NEW_JOB": NEW_JOB, "UPGRADE_STEP": UPGRADE_STEP}
     for handwritten in root[_RULES]:
         handwritten["rule"] = Template(handwritten["rule"]).safe_substitute(clauses)
@@ -54,20 +69,29 @@ def complete(root: Schema) -> None:
     root[_RULES] += _worker_minimum_rules(spec["properties"]["stragglers"])
 
 
+def _value_in_force(job: str, path: str) -> str:
+    """Return an expression for the value with which `job`, which is self or oldSelf, runs.
+
+    Both read the same status, so that a new record does not count as an edit.
+    """
+    written = f"{job}.spec.{path}"
+    recorded = f"self.status.defaults.{path.replace('.', '__dot__')}"
+    is_recorded = f"has(self.status) && has(self.status.defaults) && has({recorded})"
+    return f"(has({written}) ? {written} : {is_recorded} ? {recorded} : {_WITHOUT_DEFAULT[path]})"
+
+
 def _same_fixed_fields(checkpoint: Schema) -> str:
     """Return an expression for whether an edit keeps `spec.checkpoint`, apart from its intervals and size."""
     terms = []
     for name, field in checkpoint["properties"].items():
-        if name in ("everyIterations", "everySeconds"):
+        if name in ("everyIterations", "everySeconds", "storage"):
             continue
         new = f"self.spec.checkpoint.{name}"
         old = f"oldSelf.spec.checkpoint.{name}"
         if "default" in field:
             terms.append(f"{new} == {old}")
             continue
-        terms.append(f"has({new}) == has({old})")
-        if name != "storage":
-            terms.append(f"(!has({new}) || {new} == {old})")
+        terms += [f"has({new}) == has({old})", f"(!has({new}) || {new} == {old})"]
     return f"({' && '.join(terms)})"
 
 
@@ -234,6 +258,7 @@ def _mode_rules(enough: str, message: str, arguments: list[str]) -> Iterator[Sch
     """Yield a rule for a new job and one for an edit. An existing job may be scaled below the minimum."""
     unchanged = " && ".join(
         (
+            "has(oldSelf.spec.stragglers.mode)",
             "self.spec.stragglers.mode == oldSelf.spec.stragglers.mode",
             "self.spec.stragglers.minimumPeers == oldSelf.spec.stragglers.minimumPeers",
             "(!has(self.spec.stragglers.rule) || (has(oldSelf.spec.stragglers.rule) && "
@@ -241,9 +266,10 @@ def _mode_rules(enough: str, message: str, arguments: list[str]) -> Iterator[Sch
         )
     )
     without_values = re.sub(r" %s| \(%d\)|, but [^;]*", "", message).replace("%d", "more")
+    observes = "!has(self.spec.stragglers.mode) || self.spec.stragglers.mode == 'Observe'"
     for exempt in ("has(self.status)", f"!has(self.status) || ({unchanged})"):
         yield {
-            "rule": f"self.spec.stragglers.mode == 'Observe' || {enough} || {exempt}",
+            "rule": f"{observes} || {enough} || {exempt}",
             "message": f"this {without_values}",
             "messageExpression": f"'{message}'.format([{', '.join(arguments)}])",
             "fieldPath": ".spec.stragglers",
@@ -251,7 +277,10 @@ def _mode_rules(enough: str, message: str, arguments: list[str]) -> Iterator[Sch
 
 
 def _is_default(path: str, field: Schema) -> str:
-    """Return a CEL expression for whether a field has the value that the API server fills in."""
+    """Return a CEL expression for whether a field has the value that the API server or the model fills in."""
+    for rule in defaults.RULES:
+        if rule.otherwise is not None and path == f"self.{rule.path}":
+            return f"(!has({path}) || {path} == {json.dumps(rule.otherwise)})"
     if "default" not in field:
         return f"!has({path})"
     if "properties" in field:

@@ -1,13 +1,12 @@
 """Builds what every aggregator takes from its launch configuration: trace, windows and desired state."""
 
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from backupsync.control_api import Desired
 from backupsync.errors import BackupSyncError
-from backupsync.launch_config import DECLINED_ANNOTATION, AggregatorLaunch, pod_storage
+from backupsync.launch_config import AggregatorLaunch, pod_storage
 from backupsync.metrics.window_builder import WindowBuilder
 from backupsync.runtime.library_versions import versions
 from backupsync.spec import JobSpec, Mode
@@ -23,7 +22,7 @@ def header_of(launch: AggregatorLaunch, started: float) -> Header:
     return Header(
         job=launch.job,
         uid=launch.uid,
-        manifest=effective_manifest(launch),
+        manifest=launch.manifest,
         started=started,
         initial_digest="",
         versions=versions(),
@@ -39,19 +38,6 @@ def trace_of(launch: AggregatorLaunch) -> TraceFile | None:
     if launch.trace_file is None or not launch.trace_limit:
         return None
     return TraceFile(Path(launch.trace_file), launch.trace_limit, pod_storage())
-
-
-def effective_manifest(launch: AggregatorLaunch) -> dict[str, Any]:
-    """Return the job's manifest, adding the fields that the operator omits as older aggregators reject them.
-
-    These are `trace`, and the fields of `aggregation` that the user has turned off explicitly.
-    """
-    limit = {"limitMebibytes": launch.trace_limit >> 20}
-    spec = {"trace": limit, **launch.manifest["spec"]}
-    annotations = launch.manifest.get("metadata", {}).get("annotations", {})
-    if declined := annotations.get(DECLINED_ANNOTATION):
-        spec["aggregation"] = msgspec.json.decode(declined) | spec["aggregation"]
-    return {**launch.manifest, "spec": spec}
 
 
 def windows_of(spec: JobSpec) -> WindowBuilder:

@@ -139,7 +139,8 @@ class WireSpec(SpecModel):
 class QuorumSpec(SpecModel):
     """What the job does while fewer than N workers are live."""
 
-    policy: BelowQuorum = BelowQuorum.WAIT
+    # A factory is no default in the CRD.
+    policy: BelowQuorum = Field(default_factory=lambda: BelowQuorum.WAIT)
     """Wait waits for replacements. Redistribute divides the N mini-batches of each update among the live
     workers. Shrink continues with one mini-batch per live worker. Fail fails the job at once."""
     deadline_seconds: float = Field(default=600.0, gt=0)

@@ -47,6 +47,8 @@ KIND = "BackupSyncJob"
 AUTO_SHARDS_LABEL: Final = "backupsync.dev/auto-shards"
 """A label of the job. If "true", the operator has chosen the number of shards, so a small model may leave
 some of them empty."""
+DEFAULT_LABEL_PREFIX: Final = "defaults.backupsync.dev/"
+"""With a field's path, a label in the manifest of a job's processes that marks the value as a default."""
 # Metadata that the API server adds. It is ignored, so that the output of `kubectl get -o yaml` is valid.
 SERVER_METADATA: Final = frozenset(
     {
@@ -408,6 +410,10 @@ class BackupSyncJob(SpecModel):
     @classmethod
     def _drop_status(cls, given: Any) -> Any:
         return _without(given, {"status"})
+
+    def is_default(self, path: str) -> bool:
+        """Whether the value of the field at `path` below `spec` was chosen by `defaults.resolve`."""
+        return DEFAULT_LABEL_PREFIX + path in self.metadata.labels
 
     @property
     def has_auto_shards(self) -> bool:

@@ -1,17 +1,10 @@
-"""Replaces the short forms of a cluster job by their long forms, which is all that pods need to know."""
+"""Replaces `shards: Auto` by a number of shards."""
 
 from typing import Any
 
 from backupsync.spec import features
 from backupsync.spec.aggregation import MAX_SHARDS
 from backupsync.spec.job import AUTO_SHARDS_LABEL, BackupSyncJob, JobSpec
-
-
-def with_claim_template(job: BackupSyncJob) -> BackupSyncJob:
-    """Return the job with the shorthand `checkpoint.storage`, if set, expanded to a volumeClaimTemplate."""
-    if job.spec.checkpoint.storage is None:
-        return job
-    return _with_fields(job, "checkpoint", storage=None, volume_claim_template=job.spec.claim_template)
 
 
 def auto_shard_count(spec: JobSpec) -> int:
@@ -28,7 +21,7 @@ def with_shards(job: BackupSyncJob, count: int) -> BackupSyncJob:
     """Return the job with `count` parameter server shards in the place of `shards: Auto`; 1 means none.
 
     Each gets a mirror (a standby copy) unless the job has turned mirrors off. A label tells the aggregator
-    that the user did not choose the number. Unlike a field, it is accepted by images of any age.
+    that the user did not choose the number.
     """
     if count <= 1:
         return _with_fields(job, "aggregation", shards=None)

@@ -5,7 +5,9 @@ from typing import Any, Self
 from pydantic import model_validator
 
 from backupsync.spec.ddp import ScriptTrainingSpec
+from backupsync.spec.defaults import with_defaults
 from backupsync.spec.job import BackupSyncJob, JobSpec
+from backupsync.spec.pods import value_at
 from backupsync.spec.program import ProgramSpec
 from backupsync.spec.retired import is_retired
 
@@ -13,11 +15,14 @@ from backupsync.spec.retired import is_retired
 def stored_job(document: Any) -> BackupSyncJob:
     """Return the job of a manifest from a trace, a local state directory or the API server.
 
-    If `is_retired(document)`, the job has all its stored values, but must only be shown, never started.
-    Raises ValidationError.
+    It has the defaults that its status records. If `is_retired(document)`, the job has all its stored values,
+    but must only be shown, never started. Raises ValidationError.
     """
-    model = _RetiredJob if is_retired(document) else BackupSyncJob
-    return model.model_validate(document)
+    if is_retired(document):
+        return _RetiredJob.model_validate(document)
+    job = BackupSyncJob.model_validate(document)
+    recorded = value_at(document, "status", "defaults")
+    return with_defaults(job, recorded) if recorded else job
 
 
 class _RetiredProgram(ProgramSpec):

@@ -200,7 +200,8 @@ class SurgeSpec(SpecModel):
 class StragglerSpec(SpecModel):
     """Detection and remediation of persistently slow workers."""
 
-    mode: StragglerMode = StragglerMode.OBSERVE
+    # A factory is no default in the CRD.
+    mode: StragglerMode = Field(default_factory=lambda: StragglerMode.OBSERVE)
     """Observe only reports stragglers. DryRun also reports the planned action. Enforce restarts or replaces
     them. A job with only one worker accepts any mode, and warns that it cannot act.
     """

@@ -86,6 +86,8 @@ KINDS = {"string": str, "integer": int, "number": int | float, "boolean": bool, 
 
 def violations(schema: Schema, value: Any, at: str = "") -> Iterator[str]:
     """Yield what an API server would prune from a value or refuse in it."""
+    if schema.get("x-kubernetes-int-or-string"):
+        schema = schema | {"type": "string" if isinstance(value, str) else "integer"}
     right = isinstance(value, KINDS[schema["type"]])
     if not right or (schema["type"] != "boolean" and isinstance(value, bool)):
         yield f"{at}: {value!r} is no {schema['type']}"

@@ -27,7 +27,7 @@ def test_every_field_has_a_description(everything):
 def test_a_status_is_bounded(everything):
     """One job is one object, and etcd takes 1.5 MiB."""
     for path, reported in everything.items():
-        if not path.startswith("status"):
+        if not path.startswith("status") or "x-kubernetes-int-or-string" in reported:
             continue
         if reported["type"] == "string":
             assert {"maxLength", "enum", "format"} & reported.keys(), path

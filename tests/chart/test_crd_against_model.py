@@ -92,6 +92,8 @@ def test_the_api_server_fills_in_what_the_model_does(schema):
     filled = defaulted(schema["properties"]["spec"], yaml.safe_load(SMALLEST)["spec"])
     assert "everyIterations" not in filled["checkpoint"], "everySeconds could not replace a stored default"
     filled["checkpoint"]["everyIterations"] = 100
+    filled["aggregation"]["belowQuorum"]["policy"] = "Wait"
+    filled["stragglers"]["mode"] = "Observe"
     assert filled == job.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
 
 

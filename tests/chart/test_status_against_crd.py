@@ -126,9 +126,10 @@ VERDICTS = tuple(
 
 
 def written(memory, replicas=REPLICAS):
-    images = Images(worker="w", aggregator="a", installer="i")
+    images = Images(worker="w", aggregator="a", shard="s", installer="i")
+    defaults = {"checkpoint.everySeconds": 300, "aggregation.shards": "Auto", "stragglers.mode": "Enforce"}
     remarks = (Remark("NotFinite", "one gradient in five was refused", "lower the learning rate"),)
-    view = StatusInputs(JOB, 4, replicas, images, "0.1.0", ("why",), True, VERDICTS, remarks)
+    view = StatusInputs(JOB, 4, replicas, images, "0.1.0", ("why",), True, VERDICTS, remarks, defaults)
     return status_of(memory, view, None, NOW)
 
 

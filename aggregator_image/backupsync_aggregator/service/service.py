@@ -66,7 +66,6 @@ from backupsync_aggregator.handlers.program_warnings import ProgramVersions, Scr
 from backupsync_aggregator.handlers.shard_supervisor import ShardSupervisor
 from backupsync_aggregator.launch_settings import (
     desired_of,
-    effective_manifest,
     header_of,
     trace_of,
     windows_of,
@@ -346,7 +345,7 @@ class Service:
             launch.job,
             launch.uid,
             launch.epoch,
-            effective_manifest(launch),
+            launch.manifest,
             launch.trace_limit,
             launch.grace_periods or None,
         )

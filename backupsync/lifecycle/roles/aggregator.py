@@ -96,8 +96,7 @@ def _durable_next(draft: PlanBuilder) -> bool:
     """Whether an aggregator that started now would write its checkpoints to storage that outlives it."""
     if draft.observed.durable is not None:
         return draft.observed.durable
-    checkpoint = draft.spec.checkpoint
-    return checkpoint.path is not None or checkpoint.volume_claim_template is not None
+    return draft.spec.checkpoint.path is not None or draft.spec.claim_template is not None
 
 
 def can_restart(draft: PlanBuilder) -> bool:

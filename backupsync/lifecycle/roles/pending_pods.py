@@ -116,7 +116,7 @@ def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
     if Fact.PORTS_TAKEN in replica.facts and (template.get("spec") or {}).get("hostNetwork"):
         fits = "one shard" if replica.id.role == "shard" else "one worker and one aggregator"
         message = f"{message.rstrip('.')}; {_HOST_PORTS} {fits}"
-    claim = draft.spec.checkpoint.volume_claim_template
+    claim = draft.spec.claim_template
     mounts_claim = replica.id.role in ("aggregator", draft.kind.checkpoint_owner)
     if mounts_claim and claim is not None and Fact.CLAIM_UNBOUND in replica.facts:
         storage_class = (claim.get("spec") or {}).get("storageClassName")

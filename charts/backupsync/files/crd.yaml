@@ -136,9 +136,8 @@ spec:
             && (!has(self.spec.checkpoint.keepEverySeconds) || self.spec.checkpoint.keepEverySeconds ==
             oldSelf.spec.checkpoint.keepEverySeconds) && has(self.spec.checkpoint.best) == has(oldSelf.spec.checkpoint.best)
             && (!has(self.spec.checkpoint.best) || self.spec.checkpoint.best == oldSelf.spec.checkpoint.best)
-            && self.spec.checkpoint.retention == oldSelf.spec.checkpoint.retention && has(self.spec.checkpoint.storage)
-            == has(oldSelf.spec.checkpoint.storage) && has(self.spec.checkpoint.volumeClaimTemplate) ==
-            has(oldSelf.spec.checkpoint.volumeClaimTemplate) && (!has(self.spec.checkpoint.volumeClaimTemplate)
+            && self.spec.checkpoint.retention == oldSelf.spec.checkpoint.retention && has(self.spec.checkpoint.volumeClaimTemplate)
+            == has(oldSelf.spec.checkpoint.volumeClaimTemplate) && (!has(self.spec.checkpoint.volumeClaimTemplate)
             || self.spec.checkpoint.volumeClaimTemplate == oldSelf.spec.checkpoint.volumeClaimTemplate)
             && has(self.spec.checkpoint.runDirectory) == has(oldSelf.spec.checkpoint.runDirectory) &&
             (!has(self.spec.checkpoint.runDirectory) || self.spec.checkpoint.runDirectory == oldSelf.spec.checkpoint.runDirectory))
@@ -152,11 +151,26 @@ spec:
             its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.checkpoint
         - rule: >-
-            !has(self.spec.checkpoint.storage) || !has(oldSelf.spec.checkpoint.storage) || !quantity(self.spec.checkpoint.storage).isLessThan(quantity(oldSelf.spec.checkpoint.storage))
+            (has(self.spec.checkpoint.storage) ? !quantity(self.spec.checkpoint.storage).isLessThan(quantity((has(oldSelf.spec.checkpoint.storage)
+            ? oldSelf.spec.checkpoint.storage : has(self.status) && has(self.status.defaults) && has(self.status.defaults.checkpoint__dot__storage)
+            ? self.status.defaults.checkpoint__dot__storage : '0'))) : !has(oldSelf.spec.checkpoint.storage))
             || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            checkpoint.storage can only grow, because Kubernetes cannot shrink a volume
+            checkpoint.storage can only grow, because Kubernetes cannot shrink a volume: keep at least
+            the size in spec.checkpoint.storage or status.defaults
+          fieldPath: .spec.checkpoint.storage
+        - rule: >-
+            !has(self.spec.checkpoint.storage) || (has(oldSelf.spec.checkpoint.storage) ? oldSelf.spec.checkpoint.storage
+            : has(self.status) && has(self.status.defaults) && has(self.status.defaults.checkpoint__dot__storage)
+            ? self.status.defaults.checkpoint__dot__storage : '0') != '0' || !has(self.status) || !has(self.status.startTime)
+            || (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime) ||
+            (has(self.status.state) && self.status.state == 'Suspended'))) || (has(self.status) && !has(self.status.startTime)
+            && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
+            c.status == 'False' && c.reason != 'ManagedBy'))
+          message: >-
+            checkpoint.storage can be added to a job without a volume only while the job is suspended:
+            set runPolicy.suspend to true, and wait until the job's state is Suspended
           fieldPath: .spec.checkpoint.storage
         - rule: >-
             self.spec.security == oldSelf.spec.security || (has(self.status) && !has(self.status.startTime)
@@ -179,26 +193,43 @@ spec:
             keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.mode
         - rule: >-
-            self.spec.aggregation.belowQuorum == oldSelf.spec.aggregation.belowQuorum || (has(self.status)
-            && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            (self.spec.aggregation.belowQuorum.deadlineSeconds == oldSelf.spec.aggregation.belowQuorum.deadlineSeconds
+            && self.spec.aggregation.belowQuorum.minimum == oldSelf.spec.aggregation.belowQuorum.minimum)
+            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.belowQuorum cannot be changed once the job exists. To continue with the change,
-            run `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its
-            metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; if that
-            field is already set, keep its value. Otherwise a new job starts at iteration 0
+            aggregation.belowQuorum cannot be changed once the job exists, except for its policy. To continue
+            with the change, run `backupsync submit FILE --resume` when the job is suspended or has ended.
+            Or note its metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom;
+            if that field is already set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.belowQuorum
         - rule: >-
-            (has(self.spec.aggregation.droppedBatches) ? self.spec.aggregation.droppedBatches : 'Discard')
-            == (has(oldSelf.spec.aggregation.droppedBatches) ? oldSelf.spec.aggregation.droppedBatches
-            : 'Discard') || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions)
-            && self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason
-            != 'ManagedBy'))
+            (has(self.spec.aggregation.belowQuorum.policy) ? self.spec.aggregation.belowQuorum.policy
+            : has(self.status) && has(self.status.defaults) && has(self.status.defaults.aggregation__dot__belowQuorum__dot__policy)
+            ? self.status.defaults.aggregation__dot__belowQuorum__dot__policy : 'Wait') == (has(oldSelf.spec.aggregation.belowQuorum.policy)
+            ? oldSelf.spec.aggregation.belowQuorum.policy : has(self.status) && has(self.status.defaults)
+            && has(self.status.defaults.aggregation__dot__belowQuorum__dot__policy) ? self.status.defaults.aggregation__dot__belowQuorum__dot__policy
+            : 'Wait') || (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime)
+            || (has(self.status.state) && self.status.state == 'Suspended'))) || (has(self.status) &&
+            !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.droppedBatches cannot be changed once the job exists. To continue with the change,
-            run `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its
-            metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; if that
-            field is already set, keep its value. Otherwise a new job starts at iteration 0
+            aggregation.belowQuorum.policy can be changed only while the job is suspended: set runPolicy.suspend
+            to true, and wait until the job's state is Suspended
+          fieldPath: .spec.aggregation.belowQuorum.policy
+        - rule: >-
+            (has(self.spec.aggregation.droppedBatches) ? self.spec.aggregation.droppedBatches : has(self.status)
+            && has(self.status.defaults) && has(self.status.defaults.aggregation__dot__droppedBatches)
+            ? self.status.defaults.aggregation__dot__droppedBatches : '') == (has(oldSelf.spec.aggregation.droppedBatches)
+            ? oldSelf.spec.aggregation.droppedBatches : has(self.status) && has(self.status.defaults)
+            && has(self.status.defaults.aggregation__dot__droppedBatches) ? self.status.defaults.aggregation__dot__droppedBatches
+            : '') || (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime)
+            || (has(self.status.state) && self.status.state == 'Suspended'))) || (has(self.status) &&
+            !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
+          message: >-
+            aggregation.droppedBatches can be changed only while the job is suspended: set runPolicy.suspend
+            to true, and wait until the job's state is Suspended
           fieldPath: .spec.aggregation.droppedBatches
         - rule: >-
             (has(self.spec.aggregation.choose) ? self.spec.aggregation.choose : 'Never') == (has(oldSelf.spec.aggregation.choose)
@@ -344,23 +375,29 @@ spec:
             first
           fieldPath: .spec.shard
         - rule: >-
-            (has(self.spec.aggregation.shards) ? self.spec.aggregation.shards : 1) == (has(oldSelf.spec.aggregation.shards)
-            ? oldSelf.spec.aggregation.shards : 1) || (oldSelf.spec.runPolicy.suspend && (!has(self.status)
-            || !has(self.status.startTime) || (has(self.status.state) && self.status.state == 'Suspended')))
-            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            (has(self.spec.aggregation.shards) ? self.spec.aggregation.shards : has(self.status) && has(self.status.defaults)
+            && has(self.status.defaults.aggregation__dot__shards) ? self.status.defaults.aggregation__dot__shards
+            : dyn(1)) == (has(oldSelf.spec.aggregation.shards) ? oldSelf.spec.aggregation.shards : has(self.status)
+            && has(self.status.defaults) && has(self.status.defaults.aggregation__dot__shards) ? self.status.defaults.aggregation__dot__shards
+            : dyn(1)) || (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime)
+            || (has(self.status.state) && self.status.state == 'Suspended'))) || (has(self.status) &&
+            !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             aggregation.shards can be changed only while the job is suspended: set runPolicy.suspend to
             true, and wait until the job's state is Suspended
           fieldPath: .spec.aggregation.shards
         - rule: >-
-            (has(self.spec.aggregation.mirrorShards) ? self.spec.aggregation.mirrorShards : has(self.spec.aggregation.shards)
-            && self.spec.aggregation.shards == 'Auto') == (has(oldSelf.spec.aggregation.mirrorShards)
-            ? oldSelf.spec.aggregation.mirrorShards : has(oldSelf.spec.aggregation.shards) && oldSelf.spec.aggregation.shards
-            == 'Auto') || (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime)
-            || (has(self.status.state) && self.status.state == 'Suspended'))) || (has(self.status) &&
-            !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
-            c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
+            (has(self.spec.aggregation.mirrorShards) ? self.spec.aggregation.mirrorShards : (has(self.spec.aggregation.shards)
+            ? self.spec.aggregation.shards : has(self.status) && has(self.status.defaults) && has(self.status.defaults.aggregation__dot__shards)
+            ? self.status.defaults.aggregation__dot__shards : dyn(1)) == 'Auto') == (has(oldSelf.spec.aggregation.mirrorShards)
+            ? oldSelf.spec.aggregation.mirrorShards : (has(oldSelf.spec.aggregation.shards) ? oldSelf.spec.aggregation.shards
+            : has(self.status) && has(self.status.defaults) && has(self.status.defaults.aggregation__dot__shards)
+            ? self.status.defaults.aggregation__dot__shards : dyn(1)) == 'Auto') || (oldSelf.spec.runPolicy.suspend
+            && (!has(self.status) || !has(self.status.startTime) || (has(self.status.state) && self.status.state
+            == 'Suspended'))) || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions)
+            && self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason
+            != 'ManagedBy'))
           message: >-
             aggregation.mirrorShards can be changed only while the job is suspended: set runPolicy.suspend
             to true, and wait until the job's state is Suspended
@@ -376,10 +413,14 @@ spec:
             to true, and wait until the job's state is Suspended
           fieldPath: .spec.aggregation.adaptiveWait
         - rule: >-
-            (has(self.spec.aggregation.overlapForward) && self.spec.aggregation.overlapForward) == (has(oldSelf.spec.aggregation.overlapForward)
-            && oldSelf.spec.aggregation.overlapForward) || (oldSelf.spec.runPolicy.suspend && (!has(self.status)
-            || !has(self.status.startTime) || (has(self.status.state) && self.status.state == 'Suspended')))
-            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            (has(self.spec.aggregation.overlapForward) ? self.spec.aggregation.overlapForward : has(self.status)
+            && has(self.status.defaults) && has(self.status.defaults.aggregation__dot__overlapForward)
+            ? self.status.defaults.aggregation__dot__overlapForward : false) == (has(oldSelf.spec.aggregation.overlapForward)
+            ? oldSelf.spec.aggregation.overlapForward : has(self.status) && has(self.status.defaults)
+            && has(self.status.defaults.aggregation__dot__overlapForward) ? self.status.defaults.aggregation__dot__overlapForward
+            : false) || (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime)
+            || (has(self.status.state) && self.status.state == 'Suspended'))) || (has(self.status) &&
+            !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             aggregation.overlapForward can be changed only while the job is suspended: set runPolicy.suspend
@@ -396,10 +437,10 @@ spec:
             Suspended
           fieldPath: .spec.aggregation.workers
         - rule: >-
-            self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
-            == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers > self.spec.stragglers.minimumPeers
-            || !(self.spec.aggregation.mode != 'Async' && has(self.spec.stragglers.rule) && self.spec.stragglers.rule
-            == 'Threshold') || has(self.status)
+            !has(self.spec.stragglers.mode) || self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers
+            + self.spec.aggregation.backupWorkers == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
+            > self.spec.stragglers.minimumPeers || !(self.spec.aggregation.mode != 'Async' && has(self.spec.stragglers.rule)
+            && self.spec.stragglers.rule == 'Threshold') || has(self.status)
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because stragglers.rule selects
             it, and comparing a worker with minimumPeers others needs more workers; set stragglers.rule
@@ -412,12 +453,13 @@ spec:
             self.spec.stragglers.minimumPeers + 1, self.spec.aggregation.workers + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
         - rule: >-
-            self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
-            == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers > self.spec.stragglers.minimumPeers
-            || !(self.spec.aggregation.mode != 'Async' && has(self.spec.stragglers.rule) && self.spec.stragglers.rule
-            == 'Threshold') || !has(self.status) || (self.spec.stragglers.mode == oldSelf.spec.stragglers.mode
-            && self.spec.stragglers.minimumPeers == oldSelf.spec.stragglers.minimumPeers && (!has(self.spec.stragglers.rule)
-            || (has(oldSelf.spec.stragglers.rule) && self.spec.stragglers.rule == oldSelf.spec.stragglers.rule)))
+            !has(self.spec.stragglers.mode) || self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers
+            + self.spec.aggregation.backupWorkers == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
+            > self.spec.stragglers.minimumPeers || !(self.spec.aggregation.mode != 'Async' && has(self.spec.stragglers.rule)
+            && self.spec.stragglers.rule == 'Threshold') || !has(self.status) || (has(oldSelf.spec.stragglers.mode)
+            && self.spec.stragglers.mode == oldSelf.spec.stragglers.mode && self.spec.stragglers.minimumPeers
+            == oldSelf.spec.stragglers.minimumPeers && (!has(self.spec.stragglers.rule) || (has(oldSelf.spec.stragglers.rule)
+            && self.spec.stragglers.rule == oldSelf.spec.stragglers.rule)))
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because stragglers.rule selects
             it, and comparing a worker with minimumPeers others needs more workers; set stragglers.rule
@@ -430,14 +472,15 @@ spec:
             self.spec.stragglers.minimumPeers + 1, self.spec.aggregation.workers + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
         - rule: >-
-            self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
-            == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers > self.spec.stragglers.minimumPeers
-            || !(self.spec.aggregation.mode != 'Async' && !has(self.spec.stragglers.rule) && !(self.spec.stragglers.slow.ratio
-            == 1.5 && self.spec.stragglers.slow.deviations == 3.0 && self.spec.stragglers.slow.floorSeconds
-            == 0.01 && self.spec.stragglers.late.minimum == 0.5 && self.spec.stragglers.late.factor ==
-            1.5 && self.spec.stragglers.late.maximum == 0.9 && self.spec.stragglers.patience.withSlack
-            == 6 && self.spec.stragglers.patience.withoutSlack == 3 && self.spec.stragglers.recovery.ratio
-            == 1.2 && self.spec.stragglers.recovery.windows == 2)) || has(self.status)
+            !has(self.spec.stragglers.mode) || self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers
+            + self.spec.aggregation.backupWorkers == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
+            > self.spec.stragglers.minimumPeers || !(self.spec.aggregation.mode != 'Async' && !has(self.spec.stragglers.rule)
+            && !(self.spec.stragglers.slow.ratio == 1.5 && self.spec.stragglers.slow.deviations == 3.0
+            && self.spec.stragglers.slow.floorSeconds == 0.01 && self.spec.stragglers.late.minimum ==
+            0.5 && self.spec.stragglers.late.factor == 1.5 && self.spec.stragglers.late.maximum == 0.9
+            && self.spec.stragglers.patience.withSlack == 6 && self.spec.stragglers.patience.withoutSlack
+            == 3 && self.spec.stragglers.recovery.ratio == 1.2 && self.spec.stragglers.recovery.windows
+            == 2)) || has(self.status)
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because stragglers.slow, late,
             patience or recovery differs from its default, and comparing a worker with minimumPeers others
@@ -452,14 +495,15 @@ spec:
             + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
         - rule: >-
-            self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
-            == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers > self.spec.stragglers.minimumPeers
-            || !(self.spec.aggregation.mode != 'Async' && !has(self.spec.stragglers.rule) && !(self.spec.stragglers.slow.ratio
-            == 1.5 && self.spec.stragglers.slow.deviations == 3.0 && self.spec.stragglers.slow.floorSeconds
-            == 0.01 && self.spec.stragglers.late.minimum == 0.5 && self.spec.stragglers.late.factor ==
-            1.5 && self.spec.stragglers.late.maximum == 0.9 && self.spec.stragglers.patience.withSlack
-            == 6 && self.spec.stragglers.patience.withoutSlack == 3 && self.spec.stragglers.recovery.ratio
-            == 1.2 && self.spec.stragglers.recovery.windows == 2)) || !has(self.status) || (self.spec.stragglers.mode
+            !has(self.spec.stragglers.mode) || self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers
+            + self.spec.aggregation.backupWorkers == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
+            > self.spec.stragglers.minimumPeers || !(self.spec.aggregation.mode != 'Async' && !has(self.spec.stragglers.rule)
+            && !(self.spec.stragglers.slow.ratio == 1.5 && self.spec.stragglers.slow.deviations == 3.0
+            && self.spec.stragglers.slow.floorSeconds == 0.01 && self.spec.stragglers.late.minimum ==
+            0.5 && self.spec.stragglers.late.factor == 1.5 && self.spec.stragglers.late.maximum == 0.9
+            && self.spec.stragglers.patience.withSlack == 6 && self.spec.stragglers.patience.withoutSlack
+            == 3 && self.spec.stragglers.recovery.ratio == 1.2 && self.spec.stragglers.recovery.windows
+            == 2)) || !has(self.status) || (has(oldSelf.spec.stragglers.mode) && self.spec.stragglers.mode
             == oldSelf.spec.stragglers.mode && self.spec.stragglers.minimumPeers == oldSelf.spec.stragglers.minimumPeers
             && (!has(self.spec.stragglers.rule) || (has(oldSelf.spec.stragglers.rule) && self.spec.stragglers.rule
             == oldSelf.spec.stragglers.rule)))
@@ -477,15 +521,16 @@ spec:
             + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
         - rule: >-
-            self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
-            == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers > self.spec.stragglers.minimumPeers
-            || !(self.spec.aggregation.mode != 'Async' && !has(self.spec.stragglers.rule) && self.spec.stragglers.slow.ratio
-            == 1.5 && self.spec.stragglers.slow.deviations == 3.0 && self.spec.stragglers.slow.floorSeconds
-            == 0.01 && self.spec.stragglers.late.minimum == 0.5 && self.spec.stragglers.late.factor ==
-            1.5 && self.spec.stragglers.late.maximum == 0.9 && self.spec.stragglers.patience.withSlack
-            == 6 && self.spec.stragglers.patience.withoutSlack == 3 && self.spec.stragglers.recovery.ratio
-            == 1.2 && self.spec.stragglers.recovery.windows == 2 && has(self.spec.program.ddp) && self.spec.program.ddp
-            && !(has(self.spec.program.savesOnSigterm) && self.spec.program.savesOnSigterm)) || has(self.status)
+            !has(self.spec.stragglers.mode) || self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers
+            + self.spec.aggregation.backupWorkers == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
+            > self.spec.stragglers.minimumPeers || !(self.spec.aggregation.mode != 'Async' && !has(self.spec.stragglers.rule)
+            && self.spec.stragglers.slow.ratio == 1.5 && self.spec.stragglers.slow.deviations == 3.0 &&
+            self.spec.stragglers.slow.floorSeconds == 0.01 && self.spec.stragglers.late.minimum == 0.5
+            && self.spec.stragglers.late.factor == 1.5 && self.spec.stragglers.late.maximum == 0.9 &&
+            self.spec.stragglers.patience.withSlack == 6 && self.spec.stragglers.patience.withoutSlack
+            == 3 && self.spec.stragglers.recovery.ratio == 1.2 && self.spec.stragglers.recovery.windows
+            == 2 && has(self.spec.program.ddp) && self.spec.program.ddp && !(has(self.spec.program.savesOnSigterm)
+            && self.spec.program.savesOnSigterm)) || has(self.status)
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because this is a DDP job without
             program.savesOnSigterm, and comparing a worker with minimumPeers others needs more workers;
@@ -500,16 +545,17 @@ spec:
             + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
         - rule: >-
-            self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
-            == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers > self.spec.stragglers.minimumPeers
-            || !(self.spec.aggregation.mode != 'Async' && !has(self.spec.stragglers.rule) && self.spec.stragglers.slow.ratio
-            == 1.5 && self.spec.stragglers.slow.deviations == 3.0 && self.spec.stragglers.slow.floorSeconds
-            == 0.01 && self.spec.stragglers.late.minimum == 0.5 && self.spec.stragglers.late.factor ==
-            1.5 && self.spec.stragglers.late.maximum == 0.9 && self.spec.stragglers.patience.withSlack
-            == 6 && self.spec.stragglers.patience.withoutSlack == 3 && self.spec.stragglers.recovery.ratio
-            == 1.2 && self.spec.stragglers.recovery.windows == 2 && has(self.spec.program.ddp) && self.spec.program.ddp
-            && !(has(self.spec.program.savesOnSigterm) && self.spec.program.savesOnSigterm)) || !has(self.status)
-            || (self.spec.stragglers.mode == oldSelf.spec.stragglers.mode && self.spec.stragglers.minimumPeers
+            !has(self.spec.stragglers.mode) || self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers
+            + self.spec.aggregation.backupWorkers == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
+            > self.spec.stragglers.minimumPeers || !(self.spec.aggregation.mode != 'Async' && !has(self.spec.stragglers.rule)
+            && self.spec.stragglers.slow.ratio == 1.5 && self.spec.stragglers.slow.deviations == 3.0 &&
+            self.spec.stragglers.slow.floorSeconds == 0.01 && self.spec.stragglers.late.minimum == 0.5
+            && self.spec.stragglers.late.factor == 1.5 && self.spec.stragglers.late.maximum == 0.9 &&
+            self.spec.stragglers.patience.withSlack == 6 && self.spec.stragglers.patience.withoutSlack
+            == 3 && self.spec.stragglers.recovery.ratio == 1.2 && self.spec.stragglers.recovery.windows
+            == 2 && has(self.spec.program.ddp) && self.spec.program.ddp && !(has(self.spec.program.savesOnSigterm)
+            && self.spec.program.savesOnSigterm)) || !has(self.status) || (has(oldSelf.spec.stragglers.mode)
+            && self.spec.stragglers.mode == oldSelf.spec.stragglers.mode && self.spec.stragglers.minimumPeers
             == oldSelf.spec.stragglers.minimumPeers && (!has(self.spec.stragglers.rule) || (has(oldSelf.spec.stragglers.rule)
             && self.spec.stragglers.rule == oldSelf.spec.stragglers.rule)))
           message: >-
@@ -526,9 +572,9 @@ spec:
             + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
         - rule: >-
-            self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
-            == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers > self.spec.stragglers.minimumPeers
-            || !(!(self.spec.aggregation.mode != 'Async')) || has(self.status)
+            !has(self.spec.stragglers.mode) || self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers
+            + self.spec.aggregation.backupWorkers == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
+            > self.spec.stragglers.minimumPeers || !(!(self.spec.aggregation.mode != 'Async')) || has(self.status)
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because aggregation.mode is
             Async, and comparing a worker with minimumPeers others needs more workers; add workers, lower
@@ -541,12 +587,12 @@ spec:
             self.spec.stragglers.minimumPeers + 1, self.spec.aggregation.workers + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
         - rule: >-
-            self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
-            == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers > self.spec.stragglers.minimumPeers
-            || !(!(self.spec.aggregation.mode != 'Async')) || !has(self.status) || (self.spec.stragglers.mode
-            == oldSelf.spec.stragglers.mode && self.spec.stragglers.minimumPeers == oldSelf.spec.stragglers.minimumPeers
-            && (!has(self.spec.stragglers.rule) || (has(oldSelf.spec.stragglers.rule) && self.spec.stragglers.rule
-            == oldSelf.spec.stragglers.rule)))
+            !has(self.spec.stragglers.mode) || self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers
+            + self.spec.aggregation.backupWorkers == 1 || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
+            > self.spec.stragglers.minimumPeers || !(!(self.spec.aggregation.mode != 'Async')) || !has(self.status)
+            || (has(oldSelf.spec.stragglers.mode) && self.spec.stragglers.mode == oldSelf.spec.stragglers.mode
+            && self.spec.stragglers.minimumPeers == oldSelf.spec.stragglers.minimumPeers && (!has(self.spec.stragglers.rule)
+            || (has(oldSelf.spec.stragglers.rule) && self.spec.stragglers.rule == oldSelf.spec.stragglers.rule)))
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because aggregation.mode is
             Async, and comparing a worker with minimumPeers others needs more workers; add workers, lower
@@ -734,9 +780,9 @@ spec:
                 aggregation.overlapForward cannot be true with program.ddp, mode Async or localSteps:
                 remove overlapForward, or whichever of these the job sets
             - rule: >-
-                self.aggregation.belowQuorum.policy != 'Redistribute' || !((has(self.program.ddp) && self.program.ddp)
-                || self.aggregation.mode == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps
-                > 1))
+                !has(self.aggregation.belowQuorum.policy) || self.aggregation.belowQuorum.policy != 'Redistribute'
+                || !((has(self.program.ddp) && self.program.ddp) || self.aggregation.mode == 'Async' ||
+                (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
               message: >-
                 aggregation.belowQuorum.policy cannot be Redistribute with program.ddp, mode Async or
                 localSteps: remove belowQuorum.policy, or whichever of these the job sets
@@ -809,9 +855,9 @@ spec:
                 with program.ddp, the script decides when gradients are averaged: remove the field
               fieldPath: .aggregation.localSteps
             - rule: >-
-                !has(self.program.ddp) || !self.program.ddp || (self.aggregation.belowQuorum.policy ==
-                "Wait" && self.aggregation.belowQuorum.deadlineSeconds == 600.0 && self.aggregation.belowQuorum.minimum
-                == 1)
+                !has(self.program.ddp) || !self.program.ddp || ((!has(self.aggregation.belowQuorum.policy)
+                || self.aggregation.belowQuorum.policy == "Wait") && self.aggregation.belowQuorum.deadlineSeconds
+                == 600.0 && self.aggregation.belowQuorum.minimum == 1)
               message: 'with program.ddp, training needs all workers: remove the field'
               fieldPath: .aggregation.belowQuorum
             - rule: >-
@@ -1422,7 +1468,6 @@ spec:
                         - Shrink
                         - Redistribute
                         - Fail
-                        default: Wait
                       deadlineSeconds:
                         description: >-
                           With Wait, the job fails after this many seconds with fewer than N workers,
@@ -2113,15 +2158,13 @@ spec:
                     - Observe
                     - DryRun
                     - Enforce
-                    default: Observe
                   rule:
                     description: >-
                       BreakEven replaces a slow worker once it has cost the job twice as much time as
                       a replacement costs. Threshold replaces only a worker that exceeds the thresholds
                       in slow, and needs more workers than minimumPeers. If unset, the job uses BreakEven,
                       unless it changes slow, late, patience or recovery, it is a DDP job without program.savesOnSigterm,
-                      its aggregation.mode is Async, or it was started by an earlier version or has an
-                      older image.
+                      or its aggregation.mode is Async.
                     type: string
                     enum:
                     - BreakEven
@@ -2708,10 +2751,41 @@ spec:
                 description: Version of the operator that wrote this status.
                 type: string
                 maxLength: 128
+              defaults:
+                description: >-
+                  The values that the job got for unset fields when it started or resumed, by their path
+                  below spec. A field that has been set since then overrides its value here.
+                type: object
+                properties:
+                  checkpoint.storage:
+                    description: The default of spec.checkpoint.storage.
+                    type: string
+                    maxLength: 32
+                  checkpoint.everySeconds:
+                    description: The default of spec.checkpoint.everySeconds.
+                    type: number
+                  aggregation.droppedBatches:
+                    description: The default of spec.aggregation.droppedBatches.
+                    type: string
+                    maxLength: 32
+                  aggregation.shards:
+                    description: The default of spec.aggregation.shards.
+                    x-kubernetes-int-or-string: true
+                  aggregation.overlapForward:
+                    description: The default of spec.aggregation.overlapForward.
+                    type: boolean
+                  aggregation.belowQuorum.policy:
+                    description: The default of spec.aggregation.belowQuorum.policy.
+                    type: string
+                    maxLength: 32
+                  stragglers.mode:
+                    description: The default of spec.stragglers.mode.
+                    type: string
+                    maxLength: 32
               images:
                 description: >-
-                  The job's images, pinned when it was accepted, so that an operator upgrade does not
-                  mix versions within a job.
+                  The job's images, fixed when it started or resumed, so that an operator upgrade does
+                  not mix versions within a job.
                 type: object
                 properties:
                   worker:
@@ -2721,6 +2795,10 @@ spec:
                   aggregator:
                     description: >-
                       Image of the aggregator container, and the default image of the shards.
+                    type: string
+                    maxLength: 4096
+                  shard:
+                    description: Image of the shard container, if the shards' template names one.
                     type: string
                     maxLength: 4096
                   installer:

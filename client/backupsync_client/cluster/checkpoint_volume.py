@@ -189,7 +189,7 @@ def parse_job(job: Object) -> BackupSyncJob:
     given = job["metadata"]
     meta = {key: given[key] for key in ("name", "namespace", "annotations") if given.get(key)}
     document = {"apiVersion": job["apiVersion"], "kind": job["kind"], "metadata": meta, "spec": job["spec"]}
-    parsed = stored_job(document)
+    parsed = stored_job(document | {"status": job.get("status")})
     return as_ddp_job(parsed, job) if is_retired(job) else parsed
 
 

@@ -21,6 +21,7 @@ from backupsync.lifecycle import reopen
 from backupsync.lifecycle.types import JobStatus
 from backupsync.runtime.import_path import program_directory_of, require_utf8_paths
 from backupsync.spec import BackupSyncJob, JobSpec, ManifestError
+from backupsync.spec.defaults import Backend, resolved_job
 from backupsync.spec.resume import FixedSettings, check_fixed_settings, check_same_kind
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.local import checkpoint_ownership
@@ -58,6 +59,8 @@ class RunOptions(Struct, frozen=True, kw_only=True):
     """Present the workers of a DDP job to its script as one torchrun node, instead of one node each."""
     shows_output: bool = True
     """Whether the output of the user's code is shown, besides being logged."""
+    resolves_defaults: bool = True
+    """False for a replay, which must not get settings that the recorded run lacked."""
     command_line: str = ""
     """The manifest or script and its options, as given on the command line, for the suggested command that
     resumes the job."""
@@ -140,6 +143,8 @@ def prepare(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
 
     The caller holds the job's lock and, if another job could use it, the checkpoint directory's.
     """
+    if options.resolves_defaults:
+        job = resolved_job(job, Backend(is_virtual=_virtual_processes(job, directory, options) > 0))
     if _resumes(directory, options):
         return _resume(job, manifest, directory, options)
     return _create(job, manifest, directory, options)

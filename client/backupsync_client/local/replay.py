@@ -167,7 +167,7 @@ def _recompute(
     job: BackupSyncJob, manifest: Path, trace: Path, scratch: Path, origin: ReplayOrigin | None
 ) -> tuple[JobStatus, History | None]:
     directory = JobDirectory(scratch, job.metadata.name)
-    options = RunOptions()
+    options = RunOptions(resolves_defaults=False)
     with directory.lock.held(job.metadata.name):
         prepared = prepare(job, manifest, directory, options)
         settings = msgspec.structs.replace(prepared.settings, replay_trace=str(trace.absolute()))

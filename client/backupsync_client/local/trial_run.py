@@ -24,11 +24,11 @@ def run_trial(job: BackupSyncJob, manifest: Path, scratch: Path, options: RunOpt
     learning rate schedule stays the same.
     """
     job = resolve_warm_start(job, JobDirectory(state_root(None), job.metadata.name), scratch)
-    document = job.model_dump(mode="json", by_alias=True)
+    document = job.model_dump(mode="json", by_alias=True, exclude_unset=True)
     spec = document["spec"]
     spec["aggregation"] |= {"mode": "BackupSync", "choose": "Recommend"}  # measures noise in every update
     spec["training"] |= {"evaluation": {}, "stopWhen": None}
-    spec["checkpoint"] = {"everyIterations": 2**31, "from": spec["checkpoint"]["from"]}
+    spec["checkpoint"] = {"everyIterations": 2**31, "from": spec.get("checkpoint", {}).get("from")}
     spec |= {"stragglers": {}, "trace": {"limitMebibytes": 1024}, "runPolicy": {"backoffLimit": 0}}
     directory = JobDirectory(scratch, job.metadata.name)
 

@@ -133,15 +133,8 @@ def _read(job: Any, changes: Overrides) -> tuple[Path, BackupSyncJob]:
 
 
 def _document_of(job: BackupSyncJob) -> dict[str, Any]:
-    """Return a job as plain data, without `checkpoint.everyIterations` if the user did not set that.
-
-    If the default were written out, it would count as the user's own value, and an override of
-    `checkpoint.everySeconds` would no longer replace it.
-    """
-    document = job.model_dump(mode="json", by_alias=True)
-    if "every_iterations" not in job.spec.checkpoint.model_fields_set:
-        del document["spec"]["checkpoint"]["everyIterations"]
-    return document
+    """Return a job as plain data, without the model's defaults, which would count as the user's values."""
+    return job.model_dump(mode="json", by_alias=True, exclude_unset=True)
 
 
 def _plain(value: Any) -> Any:

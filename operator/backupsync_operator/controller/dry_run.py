@@ -183,7 +183,7 @@ def _user_field_errors(
     if replica is None:
         template_field = _CLAIM
         kind = "PersistentVolumeClaimSpec"
-        template = context.job.spec.checkpoint.volume_claim_template or {}
+        template = context.job.spec.claim_template or {}
     else:
         template_field = f"spec.{replica.role}.template"
         kind = "PodSpec"

@@ -5,18 +5,14 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube.checkpoint_storage import (
-    path_problem,
-    resume_problem,
-    sharing_problem,
-    warm_start_problem,
-)
+from backupsync.kube.cluster_backend import storage_problems
 from backupsync.kube.names import HTTP_PORT, SHARD_CONTROL_PORT, WIRE_PORT
 from backupsync.kube.template_validation import container_of, template_problems
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob, Transport
+from backupsync.spec.defaults import NO_DEFAULTS, Defaults, with_defaults
 from backupsync.spec.manifest import ManifestError, check_manifest
-from backupsync.spec.short_forms import auto_shard_count, with_claim_template, with_shards
+from backupsync.spec.short_forms import auto_shard_count, with_shards
 from backupsync_operator.controller import retired_jobs
 from backupsync_operator.render import Images, JobContext
 from backupsync_operator.settings import Settings
@@ -35,8 +31,16 @@ class InvalidSpec(BackupSyncError):  # noqa: N818 -- the condition's reason
         super().__init__("; ".join(problems))
 
 
-def job_of(resource: Mapping[str, Any]) -> BackupSyncJob:
-    """Parse a custom resource. Raises InvalidSpec with all problems found."""
+def job_of(resource: Mapping[str, Any], defaults: Defaults = NO_DEFAULTS) -> BackupSyncJob:
+    """Return the job that a custom resource runs with these `defaults`. Raises InvalidSpec."""
+    job = with_defaults(written_job(resource), defaults)
+    if problems := storage_problems(job):
+        raise InvalidSpec(problems)
+    return job
+
+
+def written_job(resource: Mapping[str, Any]) -> BackupSyncJob:
+    """Parse a custom resource. Raises InvalidSpec with all problems that no default can solve."""
     metadata = resource.get("metadata") or {}
     document = {
         "apiVersion": resource.get("apiVersion"),
@@ -50,7 +54,7 @@ def job_of(resource: Mapping[str, Any]) -> BackupSyncJob:
         raise InvalidSpec([str(problem) for problem in error.problems]) from error
     if problems := list(_cluster_problems(job)):
         raise InvalidSpec(problems)
-    return with_claim_template(job)
+    return job
 
 
 def _cluster_problems(job: BackupSyncJob) -> Iterator[str]:
@@ -81,13 +85,7 @@ def _cluster_problems(job: BackupSyncJob) -> Iterator[str]:
             f"spec.aggregation.wire.port = {wire.port}: the aggregator's pod serves {served[wire.port]} on "
             f"this port; use another port, or 0 for {WIRE_PORT}"
         )
-    template_errors = [str(problem) for problem in template_problems(job)]
-    if template_errors:  # the remaining checks read the templates
-        yield from template_errors
-        return
-    for problem in (path_problem(job) or sharing_problem(job), warm_start_problem(job), resume_problem(job)):
-        if problem:
-            yield problem
+    yield from map(str, template_problems(job))
 
 
 def resolve_shards(job: BackupSyncJob, record: JobRecord) -> BackupSyncJob:
@@ -112,39 +110,26 @@ def _is_starting(memory: JobStatus) -> bool:
 
 def job_context(settings: Settings, record: JobRecord, job: BackupSyncJob, memory: JobStatus) -> JobContext:
     """Return the inputs for rendering a job's Kubernetes objects; `memory` is the job's status."""
-    defaults = Images(
-        worker=settings.worker_image,
-        aggregator=settings.aggregator_image,
-        installer=settings.installer_image,
-    )
     return JobContext(
         job=job,
         namespace=record.key.namespace,
         uid=record.uid,
-        images=pinned_images(job, record.memory, record.base.get("images"), defaults),
+        images=pinned_images(job, record.start.images, settings),
         defaults=settings.pod_defaults,
         pull_policy=settings.image_pull_policy,
         openshift=settings.openshift,
         log_format=settings.log_format,
-        sets_storage=record.sets_storage,
         status=memory,
     )
 
 
-def pinned_images(
-    job: BackupSyncJob, memory: JobStatus, recorded: Mapping[str, Any] | None, defaults: Images
-) -> Images:
-    """Return a job's images: from its templates, else `recorded` in status.images, else the `defaults`.
-
-    Recorded images apply only while the job runs according to `memory`, its status, so that an operator
-    upgrade never mixes versions in a job.
-    """
-    pinned = {} if _is_starting(memory) or recorded is None else recorded
-    worker = container_of(job, "worker").get("image") or pinned.get("worker") or defaults.worker
-    aggregator = (
-        container_of(job, "aggregator").get("image") or pinned.get("aggregator") or defaults.aggregator
+def pinned_images(job: BackupSyncJob, recorded: Images, settings: Settings) -> Images:
+    """Return a job's images: from its templates, else those `recorded`, else the operator's."""
+    aggregator = container_of(job, "aggregator").get("image") or recorded.aggregator
+    installer = recorded.installer or settings.installer_image
+    return Images(
+        worker=container_of(job, "worker").get("image") or recorded.worker or settings.worker_image,
+        aggregator=aggregator or settings.aggregator_image,
+        shard=container_of(job, "shard").get("image") or "",
+        installer=installer if job.spec.needs_init_container else "",
     )
-    installer = ""
-    if job.spec.needs_init_container:
-        installer = pinned.get("installer") or defaults.installer
-    return Images(worker=worker, aggregator=aggregator, installer=installer)

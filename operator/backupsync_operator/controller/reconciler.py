@@ -42,11 +42,18 @@ from backupsync_operator.controller.claim_permissions import claim_warnings
 from backupsync_operator.controller.claim_updates import ClaimUpdater
 from backupsync_operator.controller.eviction_protection import protect_workers
 from backupsync_operator.controller.executor import Executor
-from backupsync_operator.controller.job_spec import InvalidSpec, job_context, job_of, resolve_shards
+from backupsync_operator.controller.job_spec import (
+    InvalidSpec,
+    job_context,
+    job_of,
+    resolve_shards,
+    written_job,
+)
 from backupsync_operator.controller.namespace_jobs import NamespaceTracker
 from backupsync_operator.controller.observer import JobObserver, Observation
 from backupsync_operator.controller.placeholders import Placeholders
 from backupsync_operator.controller.project_upload import ProjectUploads
+from backupsync_operator.controller.start_record import start_record
 from backupsync_operator.controller.suspicion_store import SuspicionStore
 from backupsync_operator.k8s import event_recorder, pod_observer
 from backupsync_operator.k8s.api import Api, NotFound
@@ -216,6 +223,8 @@ class Reconciler:
         """
         generation = generation_of(resource)
         try:
+            written = record.written_job(resource, written_job)
+            record.start = await start_record(self._settings, self._api, record, resource, written)
             job = record.job(resource, job_of)
         except InvalidSpec as error:
             await self._refuse(record, generation, error)
@@ -404,7 +413,8 @@ class Reconciler:
             job=decision.context.job,
             generation=record.generation,
             replicas=observed.replicas,
-            images=decision.context.images,
+            images=record.start.images,
+            defaults=record.start.defaults,
             operator_version=backupsync.__version__,
             explanation=planned.explanation,
             aggregator_ready=self._is_aggregator_ready(record, planned.status, observed),

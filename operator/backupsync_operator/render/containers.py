@@ -1,13 +1,11 @@
 """Renders the main container of a pod, with its launch configuration and volumes."""
 
-import json
 import math
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET, UnsetType, structs
-from pydantic import BaseModel
 
 from backupsync.checkpoints.layout import trace_file
 from backupsync.control_api import Desired, DesiredMember, DesiredShard
@@ -15,7 +13,6 @@ from backupsync.kube import names
 from backupsync.kube.security_context import container_security
 from backupsync.kube.template_validation import pod_spec_of
 from backupsync.launch_config import (
-    DECLINED_ANNOTATION,
     HASH_SEED,
     HASH_SEED_VARIABLE,
     NODE_VARIABLE,
@@ -43,6 +40,15 @@ _MODULES: Final = {
 _GPU_SHARES: Final = ("nvidia.com/mig-", "nvidia.com/gpu.shared")
 """Prefixes of the resources for MIG instances and time-sliced GPUs."""
 _SHM_PATH: Final = "/dev/shm"  # noqa: S108  a mount point
+_NOT_FOR_PODS: Final[Mapping[str, Any]] = {
+    "metadata": {"annotations"},
+    "spec": {
+        "worker": {"template"},
+        "aggregator": True,
+        "shard": True,
+        "checkpoint": {"volume_claim_template", "from_"},
+    },
+}
 _KEY = "backupsync-key"
 _SCRATCH = "backupsync-scratch"
 _TMP = "backupsync-tmp"
@@ -148,9 +154,6 @@ def _worker(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaun
         metrics_port=names.METRICS_PORT,
         threads=threads,
     )
-    if context.job.spec.aggregation.redistributes:
-        # Only the aggregator reads the policy, and a worker with an older image would refuse this value.
-        del launch.manifest["spec"]["aggregation"]["belowQuorum"]["policy"]
     if project.runs_upload(context):
         launch = structs.replace(launch, upload=context.uid, working_directory=names.WORKING_DIRECTORY)
     if context.job.spec.is_ddp and context.job.spec.checkpoint.resume_from:
@@ -162,20 +165,9 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
     place = context.aggregator_place
     # One file per epoch, because a partitioned predecessor may still write to its own.
     trace = f"{place.traces}/{trace_file(replica.attempt)}"
-    manifest = _with_warm_start(context, _manifest(context))
     takes_over = context.job.spec.checkpoint.resume_from == context.run_uid
-    if takes_over:  # an aggregator that is too old to do so rejects the field by name
-        manifest["spec"]["checkpoint"]["resumeFrom"] = context.run_uid
-    if every_seconds := context.job.spec.checkpoint.every_seconds:  # the workers' image need not know it
-        manifest["spec"]["checkpoint"]["everySeconds"] = every_seconds
-    if keep_every_seconds := context.job.spec.checkpoint.keep_every_seconds:
-        manifest["spec"]["checkpoint"]["keepEverySeconds"] = keep_every_seconds
-    if (resume_iteration := context.job.spec.checkpoint.resume_iteration) is not None:
-        manifest["spec"]["checkpoint"]["resumeIteration"] = resume_iteration
-    if declined := _declined_settings(context):
-        manifest["metadata"]["annotations"][DECLINED_ANNOTATION] = json.dumps(declined)
     return AggregatorLaunch(
-        **_common(context) | {"manifest": manifest},
+        **_common(context),
         endpoint=f"tcp://*:{wire_port(context)}",
         epoch=replica.attempt,
         desired=msgspec.to_builtins(context.status.desired or _first_desired(context)),
@@ -195,28 +187,13 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
     )
 
 
-def _declined_settings(context: JobContext) -> dict[str, Any]:
-    """Return the settings of `spec.aggregation` that the user has explicitly set to false, and `shards` if 1.
-
-    The manifest that pods receive omits them, so the aggregator could not tell them from unset ones.
-    """
-    aggregation = context.job.spec.aggregation
-    switches = {
-        "mirrorShards": aggregation.mirror_shards,
-        "adaptiveWait": aggregation.adaptive_wait,
-        "overlapForward": aggregation.overlap_forward,
-    }
-    declined = {name: value for name, value in switches.items() if value is False}
-    return declined | {"shards": 1} if aggregation.shards == 1 else declined
-
-
 def _storage_field(context: JobContext) -> str | UnsetType:
     """Return the setting that the aggregator tells the user to raise if its volume is too small.
 
     Returns UNSET if the operator does not provide the volume.
     """
     kind = context.aggregator_place.kind
-    if kind == "Claim" and not context.sets_storage:
+    if kind == "Claim" and context.job.spec.checkpoint.storage is None:
         claim = names.claim_name(context.name)  # the template of an existing job cannot be edited
         return f"the storage request of PVC {claim}, or of a new job's spec.checkpoint.volumeClaimTemplate,"
     return "spec.checkpoint.storage" if kind in ("Claim", "Scratch") else UNSET
@@ -233,77 +210,19 @@ def _common(context: JobContext) -> dict[str, Any]:
 
 
 def _manifest(context: JobContext) -> dict[str, Any]:
-    """Return the job's manifest for its pods' launch configuration, without the fields they do not need.
+    """Return the fields that the user set or the job resolved, without templates and annotations.
 
-    It lacks templates, annotations, and fields that older images would reject. `_aggregator` adds back those
-    that only the aggregator needs.
+    An image refuses a field that it does not know, so a job must not get one merely from a newer operator.
     """
-    manifest: dict[str, Any] = context.job.model_dump(mode="json", by_alias=True)
-    manifest["metadata"]["annotations"] = {}
+    job = context.job
+    manifest = job.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude=_NOT_FOR_PODS)
     spec = manifest["spec"]
-    _remove_unset(context.job.spec, spec)
-    processes = context.job.spec.worker.process_count  # resolved here, because Auto depends on the template
-    spec["worker"] = {"processes": processes} if processes > 1 else {}
-    spec["aggregator"].pop("template", None)
-    spec.pop("shard", None)
-    for name in ("requirements", "archive", "configMap"):
-        spec["program"].pop(name, None)
-    for name in ("ddp", "resumes", "savesOnSigterm"):
-        if not spec["program"].get(name):
-            spec["program"].pop(name, None)  # older images reject even `ddp: false`
-    spec["aggregation"].pop("shards", None)  # older images reject even `shards: 1`
+    if job.spec.worker.processes is not None:  # Auto depends on the template
+        spec["worker"]["processes"] = job.spec.worker.process_count
     if context.shards:
         spec["aggregation"]["shards"] = context.shards
-    if not context.job.spec.has_mirrors:
-        spec["aggregation"].pop("mirrorShards", None)
-    for name in ("adaptiveWait", "overlapForward"):
-        if not spec["aggregation"].get(name):
-            spec["aggregation"].pop(name, None)
-    if not context.job.spec.training.loader.group_by_length:
-        spec["training"].get("loader", {}).pop("groupByLength", None)
-    for name in (
-        "volumeClaimTemplate",
-        "from",
-        "resumeFrom",
-        "runDirectory",
-        "everySeconds",
-        "keepEverySeconds",
-    ):
-        spec["checkpoint"].pop(name, None)
-    spec["checkpoint"].pop("resumeIteration", None)
-    for name in ("rule", "replacementSeconds"):  # they may be set while a job with older images runs
-        spec["stragglers"].pop(name, None)
-    del spec["trace"]  # passed in the launch configuration instead
-    return manifest
-
-
-def _remove_unset(model: BaseModel, dumped: dict[str, Any]) -> None:
-    """Remove the fields that are None in `model` from its dump `dumped`, in place and recursively.
-
-    Nulls in plain dicts, such as the user's own arguments, stay. A job keeps its images across an operator
-    upgrade, and older images reject unknown fields.
-    """
-    for name, field in type(model).model_fields.items():
-        key = field.alias or name
-        value = getattr(model, name)
-        if value is None or key not in dumped:
-            dumped.pop(key, None)
-        elif isinstance(value, BaseModel):
-            _remove_unset(value, dumped[key])
-        elif isinstance(value, list | tuple):
-            for item, dumped_item in zip(value, dumped[key], strict=True):
-                if isinstance(item, BaseModel):
-                    _remove_unset(item, dumped_item)
-
-
-def _with_warm_start(context: JobContext, manifest: dict[str, Any]) -> dict[str, Any]:
-    """Set `checkpoint.from` in the aggregator's `manifest` to the starting weights' path, and return it.
-
-    Nothing is set if the job needs no such weights. An aggregator that is too old for the field fails with an
-    error that names it.
-    """
     if context.beginning is not None:
-        manifest["spec"]["checkpoint"]["from"] = {"path": context.beginning.directory}
+        spec["checkpoint"]["from"] = {"path": context.beginning.directory}
     return manifest
 
 

@@ -20,7 +20,7 @@ from backupsync.kube.template_validation import fields_of
 from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync.spec import BackupSyncJob
-from backupsync.spec.job import API_VERSION, KIND
+from backupsync.spec.job import API_VERSION, DEFAULT_LABEL_PREFIX, KIND
 from backupsync_operator.k8s.nodes import Taints
 from backupsync_operator.render.job_kinds import JobKind, job_kind
 from backupsync_operator.render.pod_defaults import PodDefaults
@@ -32,6 +32,7 @@ _NOT_COPIED = (
     "kopf.zalando.org/",
     "kopf.dev/",
     "kueue.x-k8s.io/",
+    DEFAULT_LABEL_PREFIX,
     PAUSE_ANNOTATION,
 )
 """Prefixes of labels and annotations that pods must not inherit, such as a queue label that would gate each
@@ -41,13 +42,12 @@ pod, Argo CD's tracking, or a copy of the whole manifest.
 
 @dataclass(frozen=True, kw_only=True)
 class Images:
-    """A job's container images, which are pinned when it starts.
-
-    Shards run the aggregator's image.
-    """
+    """A job's container images, which are pinned when it starts."""
 
     worker: str
     aggregator: str
+    shard: str = ""
+    """The image that the shards' template names; empty if they run the aggregator's."""
     installer: str = ""
     """The image of the init containers that copy BackupSync or the uploaded project into a pod; empty if the
     job needs none."""
@@ -65,9 +65,6 @@ class JobContext:
     pull_policy: str = "IfNotPresent"
     openshift: bool = False
     log_format: str = "json"
-    sets_storage: bool = False
-    """Whether the user wrote the short form `checkpoint.storage`, from which the job's `volumeClaimTemplate`
-    was generated."""
     status: JobStatus = field(default_factory=JobStatus)
     """What the operator remembers about the job from one reconcile to the next. It includes the worker list
     and settings with which an aggregator is launched."""

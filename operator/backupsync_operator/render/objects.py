@@ -92,7 +92,7 @@ def claim(context: JobContext) -> dict[str, Any] | None:
     Unless `retention` is Delete, it has no owner and no Argo CD tracking labels, so that the model survives
     the job's deletion.
     """
-    template = context.job.spec.checkpoint.volume_claim_template
+    template = context.job.spec.claim_template
     if template is None or context.place.kind != "Claim":
         return None
     owned = context.job.spec.checkpoint.retention == "Delete"

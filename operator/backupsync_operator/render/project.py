@@ -58,9 +58,7 @@ def archive_claim(context: JobContext) -> Object | None:
     if archive_file(context) is None or _archive_volume(context) != names.ARCHIVE_DIRECTORY:
         return None
     spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": _CLAIM_SIZE}}}
-    if storage_class := value_at(
-        context.job.spec.checkpoint.volume_claim_template, "spec", "storageClassName"
-    ):
+    if storage_class := value_at(context.job.spec.claim_template, "spec", "storageClassName"):
         spec["storageClassName"] = storage_class
     metadata = context.metadata(names.upload_name(context.name))
     return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}

@@ -3,8 +3,9 @@
 For Helm, Flux and kpt, Stalled=True means failed, Ready=False in progress, and anything else rolled out.
 """
 
+import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from backupsync import reasons
 from backupsync.formatting import join_clauses, name_workers
@@ -23,6 +24,7 @@ from backupsync.lifecycle.state.straggler_status import straggler_ranks
 from backupsync.lifecycle.types import JobCondition, JobStatus, Replica
 from backupsync.reasons import Remark
 from backupsync.spec import BackupSyncJob
+from backupsync.spec.defaults import Defaults
 from backupsync.stragglers import WorkerHealth
 from backupsync_operator.render import Images
 from backupsync_operator.status.planner_state import dump_state, load_state
@@ -48,6 +50,21 @@ def rejected_conditions(
     return with_stalled(result.values())
 
 
+class StartRecord(NamedTuple):
+    """What was fixed when a job started or resumed: `status.images` and `status.defaults`."""
+
+    images: Images
+    defaults: Defaults | None
+    """None if the job was started without this record."""
+
+    @classmethod
+    def of(cls, status: Mapping[str, Any]) -> Self:
+        """Read the record from a job's status."""
+        stored = status.get("images") or {}
+        images = Images(**{role.name: stored.get(role.name, "") for role in dataclasses.fields(Images)})
+        return cls(images, status.get("defaults"))
+
+
 class StatusInputs(NamedTuple):
     """What a job's `status` is built from, apart from the operator's own state in `status.memory`."""
 
@@ -61,6 +78,7 @@ class StatusInputs(NamedTuple):
     verdicts: tuple[WorkerHealth, ...] = ()
     remarks: tuple[Remark, ...] | None = None
     """The aggregator's warnings; None if it does not respond."""
+    defaults: Defaults | None = None
 
 
 def memory_of(status: Mapping[str, Any] | None) -> JobStatus:
@@ -86,6 +104,7 @@ def status_of(
         "selector": names.role_selector(view.job.metadata.name, "worker"),
         "remarks": _with_planner_remarks(_remarks(view, old), memory),
         "images": {role: image for role, image in vars(view.images).items() if image},
+        "defaults": None if view.defaults is None else dict(view.defaults),
         "operatorVersion": view.operator_version,
         "decisions": decisions_of(old, view.explanation, now),
         "message": _message(memory),

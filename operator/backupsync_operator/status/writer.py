@@ -16,7 +16,7 @@ from backupsync.control_api import AggregatorStatus
 from backupsync.lifecycle import must_persist
 from backupsync.lifecycle.types import JobStatus, Placeholder, Rejection
 from backupsync.spec import BackupSyncJob
-from backupsync.spec.pods import value_at
+from backupsync.spec.defaults import Defaults
 from backupsync_operator.k8s.api import Api, ApiError, Conflict, NotFound
 from backupsync_operator.k8s.claim_observer import PendingClaims
 from backupsync_operator.k8s.event_recorder import LastRefusalEvent
@@ -24,6 +24,7 @@ from backupsync_operator.k8s.informer_cache import Object
 from backupsync_operator.k8s.kinds import JOBS, Key
 from backupsync_operator.k8s.pod_observer import PodEvents
 from backupsync_operator.status.builder import (
+    StartRecord,
     StatusInputs,
     memory_of,
     merge_patch,
@@ -66,12 +67,11 @@ class JobRecord:
         self.key = key
         self.uid: str = resource["metadata"]["uid"]
         self.version: str = resource["metadata"]["resourceVersion"]
-        self.sets_storage = value_at(resource, "spec", "checkpoint", "storage") is not None
-        """Whether the manifest has the short form `checkpoint.storage`. The parsed job does not show that,
-        because parsing turns it into a `volumeClaimTemplate`."""
         self.base: Object = resource.get("status") or {}
         """The job's whole `status` as it was last written to the API server, against which the next merge
         patch is computed."""
+        self.start = StartRecord.of(self.base)
+        """The images and defaults from which the current reconcile renders pods."""
         self.written: JobStatus = memory_of(self.base)
         """The state that each reconcile leaves for the next, as it was last written to the job's status."""
         self.memory: JobStatus = self.written
@@ -121,6 +121,7 @@ class JobRecord:
         self.claim_refusal = ""
         """The message of the last event that said that the checkpoint PVC could not be expanded, so that it
         is not repeated."""
+        self._written_job: tuple[object, BackupSyncJob] | None = None
         self._job: tuple[object, BackupSyncJob] | None = None
 
     @property
@@ -156,21 +157,29 @@ class JobRecord:
             tries.rejections = ()
             tries.until = 0.0
 
-    def job(self, resource: Object, parse: Callable[[Object], BackupSyncJob]) -> BackupSyncJob:
-        """Return the parsed job, cached until its generation or annotations change."""
-        cache_key = generation_of(resource), resource["metadata"].get("annotations")
+    def written_job(self, resource: Object, parse: Callable[[Object], BackupSyncJob]) -> BackupSyncJob:
+        """Return the job as its user wrote it, cached until its generation or annotations change."""
+        cache_key = _edit_of(resource)
+        if self._written_job is None or self._written_job[0] != cache_key:
+            self._written_job = (cache_key, parse(resource))
+        return self._written_job[1]
+
+    def job(self, resource: Object, parse: Callable[[Object, Defaults], BackupSyncJob]) -> BackupSyncJob:
+        """Return the job with the defaults of `start`, cached like `written_job` and until those change."""
+        cache_key = _edit_of(resource), self.start.defaults
         if self._job is None or self._job[0] != cache_key:
-            self._job = (cache_key, parse(resource))
+            self._job = (cache_key, parse(resource, self.start.defaults or {}))
         return self._job[1]
 
     def needs_write(self, memory: JobStatus, generation: int) -> bool:
         """Whether the job's status must be written before the plan with the new state `memory` is executed.
 
-        That is so after an edit of the job, or if the state has changed in more than timers, metrics and
-        other details that a restarted operator could observe again.
+        That is so after an edit of the job, with other images or defaults, or if the state has changed in
+        more than timers, metrics and other details that a restarted operator could observe again.
         """
-        observed = self.base.get("observedGeneration")
-        return observed != generation or must_persist(_essential(self.written), _essential(memory))
+        if self.base.get("observedGeneration") != generation or StartRecord.of(self.base) != self.start:
+            return True
+        return must_persist(_essential(self.written), _essential(memory))
 
 
 class StatusWriter:
@@ -250,6 +259,10 @@ class StatusWriter:
 def generation_of(resource: Object) -> int:
     """Return a job's metadata.generation, which rises with every change of its spec."""
     return int(resource["metadata"].get("generation", 0))
+
+
+def _edit_of(resource: Object) -> object:
+    return generation_of(resource), resource["metadata"].get("annotations")
 
 
 def _essential(memory: JobStatus) -> JobStatus:

@@ -1,12 +1,10 @@
-"""Parsing and validating a custom resource, and pinning its images."""
+"""Parsing and validating a custom resource."""
 
 import pytest
 from kubernetes_fakes.pod_rendering import resource
 from message_facts import mentions
 
-from backupsync.lifecycle.types import JobStatus
-from backupsync_operator.controller.job_spec import InvalidSpec, job_of, pinned_images
-from backupsync_operator.render import Images
+from backupsync_operator.controller.job_spec import InvalidSpec, job_of
 
 
 def problems(overrides: dict[str, object]) -> list[str]:
@@ -80,30 +78,6 @@ def test_a_malformed_template_is_rejected_with_its_field_name(template, field):
 )
 def test_an_empty_template_is_no_template(template):
     assert job_of(resource({"worker": {"template": template}})).spec.worker.template == template
-
-
-DEFAULTS = Images(worker="w:2", aggregator="a:2")
-RECORDED = {"worker": "w:1", "aggregator": "a:1"}
-RUNNING = JobStatus(phase="Running", start_time=1.0)
-
-
-def test_a_new_job_takes_the_operators_images():
-    assert pinned_images(job_of(resource()), JobStatus(), None, DEFAULTS) == DEFAULTS
-
-
-def test_an_upgraded_operator_does_not_mix_versions_in_a_running_job():
-    assert pinned_images(job_of(resource()), RUNNING, RECORDED, DEFAULTS) == Images(**RECORDED)
-
-
-def test_a_resumed_job_gets_the_operators_current_images():
-    suspended = JobStatus(phase="Suspended", start_time=1.0)
-    assert pinned_images(job_of(resource()), suspended, RECORDED, DEFAULTS) == DEFAULTS
-
-
-def test_an_image_in_the_template_takes_precedence():
-    mine = {"template": {"spec": {"containers": [{"name": "worker", "image": "mine:3"}]}}}
-    job = job_of(resource({"worker": mine}))
-    assert pinned_images(job, RUNNING, RECORDED, DEFAULTS) == Images(worker="mine:3", aggregator="a:1")
 
 
 def test_a_name_that_is_invalid_for_a_service_is_reported():

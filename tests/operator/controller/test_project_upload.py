@@ -49,7 +49,6 @@ def test_only_the_aggregator_mounts_the_uploaded_archive(run, checkpoint, claim)
         assert {"fetch", "a" * 64} < set(worker["spec"]["initContainers"][0]["command"])
         launch = environment(worker, WorkerLaunch)
         assert launch.upload
-        assert "archive" not in launch.manifest["spec"]["program"], "older images would reject it"
 
     run(body)
 

@@ -63,7 +63,6 @@ def test_every_job_that_resumes_trains_in_the_first_ones_directory_under_its_uid
                 )
                 worker = launch_of(cluster, "digits-worker-0-1", WorkerLaunch)
                 assert worker.uid == first
-                assert "resumeFrom" not in worker.manifest["spec"]["checkpoint"], "older images refuse it"
             assert not {"Restored", "NotResumed"} & {event["reason"] for event in cluster.api.all("events")}
 
     run(body)

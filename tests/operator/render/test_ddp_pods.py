@@ -124,12 +124,6 @@ def test_karpenter_may_evict_a_script_that_saves_unless_it_lacks_a_handler():
     assert pod(warned, SECOND)["metadata"]["annotations"] == {"karpenter.sh/do-not-disrupt": "true"}
 
 
-@pytest.mark.parametrize("saves", [None, False, True])
-def test_pods_get_saves_on_sigterm_only_if_it_is_true(saves):
-    made = render(SECOND, with_ddp("ReadWriteMany", resumes=True, savesOnSigterm=saves))
-    assert ("savesOnSigterm" in environment(made, WorkerLaunch).manifest["spec"]["program"]) == bool(saves)
-
-
 def with_workers(*members, replacement=None):
     return JobStatus(members=members, group=WorkerGroup(replacement=replacement))
 

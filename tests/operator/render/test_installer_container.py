@@ -4,15 +4,16 @@ import json
 from dataclasses import replace
 
 import pytest
-from kubernetes_fakes.pod_rendering import container, context_of, environment, resource
+from kubernetes_fakes.operator_cluster import settings
+from kubernetes_fakes.pod_rendering import container, context_of, resource
 
-from backupsync.launch_config import AggregatorLaunch, WorkerLaunch
-from backupsync.lifecycle.types import JobStatus, ReplicaId
+from backupsync.lifecycle.types import ReplicaId
 from backupsync_operator.controller.job_spec import InvalidSpec, job_of, pinned_images
 from backupsync_operator.render import Images, pod
 from backupsync_worker.bootstrap import REQUIREMENTS_VARIABLE
 
-DEFAULTS = Images(worker="worker:2", aggregator="aggregator:2", installer="operator:2")
+SETTINGS = settings(worker_image="worker:2", aggregator_image="aggregator:2", installer_image="operator:2")
+UNRECORDED = Images(worker="", aggregator="")
 WORKER, AGGREGATOR = ReplicaId("worker", 0, 1), ReplicaId("aggregator", 0, 1)
 
 
@@ -23,7 +24,7 @@ def own_image(pod_fields=None, **fields):
 
 def render(replica, spec):
     context = context_of(spec)
-    return pod(replace(context, images=pinned_images(context.job, JobStatus(), None, DEFAULTS)), replica)
+    return pod(replace(context, images=pinned_images(context.job, UNRECORDED, SETTINGS)), replica)
 
 
 def test_the_worker_runs_the_script_that_the_first_init_container_copies():
@@ -63,13 +64,11 @@ def test_requirements_reach_only_the_installer_and_stay_text():
     wanted = ["peft>=0.15", "mine @ https://example.com/$(HOME)/mine.whl"]
     spec = {"program": {"script": "train.py", "requirements": wanted}}
 
-    worker, aggregator = render(WORKER, spec), render(AGGREGATOR, spec)
+    worker = render(WORKER, spec)
 
     (value,) = (v["value"] for v in container(worker, "worker")["env"] if v["name"] == REQUIREMENTS_VARIABLE)
     assert json.loads(value) == [wanted[0], wanted[1].replace("$", "$$")]
     assert worker["spec"]["initContainers"]
-    for launch in (environment(worker, WorkerLaunch), environment(aggregator, AggregatorLaunch)):
-        assert "requirements" not in launch.manifest["spec"]["program"], "older images would reject it"
 
 
 @pytest.mark.parametrize(
@@ -93,9 +92,9 @@ def test_every_usual_form_of_a_requirement_is_accepted():
 
 
 def test_a_running_job_keeps_its_installer_across_an_operator_upgrade():
-    job, running = job_of(resource(own_image())), JobStatus(start_time=1.0, phase="Running")
-    assert pinned_images(job, running, {"installer": "operator:1"}, DEFAULTS).installer == "operator:1"
-    assert pinned_images(job_of(resource()), running, None, DEFAULTS).installer == ""
+    recorded = replace(UNRECORDED, installer="operator:1")
+    assert pinned_images(job_of(resource(own_image())), recorded, SETTINGS).installer == "operator:1"
+    assert pinned_images(job_of(resource()), recorded, SETTINGS).installer == ""
 
 
 @pytest.mark.parametrize("role", ["worker", "aggregator", "shard"])

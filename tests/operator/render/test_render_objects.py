@@ -8,7 +8,7 @@ from kubernetes_fakes.pod_rendering import container, context_of, environment, r
 
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import checkpoint_location, path_problem
-from backupsync.launch_config import AggregatorLaunch, WorkerLaunch
+from backupsync.launch_config import AggregatorLaunch
 from backupsync.lifecycle.types import ReplicaId
 from backupsync_operator.controller.job_spec import InvalidSpec
 from backupsync_operator.render import budgets, claim, secret, service
@@ -163,7 +163,7 @@ EARLIER = "/var/run/backupsync/earlier"
     ],
     ids=["a job", "a path in a claim", "an earlier job of the same name", "a volume of the template"],
 )
-def test_only_the_aggregator_gets_the_warm_start_source(checkpoint, directory, claim):
+def test_only_the_aggregator_mounts_the_warm_start_source(checkpoint, directory, claim):
     spec = {"checkpoint": checkpoint, "aggregator": mounting("/mnt", NFS)}
     rendered = render(AGGREGATOR, spec)
     reported = environment(rendered, AggregatorLaunch).manifest["spec"]["checkpoint"]
@@ -177,12 +177,6 @@ def test_only_the_aggregator_gets_the_warm_start_source(checkpoint, directory, c
         assert (mount["name"], mount["readOnly"]) == ("backupsync-earlier", True)
     worker = render(ReplicaId("worker", 0, 1), spec)
     assert "backupsync-earlier" not in str(worker)
-    assert "from" not in environment(worker, WorkerLaunch).manifest["spec"]["checkpoint"]
-
-
-def test_the_launch_has_no_fields_unknown_to_the_previous_version():
-    reported = environment(render(AGGREGATOR), AggregatorLaunch).manifest["spec"]
-    assert "from" not in reported["checkpoint"]
 
 
 @pytest.mark.parametrize("earlier", [{"path": "best"}, {"path": "/x"}, {"claim": "models", "path": "../x"}])

@@ -116,7 +116,6 @@ def test_the_aggregator_gets_its_trace_size_limit():
     rendered = render(AGGREGATOR, {"trace": {"limitMebibytes": 3}})
     launch = environment(rendered, AggregatorLaunch)
     assert launch.trace_limit == 3 << 20
-    assert "trace" not in launch.manifest["spec"], "an aggregator of an earlier version would refuse it"
     reported = {"valueFrom": {"resourceFieldRef": {"resource": "limits.ephemeral-storage"}}}
     assert {"name": STORAGE_VARIABLE, **reported} in container(rendered, "aggregator")["env"]
     kept = render(AGGREGATOR, {"checkpoint": {"volumeClaimTemplate": {"spec": {}}}})

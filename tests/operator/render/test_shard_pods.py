@@ -4,7 +4,15 @@ from dataclasses import replace
 
 import pytest
 from documents import Object, terminated
-from kubernetes_fakes.pod_rendering import container, context_of, environment, render, repelled_by, resource
+from kubernetes_fakes.pod_rendering import (
+    container,
+    context_of,
+    environment,
+    render,
+    repelled_by,
+    resource,
+    without_launch,
+)
 from message_facts import mentions
 from msgspec import structs
 from pydantic import ValidationError
@@ -12,7 +20,7 @@ from pydantic import ValidationError
 from backupsync.control_api import AggregatorStatus, PartStatus, ShardStatus
 from backupsync.kube import names
 from backupsync.kube.template_validation import check_fields, template_warnings
-from backupsync.launch_config import DECLINED_ANNOTATION, AggregatorLaunch, ShardLaunch, WorkerLaunch
+from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.lifecycle.types import (
     AggregatorIntent,
     JobStatus,
@@ -24,8 +32,7 @@ from backupsync.lifecycle.types import (
     ShardIntent,
 )
 from backupsync.runtime.exit_codes import ExitKind
-from backupsync.spec import BackupSyncJob, suggestions
-from backupsync_aggregator.launch_settings import effective_manifest
+from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.aggregator_poller import relevant_fields
 from backupsync_operator.controller.job_spec import InvalidSpec, job_of
 from backupsync_operator.k8s import pod_observer
@@ -79,48 +86,11 @@ def test_pods_get_the_number_of_shards_but_not_their_template():
 
 def test_one_shard_gives_the_objects_of_a_job_without_the_field():
     spec = sharded(1, shard={"nodeSelector": {"pool": "stable"}})
-    assert render(WORKER, spec) == render(WORKER)
-    launch, usual = (
-        environment(pod, AggregatorLaunch) for pod in (render(AGGREGATOR, spec), render(AGGREGATOR))
-    )
-    launch.manifest["metadata"]["annotations"].pop(DECLINED_ANNOTATION)
-    assert launch == usual
+    for replica in (WORKER, AGGREGATOR):
+        assert without_launch(render(replica, spec)) == without_launch(render(replica))
+    assert environment(render(AGGREGATOR, spec), AggregatorLaunch).shard_endpoint is None
     assert services(context_of(spec), 1) == services(context_of(), 1)
     assert [one["name"] for one in pod_sets(context_of(spec))] == ["aggregator", "worker"]
-
-
-@pytest.mark.parametrize("field", ["adaptiveWait", "overlapForward"])
-@pytest.mark.parametrize("value", [False, True])
-def test_pods_get_a_field_that_older_images_reject_only_if_it_is_true(field, value):
-    spec = {"aggregation": sharded()["aggregation"] | {field: value}}
-    for replica, kind in ((SHARD, ShardLaunch), (WORKER, WorkerLaunch), (AGGREGATOR, AggregatorLaunch)):
-        assert (field in environment(render(replica, spec), kind).manifest["spec"]["aggregation"]) is value
-
-
-@pytest.mark.parametrize(
-    "declined", [{}, {"shards": 1}, {"adaptiveWait": False}, {"overlapForward": False, "mirrorShards": False}]
-)
-def test_the_aggregator_learns_which_speed_settings_the_job_has_declined(declined):
-    aggregation = {"workers": 2, "backupWorkers": 1} | declined
-    launch = environment(render(AGGREGATOR, {"aggregation": aggregation}), AggregatorLaunch)
-    assert not declined.keys() & launch.manifest["spec"]["aggregation"].keys()
-    spec = BackupSyncJob.model_validate(effective_manifest(launch)).spec
-    assert suggestions.speedups(spec) == suggestions.speedups({"aggregation": aggregation})
-
-
-def test_a_worker_is_not_told_the_policy_redistribute_which_older_images_would_reject():
-    spec = {"aggregation": sharded()["aggregation"] | {"belowQuorum": {"policy": "Redistribute"}}}
-    worker = environment(render(WORKER, spec), WorkerLaunch)
-    aggregator = environment(render(AGGREGATOR, spec), AggregatorLaunch)
-    assert "policy" not in worker.manifest["spec"]["aggregation"]["belowQuorum"]
-    assert aggregator.manifest["spec"]["aggregation"]["belowQuorum"]["policy"] == "Redistribute"
-
-
-def test_pods_get_no_unset_minimum_batch_size_which_older_images_would_reject():
-    for replica, kind in ((SHARD, ShardLaunch), (WORKER, WorkerLaunch), (AGGREGATOR, AggregatorLaunch)):
-        assert (
-            "minBatchSize" not in environment(render(replica, sharded()), kind).manifest["spec"]["training"]
-        )
 
 
 def test_a_running_job_keeps_its_shards_when_an_older_crd_drops_the_field():
@@ -374,8 +344,6 @@ def test_a_drain_evicts_a_mirrored_shard_only_while_every_part_has_two_copies(mi
     }
     assert found.get("digits-shard") == kept
     assert relevant_fields(memory.progress) != relevant_fields(shards), "the operator must wake up"
-    given = environment(render(WORKER, spec), WorkerLaunch).manifest["spec"]["aggregation"]
-    assert ("mirrorShards" in given) == mirrors, "older images reject the field"
 
 
 def exited(replica: ReplicaId, message: str) -> Replica:

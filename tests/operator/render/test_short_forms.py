@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from documents import Object
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
-from kubernetes_fakes.pod_rendering import context_of, environment, resource
+from kubernetes_fakes.pod_rendering import context_of, environment, resource, without_launch
 
 from backupsync.kube import names
 from backupsync.launch_config import AggregatorLaunch
@@ -29,7 +29,7 @@ def test_storage_gives_the_claim_and_the_pods_of_its_long_form(kind):
     assert claim(short) is not None
     assert claim(short) == claim(long)
     for replica in (WORKER, AGGREGATOR):
-        assert pod(short, replica) == pod(long, replica)
+        assert without_launch(pod(short, replica)) == without_launch(pod(long, replica))
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_a_config_map_gives_the_pods_of_its_long_form(kind, replica):
     }
     short = context_of(kind | {"program": resource(kind)["spec"]["program"] | {"configMap": "my-code"}})
     long = context_of(kind | {"worker": {"template": {"spec": pod_spec}}})
-    assert pod(short, replica) == pod(long, replica)
+    assert without_launch(pod(short, replica)) == without_launch(pod(long, replica))
 
 
 def test_auto_starts_no_shards_if_the_job_has_taken_their_port():

@@ -1,5 +1,6 @@
 """Helpers to render a pod from a manifest and inspect it."""
 
+from copy import deepcopy
 from itertools import product, starmap
 from typing import Any, TypeVar
 
@@ -53,6 +54,15 @@ def environment(made: Object, kind: type[L]) -> L:
     role = made["metadata"]["labels"][ROLE_LABEL]
     plain = {v["name"]: v["value"].replace("$$", "$") for v in container(made, role)["env"] if "value" in v}
     return from_environment(kind, plain)
+
+
+def without_launch(made: Object) -> Object:
+    """A pod without the variable that holds its launch configuration."""
+    role = made["metadata"]["labels"][ROLE_LABEL]
+    stripped = deepcopy(made)
+    main = container(stripped, role)
+    main["env"] = [variable for variable in main["env"] if variable["name"] != f"BACKUPSYNC_{role.upper()}"]
+    return stripped
 
 
 def repelled_by(affinity: Any) -> set[ReplicaId]:

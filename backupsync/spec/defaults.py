@@ -1,0 +1,166 @@
+"""The defaults that depend on the job and on where it runs.
+
+A backend calls `resolve` when a job starts or resumes, records the result, and gives its processes the job
+that `with_defaults` returns. To all other code, a field that is still unset turns its feature off.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+
+from pydantic import BaseModel, ValidationError
+from pydantic.alias_generators import to_snake
+
+from backupsync.spec import features
+from backupsync.spec.job import DEFAULT_LABEL_PREFIX, BackupSyncJob, JobSpec, NewJob
+
+Value = str | int | float | bool
+Defaults = Mapping[str, Value]
+"""Values for unset fields, by their path below `spec`."""
+NO_DEFAULTS: Final[Defaults] = MappingProxyType({})
+
+
+class Backend(NamedTuple):
+    """The facts about where a job runs on which its defaults depend."""
+
+    is_cluster: bool = False
+    has_prometheus: bool = False
+    is_queued: bool = False
+    """Whether Kueue admits the job."""
+    is_virtual: bool = False
+    """Whether the job runs on a simulated clock."""
+    problems: Callable[[BackupSyncJob], Sequence[str]] = lambda _: ()
+    """Returns why the backend refuses a valid manifest."""
+
+
+class Rule(NamedTuple):
+    """How one field gets its default."""
+
+    path: str
+    choose: Callable[[BackupSyncJob, Backend], Value | None]
+    """Returns None if the default does not apply. The job has the values of the earlier rules."""
+    otherwise: Value | None = None
+    """The value to record then, if the field cannot be off."""
+    yields_to: tuple[str, ...] = ()
+    """Other fields that replace the default when they are set, also while the job runs."""
+    outlives_resume: bool = False
+
+
+def _storage(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
+    return None
+
+
+def _every_seconds(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
+    return None
+
+
+def _dropped_batches(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
+    return None
+
+
+def _shards(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
+    return None
+
+
+def _overlap_forward(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
+    return None
+
+
+def _below_quorum_policy(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
+    return None
+
+
+def _straggler_mode(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
+    return None
+
+
+RULES: Final = (
+    Rule("checkpoint.storage", _storage, outlives_resume=True),
+    Rule("checkpoint.everySeconds", _every_seconds, yields_to=("checkpoint.everyIterations",)),
+    Rule("aggregation.droppedBatches", _dropped_batches),
+    Rule("aggregation.shards", _shards),
+    Rule("aggregation.overlapForward", _overlap_forward),
+    Rule("aggregation.belowQuorum.policy", _below_quorum_policy, otherwise="Wait"),
+    Rule("stragglers.mode", _straggler_mode, otherwise="Observe"),
+)
+
+
+def resolve(job: BackupSyncJob, backend: Backend, earlier: Defaults = NO_DEFAULTS) -> dict[str, Value]:
+    """Return the values for the unset fields of a job that starts, or that resumes and had `earlier` ones.
+
+    A value is left out if the manifest's model or the backend would refuse the job for it.
+    """
+    resolved: dict[str, Value] = {}
+    for rule in RULES:
+        if not _is_open(job.spec, rule):
+            continue
+        kept = earlier.get(rule.path) if rule.outlives_resume else None
+        for value in (kept, rule.choose(job, backend), rule.otherwise):
+            changed = None if value is None else _with_value(job, rule.path, value)
+            if value is None or changed is None:
+                continue
+            if _is_refused(changed, backend) and not _is_refused(job, backend):
+                continue
+            resolved[rule.path] = value
+            job = changed
+            break
+    return resolved
+
+
+def with_defaults(job: BackupSyncJob, defaults: Defaults) -> BackupSyncJob:
+    """Return the job with those of `defaults` that its own fields leave room for, marked for `is_default`."""
+    labels = {
+        key: text for key, text in job.metadata.labels.items() if not key.startswith(DEFAULT_LABEL_PREFIX)
+    }
+    for rule in RULES:
+        if rule.path not in defaults or not _is_open(job.spec, rule):
+            continue
+        if changed := _with_value(job, rule.path, defaults[rule.path]):
+            job = changed
+            labels[DEFAULT_LABEL_PREFIX + rule.path] = "true"
+    return job.model_copy(update={"metadata": job.metadata.model_copy(update={"labels": labels})})
+
+
+def resolved_job(job: BackupSyncJob, backend: Backend) -> BackupSyncJob:
+    """Return the job as it would start on `backend`."""
+    return with_defaults(job, resolve(job, backend))
+
+
+def defaults_of(job: BackupSyncJob) -> dict[str, Any]:
+    """Return the values that `with_defaults` has given a job."""
+    return {rule.path: features.value_of(job.spec, rule.path) for rule in RULES if job.is_default(rule.path)}
+
+
+def is_set(spec: JobSpec, path: str) -> bool:
+    """Whether the manifest has a value for the field, rather than the model filling one in."""
+    section_path, _, name = path.rpartition(".")
+    section: BaseModel = features.value_of(spec, section_path)
+    return to_snake(name) in section.model_fields_set and features.value_of(spec, path) is not None
+
+
+def _is_open(spec: JobSpec, rule: Rule) -> bool:
+    if spec.is_ddp and features.error_with_ddp(rule.path):
+        return False
+    return not any(is_set(spec, path) for path in (rule.path, *rule.yields_to))
+
+
+def _with_value(job: BackupSyncJob, path: str, value: Value) -> BackupSyncJob | None:
+    """Return the job with one more field, or None if it would be invalid."""
+    document = job.model_dump(mode="json", by_alias=True, exclude_unset=True)
+    *sections, name = path.split(".")
+    section = document["spec"]
+    for key in sections:
+        section = section.setdefault(key, {})
+    section[name] = value
+    try:
+        return BackupSyncJob.model_validate(document)
+    except ValidationError:
+        return None
+
+
+def _is_refused(job: BackupSyncJob, backend: Backend) -> bool:
+    try:
+        NewJob.model_validate(job.model_dump(mode="json", by_alias=True, exclude_unset=True))
+    except ValidationError:
+        return True
+    return bool(backend.problems(job))
