@@ -31,7 +31,7 @@ class Messenger:
         sender: Sender,
         spec: WireSpec,
         aggregator_attempt: int,
-        order: Callable[[], OrderKind | UnsetType],
+        order: Callable[[], OrderKind],
         grouping: LengthGrouping | None = None,
     ) -> None:
         self._order = order
@@ -84,8 +84,6 @@ class Messenger:
         )
         companded = self._spec.packs and not effect.linear_levels and peer.hello.protocol >= wire.COMPANDED
         data_shards = effect.data_shards if peer.hello.protocol >= wire.DATA_SHARDS else None
-        stream = effect.stream if peer.hello.protocol >= wire.STREAM_STATES and data_shards is None else None
-        shard_position = None if stream is None else stream.shard_position
         assign = wire.Assign(
             self._aggregator_attempt,
             effect.iteration,
@@ -99,8 +97,7 @@ class Messenger:
             ranges=dict(effect.ranges) if effect.ranges else UNSET,
             batches=effect.batches or UNSET,
             order=self._order(),
-            stream_state=UNSET if stream is None else stream.state,
-            shard_position=UNSET if shard_position is None else shard_position,
+            stream_state=effect.stream_state or UNSET,
             data_shards=data_shards or UNSET,
             grouping=self._grouping or UNSET,
         )

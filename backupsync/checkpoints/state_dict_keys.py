@@ -9,7 +9,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, TypeVar
 
 from backupsync.spec import JobSpec
-from backupsync.wire.schema import Schema
 
 _WRAPPER: Final = "_checkpoint_wrapped_module."
 T = TypeVar("T")
@@ -18,19 +17,8 @@ _WRAPPERS: Final = frozenset({COMPILED, "module", "_checkpoint_wrapped_module"})
 
 
 def current_name(name: str) -> str:
-    """Remove the activation checkpointing wrapper's prefix from a tensor name or pattern.
-
-    BackupSync's first version kept that prefix in the names.
-    """
+    """Remove the activation checkpointing wrapper's prefix from a tensor name or pattern."""
     return name.replace(_WRAPPER, "")
-
-
-def has_legacy_names(schema: Schema) -> bool:
-    """Whether any tensor's name contains the prefix of torch's activation checkpointing wrapper.
-
-    Only BackupSync's first version kept that prefix in the names.
-    """
-    return any(current_name(entry.name) != entry.name for entry in schema.entries)
 
 
 def source_field(spec: JobSpec) -> str | None:

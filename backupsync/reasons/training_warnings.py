@@ -19,10 +19,16 @@ DATA_DIFFERS = groups.TRAINING_WARNINGS.declare(
     "DataDiffers",
     "The same mini-batch index selects different examples on each worker, so some are seen twice, and some "
     "never. Their datasets differ in length or [in their examples or their order](../advanced/"
-    "data-checks.md). Or a job that an earlier version began still reads its stream otherwise than a "
-    "`DataLoader`. The report then has no `coverage`.",
+    "data-checks.md). The report then has no `coverage`.",
     remedy="Give every worker the same data in the same order: seed every shuffle, sort files by name, and "
     "use one version of the volume. It is harmless if only a stream's augmentation differs.",
+)
+DATA_LOADING_CHANGED = groups.TRAINING_WARNINGS.declare(
+    "DataLoadingChanged",
+    "The job has resumed from a checkpoint whose version [read some streams differently](../advanced/"
+    "data-checks.md#jobs-of-earlier-versions). With such a stream, the current epoch repeats some examples "
+    "and leaves out others.",
+    remedy="No action is needed for other data. Otherwise start a new job if every example matters.",
 )
 DATA_ENDED_EARLY = groups.TRAINING_WARNINGS.declare(
     "DataEndedEarly",

@@ -60,7 +60,8 @@ class Header(_Line, tag="header", frozen=True, kw_only=True):
     """Mini-batches per epoch; None if the dataset has no length."""
     versions: dict[str, str] = {}
     """Versions of backupsync, Python, torch and numpy, and the CPU capability, for bit-exact replay.
-    `data_loading` is the version of the rules by which workers read their data; it is 1 if omitted."""
+    `data_loading` and `redistribution` are the versions of the rules by which workers read their data, and
+    compute for missing workers; each is 1 if omitted."""
     threads: int
     """Intra-op threads of every worker."""
     aggregator_threads: int = 1
@@ -74,8 +75,7 @@ class Header(_Line, tag="header", frozen=True, kw_only=True):
     """True if the job ran on a simulated clock, with step times from the slowdown profile `injection`;
     omitted otherwise."""
     groups_tensors: bool | UnsetType = UNSET
-    """True if the job has 16 or more parameter server shards, and so divides tensors of similar size among
-    them in groups. If omitted, a replay divides each tensor separately."""
+    """No longer written, and ignored."""
     grouping: tuple[int, int] | UnsetType = UNSET
     """With `groupByLength`, the most examples that are sorted by length together, and the batch size of which
     each such group is a multiple."""
@@ -142,8 +142,8 @@ class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
     loss: float | None = None
     """Mean loss of the gradient's mini-batch."""
     protocol: int | UnsetType = UNSET
-    """If the gradient was compressed, the worker's protocol version. It determines how values were rounded,
-    which a replay must repeat."""
+    """If the gradient was compressed, the worker's protocol version. Below 6, values were rounded
+    differently."""
     arrival_seconds: float | None = None
     """Time from the previous update to the gradient's arrival."""
     busy_seconds: float | None = None

@@ -327,8 +327,6 @@ class Ready(Message, tag="ready", frozen=True):
     dataset_length: Index | UnsetType | None = UNSET
     """The number of examples in the worker's dataset; None for a stream, and omitted without a dataset. Since
     version 11."""
-    own_shard: bool | UnsetType = UNSET
-    """True if the worker reads its own shard of a streamed dataset; omitted otherwise. Since version 14."""
     mobility: Mobility | UnsetType = UNSET
     """If the worker reads its own shard of a streamed dataset, whether it can also read other workers' shards
     (`movable`), or why not. Since version 16."""
@@ -837,16 +835,9 @@ class Assign(Message, tag="assign", frozen=True):
     """A saved state of the streamed dataset, from which a new worker can start reading, because it precedes
     all unfinished mini-batches. It is sent until the worker has delivered its first gradient. Since version
     14."""
-    shard_position: Index | UnsetType = UNSET
-    """For a worker that reads its own shard of a streamed dataset, the number of that shard's first
-    mini-batch that has not been trained on. It is sent with `stream_state`, the shard's saved state. Since
-    version 14."""
-    legacy_data: bool | UnsetType = UNSET
-    """Whether the job began before protocol version 15, so that the worker must keep reading its data as
-    older versions did. Since version 15."""
     data_shards: DataShardReads | UnsetType = UNSET
     """For a streamed dataset with shards, which mini-batches of which shards to read. It replaces
-    `stream_state` and `shard_position`. Since version 16."""
+    `stream_state`. Since version 16."""
     grouping: LengthGrouping | UnsetType = UNSET
     """With `groupByLength`, how the shuffled examples are cut into windows that are each sorted by length.
     Since version 17."""

@@ -73,28 +73,22 @@ class GradientPart(NamedTuple):
     tensor."""
 
 
-def assign_owners(
-    schema: Schema, shards: int, can_slice: Callable[[TensorEntry], bool], *, groups_tensors: bool = True
-) -> Owners:
+def assign_owners(schema: Schema, shards: int, can_slice: Callable[[TensorEntry], bool]) -> Owners:
     """Divide a model's parameters evenly between parameter server shards, and return each one's shards.
 
-    A tensor is cut up between several shards only if `can_slice` allows it. With `groups_tensors` and many
-    shards, similar tensors are spread over the shards together, which saves messages. The division affects
-    the rounding of Int8 compression and of norms, so a run that began without such groups is continued and
-    replayed without them.
+    A tensor is cut up between several shards only if `can_slice` allows it. With many shards, similar
+    tensors are spread over the shards together, which saves messages.
     """
     parameters = [entry for entry in schema.entries if entry.role != "buffer"]
     total = sum(map(elements, parameters))
     smallest = min(max(total // (_SLICES_PER_PART * shards), _VECTOR), _SMALLEST_SLICE)
-    groups = []
-    if groups_tensors:
-        large = [entry for entry in parameters if elements(entry) // smallest > _SLICES_PER_TENSOR]
-        groups = [
-            group
-            for similar in _by_similar_size(list(filter(can_slice, large)))
-            for group in _groups(similar, shards, total)
-            if len(group) > 1 and sum(map(elements, group)) >= shards * smallest
-        ]
+    large = [entry for entry in parameters if elements(entry) // smallest > _SLICES_PER_TENSOR]
+    groups = [
+        group
+        for similar in _by_similar_size(list(filter(can_slice, large)))
+        for group in _groups(similar, shards, total)
+        if len(group) > 1 and sum(map(elements, group)) >= shards * smallest
+    ]
     grouped = _assign_groups(groups, shards)
     # The others are balanced among themselves. If they filled the gaps that the groups leave, a model that
     # trains only small adapters would send its whole gradient to a few shards.

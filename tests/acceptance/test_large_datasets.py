@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from message_facts import mentions
-from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
 
 from backupsync.checkpoints.layout import DOCUMENT, MODEL, STATE
@@ -98,26 +96,6 @@ def test_virtual_time_has_the_same_order(jobs):
     assert job.run(profile, virtual=True) == 0, job.explain()
     assert torch.equal(weights(job.home.checkpoints), marks_of("keyed", BILLION, range(4)))
     assert format_of(newest_checkpoint(job)) == 3
-
-
-def test_a_job_that_starts_with_an_older_worker_uses_the_list(jobs):
-    job = write(jobs("mixed"), ABOVE_LIMIT)
-    (job.directory / "older").touch()
-    assert job.run() == 0, job.explain()
-    (job.directory / "older").unlink()
-    assert write(job, ABOVE_LIMIT, iterations=8).run(resume=True) == 0, job.explain()
-    assert torch.equal(weights(job.home.checkpoints), marks_of("list", ABOVE_LIMIT, range(8)))
-    assert replays(job)
-
-
-def test_a_keyed_job_does_not_train_with_an_older_worker(jobs):
-    job = write(jobs("downgraded"))
-    assert job.run() == 0, job.explain()
-    (job.directory / "older").touch()
-    assert write(job, iterations=8).run(resume=True) == 1
-    _, message = failed_with(job)
-    assert mentions(message, "keyed permutation", "upgrade")
-    assert job.traced_iterations() == 4
 
 
 @pytest.mark.parametrize(

@@ -7,18 +7,10 @@ from message_facts import mentions
 from msgspec import UNSET
 from pydantic import ValidationError
 
-from backupsync.batch_ranges import LengthGrouping
 from backupsync.spec import JobSpec
 from backupsync.trace import Header
-from backupsync.wire.frames import Rejected
-from backupsync.wire.messages import KEYED_ORDER, LENGTH_GROUPING, Commit, Hello, RefusalCode
+from backupsync.wire.messages import Commit
 from backupsync_aggregator.handlers.job_order import JobOrder, choose_grouping
-
-OLDER = KEYED_ORDER - 1
-
-
-def hello(protocol):
-    return Hello("job", 0, 1, 0, bytes(32), protocol, bytes(32), bytes(32))
 
 
 def commit(keyed=UNSET):
@@ -31,39 +23,28 @@ def resumed(order):
 
 def test_a_new_job_lets_the_size_decide_also_after_its_first_checkpoint():
     order = JobOrder({})
-    order.admit(hello(KEYED_ORDER))
-    assert order.for_ticket() == resumed(order).for_ticket() == "by-size"
+    assert order.kind == resumed(order).kind == "by-size"
 
 
 def test_a_keyed_first_gradient_fixes_that_order_and_has_it_stored():
     order = JobOrder({})
     assert all(order.take(commit(keyed)) for keyed in (True, UNSET, True))
     assert order.saved() == {"order": "keyed"}
-    assert order.for_ticket() == resumed(order).for_ticket() == "keyed"
+    assert order.kind == resumed(order).kind == "keyed"
 
 
-def test_any_other_first_gradient_fixes_the_list_which_is_stored_as_in_older_versions():
+def test_any_other_first_gradient_fixes_the_list_which_is_not_stored():
     order = JobOrder({})
     assert order.take(commit())
     assert order.saved() == {}
-    assert order.for_ticket() is resumed(order).for_ticket() is UNSET
+    assert order.kind == resumed(order).kind == "list"
 
 
-def test_an_older_worker_before_the_first_gradient_fixes_the_list_and_keyed_gradients_are_refused():
+def test_a_keyed_gradient_is_refused_once_another_has_fixed_the_list():
     order = JobOrder({})
-    order.admit(hello(OLDER))
-    assert order.for_ticket() is UNSET
-    assert not order.take(commit(keyed=True))
     assert order.take(commit())
-
-
-def test_a_keyed_job_refuses_an_older_worker():
-    order = JobOrder({"iteration": 5, "order": "keyed"})
-    with pytest.raises(Rejected) as caught:
-        order.admit(hello(OLDER))
-    assert caught.value.code is RefusalCode.UNSUPPORTED
-    assert mentions(caught.value.detail, "keyed permutation", "upgrade")
-    assert order.for_ticket() == "keyed"
+    assert not order.take(commit(keyed=True))
+    assert order.kind == "list"
 
 
 def grouped_spec(aggregation=None, **training):
@@ -100,14 +81,6 @@ def test_a_job_keeps_its_windows_with_other_workers_and_another_batch_size():
 
 def test_a_job_without_the_field_has_no_windows():
     assert choose_grouping(grouped_spec(epochs=1, loader={}), {}, None) is None
-
-
-def test_a_grouped_job_refuses_an_older_worker():
-    order = JobOrder({}, LengthGrouping(200, 4))
-    order.admit(hello(LENGTH_GROUPING))
-    with pytest.raises(Rejected) as caught:
-        order.admit(hello(LENGTH_GROUPING - 1))
-    assert mentions(caught.value.detail, "groupByLength", "upgrade the worker's image")
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,5 @@
 """A job with `checkpoint.resumeFrom` takes over the checkpoint directory of an earlier job."""
 
-import json
-
 import pytest
 from message_facts import mentions
 
@@ -9,11 +7,10 @@ from backupsync.checkpoints.layout import ClaimOwner, trace_file
 from backupsync.errors import CheckpointError
 from backupsync.report.trace_history import History
 from backupsync.runtime.exit_codes import NO_CHECKPOINT, Exit
-from backupsync.spec.resume import FixedSettings
 from backupsync.trace import read_trace
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
-from backupsync_aggregator.checkpoints.ownership import epoch_to_claim, saved_settings
+from backupsync_aggregator.checkpoints.ownership import epoch_to_claim
 
 from .running_aggregator import UID
 
@@ -145,11 +142,3 @@ def test_a_job_without_the_right_uid_is_told_which_one_continues_the_training(cl
     claim("second", 1)
     with pytest.raises(CheckpointError, match=r"set spec\.checkpoint\.resumeFrom to first"):
         claim("new", 1, run=run)
-
-
-def test_the_settings_of_an_older_checkpoint_come_from_its_trace(tmp_path):
-    directory = CheckpointDirectory(tmp_path, keep=1)
-    assert saved_settings(directory, {"epoch": 2}) is None
-    spec = {"training": {"seed": 5}, "aggregation": {"localSteps": 4}}
-    (tmp_path / trace_file(2)).write_text(json.dumps({"manifest": {"spec": spec}}) + "\n{}\n")
-    assert saved_settings(directory, {"epoch": 2}) == FixedSettings(seed=5, local_steps=4, init_from=None)

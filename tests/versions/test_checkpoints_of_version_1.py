@@ -17,9 +17,12 @@ from training_cases.one_process_job import Job
 
 from backupsync.optim.optimizer import assign_groups
 from backupsync.spec import JobSpec
+from backupsync.trace import Noticed
+from backupsync.wire.frames import Rejected
 from backupsync_aggregator.checkpoints.directory import STATE, CheckpointDirectory
-from backupsync_aggregator.checkpoints.model_change_migration import migrate_names
+from backupsync_aggregator.checkpoints.migration import with_buffers
 from backupsync_aggregator.checkpoints.model_files import BestModelTracker
+from backupsync_aggregator.checkpoints.serialization import restore
 from backupsync_worker.tensors.flat_model import FlatModel
 
 CHECKPOINT = Path(__file__).parent / "data" / "checkpoint-00000020-epoch-00000001"
@@ -59,6 +62,12 @@ def resumed(tmp_path):
     return lambda **optimizer: CheckpointDirectory(tmp_path, 3).load_newest(spec(**optimizer)).model_state
 
 
+def completed(state, model):
+    flat = FlatModel(model, "float32", 4096)
+    saved, warnings = with_buffers(state, flat.schema, flat.initial()[0])
+    return restore(saved.spec, saved.document, saved.tensors), warnings
+
+
 def stored():
     return load_file(CHECKPOINT / STATE)
 
@@ -79,9 +88,9 @@ def step_in_plain_pytorch(batch):
 def test_a_job_resumes_with_current_names_and_the_buffers_of_a_worker(resumed):
     model, batch = wrapped_model(), torch.randn(16, 16)
     job = Job([model], [loss], spec())
-    flat = FlatModel(model, "float32", 4096)
-    job.state, new = migrate_names(resumed(), flat.schema, flat.initial()[0])
-    assert new == ["1.1.running_mean", "1.1.running_var", "1.1.num_batches_tracked"]
+    job.state, (warning,) = completed(resumed(), model)
+    assert warning.reason == "BuffersBegunAnew"
+    assert "(1.1.running_mean, 1.1.running_var, 1.1.num_batches_tracked)" in warning.fact
     saved = stored()
     for entry, view in zip(job.state.schema.trainable, job.state.average.views, strict=True):
         former_name = re.sub(f"^{re.escape(TODAY)}", FORMER, entry.name)
@@ -93,15 +102,17 @@ def test_a_job_resumes_with_current_names_and_the_buffers_of_a_worker(resumed):
         torch.testing.assert_close(job.model[name], value)
 
 
-def test_a_job_resumes_with_shards(tmp_path):
+@pytest.mark.parametrize("shards", [0, 2])
+def test_a_job_resumes_with_and_without_shards(tmp_path, shards):
     shutil.copytree(CHECKPOINT, tmp_path / CHECKPOINT.name)
     program, batch = Program(), torch.randn(16, 16)
     program.model, program.loss = lambda _: wrapped_model(), lambda model, *_: loss(model, batch)
     program.evaluate = lambda *_: 0.0
     training = {"iterations": 21, "emaDecay": 0.9, "optimizer": {"name": "Adam", "lr": 0.01}}
-    with ShardedJob(program, workers=1, training=training) as job:
+    with ShardedJob(program, shards=shards, workers=1, training=training) as job:
         job.checkpoints, job.epoch = str(tmp_path), 1
         job.start().finish()
+        assert "BuffersBegunAnew" in [line.reason for line in job.lines(Noticed)]
     trained, plain = load_file(tmp_path / "model.safetensors"), step_in_plain_pytorch(batch)
     # BatchNorm cancels this bias, so its gradient is rounding error, which Adam scales up to a whole step.
     torch.testing.assert_close(trained.pop("1.0.bias"), plain.pop("1.0.bias"), atol=0.02, rtol=0)
@@ -111,15 +122,13 @@ def test_a_job_resumes_with_shards(tmp_path):
 @pytest.mark.parametrize("prefix", [FORMER, TODAY])
 def test_groups_may_use_old_or_current_names(resumed, prefix):
     groups = [{"match": [f"{prefix}0.*"], "lr": 0.5}]
-    flat = FlatModel(wrapped_model(), "float32", 4096)
-    job, _ = migrate_names(resumed(groups=groups), flat.schema, flat.initial()[0])
+    job, _ = completed(resumed(groups=groups), wrapped_model())
     assert assign_groups(job.spec.training.optimizer, job.schema.trainable)[1].positions == (0, 1)
 
 
 def test_another_model_is_refused_by_name(resumed):
-    flat = FlatModel(nn.Sequential(nn.Flatten(), nn.Linear(16, 1)), "float32", 4096)
-    with pytest.raises(ValueError, match=r"tensor '1\.0\.weight' is missing"):
-        migrate_names(resumed(), flat.schema, flat.initial()[0])
+    with pytest.raises(Rejected, match=r"tensor '1\.0\.weight' is missing"):
+        completed(resumed(), nn.Sequential(nn.Flatten(), nn.Linear(16, 1)))
 
 
 def test_the_score_of_a_stored_best_model_is_read_so_that_no_worse_model_replaces_it():

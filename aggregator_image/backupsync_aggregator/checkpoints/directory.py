@@ -44,8 +44,10 @@ from backupsync.checkpoints.resume_iteration import CheckpointListing
 from backupsync.checkpoints.retention import Retention
 from backupsync.checkpoints.shard_files import GROUPED_FORMAT, KEYED_FORMAT, is_sharded, merge_shard_files
 from backupsync.errors import CheckpointError, Fenced
+from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
 from backupsync.wire.schema import Schema
+from backupsync_aggregator.checkpoints.migration import with_current_names
 from backupsync_aggregator.checkpoints.model_files import stale_files
 from backupsync_aggregator.checkpoints.serialization import (
     SavedState,
@@ -235,6 +237,8 @@ class LoadedCheckpoint:
     skipped: tuple[str, ...]
     """Newer checkpoints that are damaged, each with its error."""
     key: CheckpointKey
+    warnings: tuple[Remark, ...] = ()
+    """How the resumed job may differ from the one that wrote the checkpoint, if that needed a migration."""
 
 
 class DamagedCheckpoint(Exception):  # noqa: N818 -- a state of a file, which the loader steps over
@@ -542,7 +546,7 @@ def read_checkpoint(folder: Path) -> tuple[dict[str, Any], dict[str, torch.Tenso
     """
     document = verify_checkpoint(folder)
     if not is_sharded(document):
-        return document, load_file(folder / STATE)
+        return with_current_names(document, load_file(folder / STATE))
     try:
         with tempfile.TemporaryDirectory(prefix="backupsync-") as scratch:
             document = merge_shard_files(folder, document, Path(scratch, STATE))

@@ -5,22 +5,15 @@ it continues, which can never get it back. Its aggregators count their attempts 
 in the directory follow those of the earlier jobs.
 """
 
-import json
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-import msgspec
-
-from backupsync.checkpoints.layout import CheckpointKey, ClaimOwner, trace_file
+from backupsync.checkpoints.layout import CheckpointKey, ClaimOwner
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.runtime.exit_codes import NO_CHECKPOINT
-from backupsync.spec.resume import FixedSettings
 from backupsync_aggregator.checkpoints.saver import Checkpoints
 
-_HEADER_BYTES: Final = 1 << 20
-"""How many bytes to read from the start of a trace file to get its whole header line. That line contains the
-manifest, which has at most about 100 kB."""
 _MAX_LISTED_RUNS: Final = 10
 """The most job UIDs that the error about a wrong `checkpoint.resumeFrom` suggests instead. The error must fit
 into a pod's termination message of 4 kB."""
@@ -87,26 +80,3 @@ def _describe_runs(volume: Path) -> list[str]:
                     (directory.stat().st_mtime, f"{directory.name} (iteration {max(keys).iteration})")
                 )
     return [description for _, description in sorted(runs, reverse=True)]
-
-
-def saved_settings(directory: Checkpoints | None, progress: dict[str, Any]) -> FixedSettings | None:
-    """Return a checkpoint's settings that a resume may not change, such as the seed; None if unknown.
-
-    `progress` is the checkpoint's record of the training progress. If it is too old to have the settings,
-    they are read from the trace file in `directory`.
-    """
-    if "settings" in progress:
-        return msgspec.convert(progress["settings"], FixedSettings)
-    if directory is None or "epoch" not in progress:
-        return None
-    # Earlier versions recorded them only in the trace.
-    header, _, _ = directory.head(trace_file(progress["epoch"]), _HEADER_BYTES).partition(b"\n")
-    try:
-        spec = json.loads(header)["manifest"]["spec"]
-        return FixedSettings(
-            seed=spec["training"]["seed"],
-            local_steps=spec["aggregation"].get("localSteps") or 1,
-            init_from=spec["training"].get("initFrom"),
-        )
-    except (ValueError, KeyError):
-        return None

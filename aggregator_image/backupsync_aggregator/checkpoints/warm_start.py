@@ -29,7 +29,7 @@ from backupsync.checkpoints.layout import (
 )
 from backupsync.checkpoints.model_metadata import FROZEN_DIGEST_KEY, origin_metadata
 from backupsync.checkpoints.object_store import ObjectStore
-from backupsync.checkpoints.state_dict_keys import current_name, source_field
+from backupsync.checkpoints.state_dict_keys import source_field
 from backupsync.errors import CheckpointError
 from backupsync.spec import JobSpec
 from backupsync.spec.store_urls import is_store_url
@@ -262,15 +262,13 @@ def _read_model(file: Path) -> WarmStartSource:
 
 def _read_checkpoint(folder: Path) -> WarmStartSource:
     document, stored = read_checkpoint(folder)
-    trainable = [
-        current_name(entry["name"]) for entry in document["schema"] if f"trainable.{entry['name']}" in stored
-    ]
+    trainable = [entry["name"] for entry in document["schema"] if f"trainable.{entry['name']}" in stored]
     tensors: dict[str, torch.Tensor] = {}
     state: dict[str, dict[str, torch.Tensor]] = {}
     for name, tensor in stored.items():
         role, _, rest = name.partition(".")
         if role in ROLES:
-            tensors[current_name(rest)] = tensor
+            tensors[rest] = tensor
         elif role == "optimizer":
             position, _, key = rest.partition(".")
             state.setdefault(trainable[int(position)], {})[key] = tensor

@@ -68,9 +68,6 @@ class HandshakeCallbacks(NamedTuple):
     on_schema: Callable[[Schema], None]
     """Called with the names and shapes of the model's tensors, before a worker is asked for their initial
     values."""
-    on_admit: Callable[[wire.Hello], None]
-    """Called with the HELLO of a joining worker that has passed authentication and the membership and model
-    checks. Raises Rejected to refuse the worker."""
 
 
 class Handshake:
@@ -240,7 +237,6 @@ class Handshake:
         )
         schema = admission.check_model(hello, proof, identity.wire)
         self._check_same(schema, hello.rank)
-        self._callbacks.on_admit(hello)
         if current is not None:
             self._supersede(current, peer)
         peer.schema = schema

@@ -1,21 +1,17 @@
 """Fixes the order in which a job's workers read their dataset: its kind, and its grouping by length.
 
 Only workers know the dataset, and a script may pass it as late as in its first step. So the tickets of a new
-job say `by-size`, and its first gradient fixes the kind for good. An older worker has only the list: if it
-comes before that gradient, the job uses the list, and if the job is already keyed, it is refused.
+job say `by-size`, and its first gradient fixes the kind for good.
 """
 
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from msgspec import UNSET, UnsetType
-
 from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.checkpoints.layout import GROUPING, ORDER
 from backupsync.spec import JobSpec, Mode
 from backupsync.trace import Gradient, Header
-from backupsync.wire.frames import Rejected
-from backupsync.wire.messages import KEYED_ORDER, LENGTH_GROUPING, Commit, Hello, RefusalCode
+from backupsync.wire.messages import Commit
 
 _WINDOW_STEPS: Final = 50
 """With `groupByLength`, the number of training steps whose examples are sorted by length together. On chat
@@ -74,57 +70,20 @@ class JobOrder:
         """For a replay, use the shuffling method that the recorded run's `gradients` were computed with."""
         self.kind = "keyed" if any(gradient.keyed for gradient in gradients) else "list"
 
-    def _use_list_unless_fixed(self) -> None:
-        """Make the job shuffle its dataset as a plain list of indices, unless its method is decided."""
-        if self.kind == "by-size":
-            self.kind = "list"
-
-    def admit(self, hello: Hello) -> None:
-        """Check that a joining worker supports the job's way of shuffling and grouping its examples.
-
-        Raises Rejected if it is too old for that. In a job that is still undecided, a worker without keyed
-        permutations makes the job use a plain list of indices.
-        """
-        if self.grouping is not None and hello.protocol < LENGTH_GROUPING:
-            detail = (
-                "spec.training.loader.groupByLength is true, but this worker runs an older version of "
-                "BackupSync that would read the examples in another order; upgrade the worker's image"
-            )
-            raise Rejected(RefusalCode.UNSUPPORTED, detail)
-        if hello.protocol >= KEYED_ORDER:
-            return
-        if self.kind == "keyed":
-            detail = (
-                "this job shuffles its large dataset with a keyed permutation, but this worker runs an older "
-                "version of BackupSync that would read the examples in another order; upgrade the worker's "
-                "image"
-            )
-            raise Rejected(RefusalCode.UNSUPPORTED, detail)
-        self._use_list_unless_fixed()
-
-    def for_ticket(self) -> OrderKind | UnsetType:
-        """Return the dataset's shuffling method, to name in a mini-batch assignment to a worker.
-
-        For a plain list of indices, this is UNSET, so that workers of older versions never receive the field.
-        """
-        return UNSET if self.kind == "list" else self.kind
-
     def take(self, commit: Commit) -> bool:
         """Check a gradient against the dataset's shuffling method, which the job's first gradient decides.
 
-        Returns False if its examples were chosen by a keyed permutation, although a worker of an older
-        version has since made the job use a plain list of indices. The gradient must then be refused.
+        Returns False if its examples were chosen by a keyed permutation, although another worker's gradient
+        has since made the job use a plain list of indices. The gradient must then be refused.
         """
-        if self.kind == "by-size" and commit.keyed:
-            self.kind = "keyed"
-        self._use_list_unless_fixed()
+        if self.kind == "by-size":
+            self.kind = "keyed" if commit.keyed else "list"
         return self.kind == "keyed" or not commit.keyed
 
     def saved(self) -> dict[str, Any]:
         """Return the checkpoint entries that record the job's shuffling method and its grouping by length.
 
-        A job that shuffles a plain list of indices gets no entry for its method, as in the checkpoints of
-        older versions.
+        A job that shuffles a plain list of indices gets no entry for its method.
         """
         entries: dict[str, Any] = {} if self.kind == "list" else {ORDER: self.kind}
         if self.grouping is not None:

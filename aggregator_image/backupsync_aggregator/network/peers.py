@@ -108,7 +108,6 @@ class Peer:
             ready.holds,
             ready.batches_per_epoch,
             ready.dataset_length,
-            reads_own_shard=ready.own_shard is True,
             mobility=ready.mobility or None,
         )
 

@@ -88,9 +88,6 @@ class MemberReady:
     dataset_length: int | UnsetType | None = UNSET
     """The number of examples in the worker's dataset. None for a stream; UNSET if the worker has no dataset,
     or its version does not report this."""
-    reads_own_shard: bool = False
-    """Whether the worker's streamed dataset has a `shard` method, so that each worker reads only its own part
-    of the data."""
     is_implied: bool = False
     """Whether the worker's readiness was implied by a finished gradient instead of a READY message. The event
     then says nothing about the dataset."""
@@ -159,8 +156,8 @@ class ShardRead:
     """A worker has reported how far it has read its data shard, which is its part of a streamed dataset.
 
     If the gradient of the job's mini-batch `ticket` is applied, the data shard continues at its own
-    mini-batch `position`. The report is needed if the aggregator did not say which one to read, as for a
-    worker of an older version.
+    mini-batch `position`. The report is needed if the aggregator did not say which one to read, or the
+    worker could not follow it, as after a script has switched its dataset.
     """
 
     member: MemberId

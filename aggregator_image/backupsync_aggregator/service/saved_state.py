@@ -1,6 +1,7 @@
 """Reads what an aggregator starts from: a checkpoint, an earlier aggregator's trace, or a trace to replay."""
 
 import logging
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,9 +18,9 @@ from backupsync.trace import Header, Noticed, read_trace
 from backupsync.trace.files import TraceError, decode
 from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint
 from backupsync_aggregator.checkpoints.evaluated_model import EvaluatedModelFile
+from backupsync_aggregator.checkpoints.migration import migrate_progress
 from backupsync_aggregator.checkpoints.ownership import nothing_to_resume
 from backupsync_aggregator.checkpoints.rollback import Rollback
-from backupsync_aggregator.checkpoints.saved_batching import saved_batching
 from backupsync_aggregator.checkpoints.saver import Checkpoints
 from backupsync_aggregator.memory_reporter import MemoryReporter
 from backupsync_aggregator.round import Origin
@@ -66,7 +67,7 @@ def load_checkpoint(
     # With shards, the tensors are only mapped here, and the estimate waits until their nodes are known.
     on_schema = None if spec.aggregation.shard_replicas else memory.on_schema
     if rollback is not None and rollback.is_due:
-        return rollback.load(spec, on_schema)
+        return _migrated(rollback.load(spec, on_schema), launch, spec, claim.directory)
     loaded = claim.directory.load_newest(spec, on_schema)
     for skipped in loaded.skipped if loaded else ():
         _log.warning("skipped a damaged checkpoint: %s", skipped)
@@ -87,7 +88,14 @@ def load_checkpoint(
             "written yet",
             launch.epoch,
         )
-    return loaded
+    return None if loaded is None else _migrated(loaded, launch, spec, claim.directory)
+
+
+def _migrated(
+    loaded: LoadedCheckpoint, launch: AggregatorLaunch, spec: JobSpec, directory: Checkpoints
+) -> LoadedCheckpoint:
+    progress, warnings = migrate_progress(loaded.progress, spec, earlier_header(launch), directory.head)
+    return replace(loaded, progress=progress, warnings=tuple(warnings))
 
 
 def _must_resume(launch: AggregatorLaunch, *, followed: bool) -> bool:
@@ -139,19 +147,6 @@ def load_earlier_model(
     return EvaluatedModelFile(claim.directory).load(iteration, loaded.model_state.schema)
 
 
-def with_batching(progress: dict[str, Any], launch: AggregatorLaunch, spec: JobSpec) -> dict[str, Any]:
-    """Return a checkpoint's `progress` data with the batch size in which it counts its mini-batches.
-
-    That goes under the key "batching". An older checkpoint lacks it, so it is reconstructed. Raises
-    BackupSyncError.
-    """
-    header = earlier_header(launch)
-    first_batch_size = (
-        None if header is None else header.manifest.get("spec", {}).get("training", {}).get("batchSize")
-    )
-    return progress | {"batching": msgspec.to_builtins(saved_batching(progress, spec, first_batch_size))}
-
-
 def origin_from_progress(progress: dict[str, Any], attempt: int) -> Origin:
     """Return the iteration and data position at which to start, from a checkpoint's `progress`.
 
@@ -173,20 +168,6 @@ def origin_from_progress(progress: dict[str, Any], attempt: int) -> Origin:
         early_end=msgspec.convert(progress.get("early_end"), Conclusion | None),
         stream=msgspec.convert(progress.get("stream", {}), SavedStream, str_keys=True),
     )
-
-
-def groups_tensors(launch: AggregatorLaunch, progress: dict[str, Any]) -> bool:
-    """Whether the model's tensors may be grouped before they are divided among the parameter shards.
-
-    Each shard, a process that holds a part of the parameters, then has one slice of every group of
-    neighbouring tensors, instead of a slice of every large tensor. A run keeps its first choice, so that it
-    can be replayed.
-    """
-    if launch.replay_file is not None:
-        header = replayed_header(launch)
-        return header is not None and header.groups_tensors is True
-    is_new_run = "iteration" not in progress
-    return bool(progress.get("groups_tensors", is_new_run))
 
 
 def start_in_trace(launch: AggregatorLaunch) -> float | None:

@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from contextlib import closing as closing_
 from dataclasses import replace
@@ -16,11 +16,11 @@ import torch
 from backupsync.best_and_mean_metrics import Best
 from backupsync.checkpoints.layout import BEST, NOT_WRITTEN
 from backupsync.checkpoints.object_store import StoreError
-from backupsync.checkpoints.state_dict_keys import has_legacy_names
 from backupsync.control_api import CheckpointIntervals, LiveSettings
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.inject import Profile
 from backupsync.launch_config import AggregatorLaunch, control_token
+from backupsync.reasons import Remark
 from backupsync.report.trace_history import History
 from backupsync.run_warnings import RunCounters
 from backupsync.runtime.cpu_usage import CpuCounters, cpu_limit
@@ -32,18 +32,16 @@ from backupsync.spec.job import AUTO_SHARDS_LABEL
 from backupsync.spec.pods import value_at
 from backupsync.spec.resume import FixedSettings, check_fixed_settings
 from backupsync.trace import Header, Noticed, Resumed, read_trace
+from backupsync.trace.migration import DATA_LOADING, RULE_VERSIONS
 from backupsync.waiting.parameter_server import GradientWaits
 from backupsync.wire.auth import derive_key
-from backupsync.wire.messages import Hello
-from backupsync.wire.partition import FEWEST_SHARDS_FOR_GROUPS
 from backupsync.wire.shared_memory import AVAILABLE
 from backupsync_aggregator.backup_advisor import BackupAdvisor
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, LoadedCheckpoint, NoSpace
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes
+from backupsync_aggregator.checkpoints.migration import MAY_LACK_BUFFERS, with_buffers
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker
-from backupsync_aggregator.checkpoints.ownership import saved_settings
 from backupsync_aggregator.checkpoints.rollback import abandoned_best_warning
-from backupsync_aggregator.checkpoints.saved_evaluations import saved_evaluations
 from backupsync_aggregator.checkpoints.saver import Checkpoints, SaveHooks, Saver
 from backupsync_aggregator.checkpoints.volume import Skipped, Volume
 from backupsync_aggregator.checkpoints.warm_start import (
@@ -54,7 +52,6 @@ from backupsync_aggregator.checkpoints.warm_start import (
 from backupsync_aggregator.control_server import ControlServer, Mailbox, served_project
 from backupsync_aggregator.event_loop import Components, EventLoop, desired_state_event
 from backupsync_aggregator.executor import Executor
-from backupsync_aggregator.handlers import data_loading
 from backupsync_aggregator.handlers.handshake import (
     Handshake,
     HandshakeCallbacks,
@@ -78,10 +75,10 @@ from backupsync_aggregator.network.transport import Link, Sender
 from backupsync_aggregator.round import AnyRound, ReplayRound, Round, VirtualRound
 from backupsync_aggregator.round.data.tickets import GivenUp
 from backupsync_aggregator.round.events import DataLength, Event
+from backupsync_aggregator.round.features.evaluation.evaluation_state import SavedEvaluations
 from backupsync_aggregator.service.saved_state import (
     Claim,
     earlier_header,
-    groups_tensors,
     load_checkpoint,
     load_earlier_model,
     origin_from_progress,
@@ -89,7 +86,6 @@ from backupsync_aggregator.service.saved_state import (
     rollback_of,
     skipped_warning,
     start_in_trace,
-    with_batching,
 )
 from backupsync_aggregator.status import JobIdentity, StatusPublisher, StatusSources
 from backupsync_aggregator.store.factory import Store, StoreFactory
@@ -121,11 +117,10 @@ class Service:
         self._rollback = rollback_of(launch, spec, claim)
         loaded = load_checkpoint(launch, spec, claim, memory, self._rollback)
         self._source = None if loaded else load_warm_start(spec, launch.checkpoint_directory)
-        self._unmigrated: InProcessStore | None = None
-        """The parameters from a checkpoint in the oldest format, which names tensors differently. They wait
-        here until a worker supplies the current names."""
-        progress = with_batching(loaded.progress, launch, spec) if loaded else {}
-        evaluations = saved_evaluations(progress, spec)
+        self._incomplete: LoadedCheckpoint | None = None
+        """The checkpoint to resume from, until a worker has sent the buffers that it lacks."""
+        progress = dict(loaded.progress) if loaded else {}
+        evaluations = msgspec.convert(progress.get("evaluations", {}), SavedEvaluations)
         earlier = evaluations.earlier
         earlier_model = load_earlier_model(earlier, loaded, spec, claim)
         if earlier is not None and earlier_model is None:
@@ -164,7 +159,8 @@ class Service:
         self._launch = launch
         self._spec = spec
         self._memory = memory
-        self._settings = saved_settings(directory, progress) or FixedSettings.of(spec)
+        settings = progress.get("settings")
+        self._settings = msgspec.convert(settings, FixedSettings) if settings else FixedSettings.of(spec)
         if launch.resumed_by:
             self._check_resumable(directory)
         self._desired = desired_of(launch)
@@ -174,7 +170,6 @@ class Service:
         self._initial_digest: str = progress.get("initial_digest", "")
         self._batches_per_epoch: int | None = progress.get("batches_per_epoch")
         """The mini-batches per epoch with which this aggregator has started."""
-        self._groups_tensors = groups_tensors(launch, progress)
         self._weights = StartingWeights(spec, directory, self._source)
         self._program = ProgramVersions(
             progress.get("program", {}),
@@ -296,7 +291,7 @@ class Service:
         closing.callback(self._saver.abandon_write)
         shards = None if self._shards is None else self._shards.placement
         self._memory.placement = shards
-        self._stores = StoreFactory(self._spec, self._saver, launch.threads, shards, self._groups_tensors)
+        self._stores = StoreFactory(self._spec, self._saver, launch.threads, shards)
         token = control_token(key)
         self._http = ControlServer(
             launch.http_host,
@@ -311,7 +306,7 @@ class Service:
         refusals = RefusalLog()
         refuser = RefusalHandler(sender, self._metrics, refusals)
         order = self._order
-        self._messenger = Messenger(peers, sender, wire, launch.epoch, order.for_ticket, order.grouping)
+        self._messenger = Messenger(peers, sender, wire, launch.epoch, lambda: order.kind, order.grouping)
         self._executor = Executor(peers, self._messenger, self._recorder, self._saver, self._clock)
         identity = HandshakeConfig(
             launch.uid, key, launch.epoch, wire, self._shares_memory, self._shards is not None
@@ -323,7 +318,6 @@ class Service:
             self._weights.message,
             self._compare_program,
             self._memory.on_schema,
-            self._admit,
         )
         self._handshake = Handshake(identity, peers, sender, self._executor, refuser, callbacks)
         script = self._spec.program.target is not None
@@ -396,9 +390,6 @@ class Service:
             yield
         self._recorder.wrote_checkpoint(self._clock.now() - began)
 
-    def _admit(self, hello: Hello) -> None:
-        self._order.admit(hello)
-
     def _feed(self, event: Event) -> None:
         self._loop.feed(event)
 
@@ -420,7 +411,10 @@ class Service:
             self._recorder.counters.restart_advice()
 
     def _compare_program(self, worker: str, files: Mapping[str, bytes]) -> None:
-        for remark in self._program.compare(worker, files):
+        self._warn(self._program.compare(worker, files))
+
+    def _warn(self, remarks: Iterable[Remark]) -> None:
+        for remark in remarks:
             at = self._clock.now()
             iteration = self._round.iteration
             self._recorder.write(
@@ -431,23 +425,20 @@ class Service:
 
     def _begin(self, initial: ReceivedState) -> None:
         """Start training once the first worker has sent its model's initial parameters."""
-        if self._unmigrated is None:
+        if self._incomplete is None:
             store = self._create_store(initial)
         else:
-            store = self._migrate(self._unmigrated, initial)
+            store = self._complete_checkpoint(self._incomplete, initial)
         self._train(store)
         self._handshake.enter_all()
 
-    def _migrate(self, store: InProcessStore, initial: ReceivedState) -> Store:
-        """Give the tensors from a checkpoint in the oldest format the names that a worker's model has.
-
-        This needs the whole model in this process.
-        """
-        warning = store.migrate_names(initial.state, self._clock.now())
-        self._unmigrated = None
-        if warning is not None:
-            self._recorder.write(warning)
-        return self._stores.from_migrated(store)
+    def _complete_checkpoint(self, loaded: LoadedCheckpoint, initial: ReceivedState) -> Store:
+        state, warnings = with_buffers(loaded.model_state, initial.state.schema, initial.state.moving)
+        self._incomplete = None
+        store = self._stores.from_checkpoint(replace(loaded, model_state=state))
+        self._schedule.configure(store, self._batches_per_epoch)
+        self._warn(warnings)
+        return store
 
     def _create_store(self, initial: ReceivedState) -> Store:
         """Create a new job's `Store`, which holds and updates the parameters, and write checkpoint 0.
@@ -531,11 +522,12 @@ class Service:
                 self._unwritten_best = msgspec.convert(unwritten, Best)
             else:
                 self._recorder.write(lost)
+        self._warn(loaded.warnings)
         if loaded.skipped:
             self._recorder.write(skipped_warning(loaded, line.at))
         _log.info("aggregator attempt %d resumes from iteration %d", self._launch.epoch, loaded.iteration)
-        if isinstance(store, InProcessStore) and has_legacy_names(store.parameters.schema):
-            self._unmigrated = store
+        if MAY_LACK_BUFFERS in loaded.progress:
+            self._incomplete = loaded
         elif self._shards is not None:
             self._shards.when_connected = partial(self._train, store)
         else:
@@ -630,13 +622,12 @@ class Service:
             "membership": sorted(list(member) for member in self._handshake.desired),
             "batches_per_epoch": self._current_batches(),
             **self._order.saved(),
-            data_loading.KEY: data_loading.VERSION,
+            DATA_LOADING: RULE_VERSIONS[DATA_LOADING],
             **self._saved_batching(),
             **self._saved_evaluations(),
             "initial_digest": self._initial_digest,
             "program": self._program.digests,
             "linear_levels": self._executor.linear_levels,
-            "groups_tensors": self._groups_tensors,
             "schedule": self._schedule.state(),
             "account": counters.dump(),
         }
@@ -676,14 +667,12 @@ class Service:
         }
 
     def _header(self) -> Header:
-        has_many_shards = self._spec.aggregation.shard_replicas >= FEWEST_SHARDS_FOR_GROUPS
         header = header_of(self._launch, self._real_clock.started)
         return msgspec.structs.replace(
             header,
-            versions=header.versions | {data_loading.KEY: str(data_loading.VERSION)},
+            versions=header.versions | {name: str(version) for name, version in RULE_VERSIONS.items()},
             initial_digest=self._initial_digest,
             batches_per_epoch=self._batches_per_epoch,
             pace=self._schedule.pace,
-            groups_tensors=(self._groups_tensors and has_many_shards) or msgspec.UNSET,
             grouping=self._order.grouping or msgspec.UNSET,
         )

@@ -11,13 +11,11 @@ from backupsync.wire.frames import Rejected
 from backupsync.wire.messages import RefusalCode
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.model_change_migration import (
-    buffers_reset_warning,
-    migrate_names,
     migrate_roles,
 )
 from backupsync_aggregator.checkpoints.model_files import named_tensors
 from backupsync_aggregator.checkpoints.saver import Saver
-from backupsync_aggregator.checkpoints.serialization import SavedState, restore, saved_from
+from backupsync_aggregator.checkpoints.serialization import SavedState, restore
 from backupsync_aggregator.checkpoints.warm_start import WarmStartSource
 from backupsync_aggregator.checkpoints.warm_start_state import initial_digest, warm_start
 from backupsync_aggregator.network.reassembly import InitialState
@@ -77,21 +75,6 @@ class InProcessStore(StoreBase):
         self._load(model)
         return initial_digest(model), warning
 
-    def migrate_names(self, state: InitialState, at: float) -> Noticed | None:
-        """Rename the tensors of a checkpoint from BackupSync's first version to match a worker's model.
-
-        Returns a warning with the timestamp `at` if buffers that the checkpoint lacks were reset, or else
-        None. Raises Rejected for a different model.
-        """
-        try:
-            model, reset = migrate_names(self.parameters, state.schema, state.moving)
-        except ValueError as error:
-            raise Rejected(
-                RefusalCode.SCHEMA, f"the worker's model differs from the job's: {error}"
-            ) from error
-        self._load(model)
-        return buffers_reset_warning(reset, at, model.updates) if reset else None
-
     def fill(self) -> None:
         """Do nothing: only a sharded store has to send its tensors to shards before training."""
 
@@ -99,16 +82,11 @@ class InProcessStore(StoreBase):
         """Put the parameters in shared memory from now on, where workers on this host can read them."""
         self.parameters.share()
 
-    def saved(self) -> SavedState:
-        """Return the model's parameters and the optimizer's state, in the form that a checkpoint stores."""
-        return saved_from(self.parameters)
-
     def _update(self, update: Apply, gradients: list[WeightedGradient]) -> UpdateStats:
         applied = self.parameters.apply(
             gradients,
             update.examples_before,
             self._threads,
-            normalize=update.normalize,
             shared_blocks=update.shared_blocks,
             extra=update.extra,
             missing=update.missing(self.spec),

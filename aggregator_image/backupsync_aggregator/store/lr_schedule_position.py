@@ -41,7 +41,7 @@ class SchedulePosition:
         self._spec = spec
         saved = progress.get("schedule", {})
         self._workers: int | None = saved.get("workers")
-        self._gradients: float | None = saved.get("gradients")
+        self._gradients: float = saved.get("gradients", 0)
         self._worth: float | None = saved.get("worth")
         self._extra_examples: int = saved.get("extra_examples", 0)
         self._noise = msgspec.convert(saved.get("noise", {}), NoiseMeter)
@@ -67,8 +67,6 @@ class SchedulePosition:
         """
         training = store.spec.training
         self._rate = store.rate
-        if self._gradients is None:
-            self._gradients = math.ceil(self._examples / self._batch_size)
         if training.epochs and batches_per_epoch and not self._per_epoch:
             self._per_epoch = math.ceil(batches_per_epoch * self._saved_batch_size / self._batch_size)
         store.rate.batch_weight = self._batch_weight

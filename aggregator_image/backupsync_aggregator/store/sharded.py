@@ -69,19 +69,16 @@ class ShardedStore(StoreBase):
     parameters: ShardedModel
     gradients: ShardedGradients
 
-    def __init__(
-        self, saved: SavedState, placement: ShardPlacement, saver: Saver, *, groups_tensors: bool
-    ) -> None:
+    def __init__(self, saved: SavedState, placement: ShardPlacement, saver: Saver) -> None:
         """Create a store for the model in `saved`, which `fill` or `warm_start` must then send to the shards.
 
-        With `groups_tensors` and many shards, similar tensors are spread over the shards together, which
-        saves messages. Raises ManifestError if the manifest does not fit the model.
+        Raises ManifestError if the manifest does not fit the model.
         """
         super().__init__(saver)
         self._saved: SavedState | None = saved
         self._parts = placement.parts
         self._placement = placement
-        self.parameters = ShardedModel(self._parts, saved, groups_tensors=groups_tensors)
+        self.parameters = ShardedModel(self._parts, saved)
         spec = saved.spec
         self.spec = spec
         self.rate = LearningRate(spec.training, spec.reference_workers, spec.aggregation.steps)
@@ -90,19 +87,10 @@ class ShardedStore(StoreBase):
         self._updated_at: float | None = None
 
     @classmethod
-    def from_worker(
-        cls,
-        state: InitialState,
-        spec: JobSpec,
-        placement: ShardPlacement,
-        saver: Saver,
-        *,
-        groups_tensors: bool,
-    ) -> Self:
+    def from_worker(cls, state: InitialState, spec: JobSpec, placement: ShardPlacement, saver: Saver) -> Self:
         """Create a new job's sharded parameter store from the initial model that a worker has sent.
 
-        With `groups_tensors` and many shards, similar tensors are spread over the shards together, which
-        saves messages. Raises ManifestError if the manifest does not fit the model.
+        Raises ManifestError if the manifest does not fit the model.
         """
         schema = state.schema
         tensors = _views(state.moving, schema.moving) | _views(state.frozen, schema.frozen)
@@ -111,7 +99,7 @@ class ShardedStore(StoreBase):
                 [entry.name for entry in schema.trainable if tensors[state_key(entry)].isinf().any()], spec
             )
         saved = SavedState(spec, schema, build_document(spec, schema, 0, {}), tensors)
-        return cls(saved, placement, saver, groups_tensors=groups_tensors)
+        return cls(saved, placement, saver)
 
     def fill(self) -> None:
         """Send the model's state to the shards and their mirrors, unless they have it.
@@ -157,7 +145,7 @@ class ShardedStore(StoreBase):
     def _update(self, update: Apply, gradients: list[WeightedGradient]) -> UpdateStats:
         model = self.parameters
         parts = self._parts
-        written, rescaled = model.buffers.average(gradients, normalize=update.normalize)
+        written, rescaled = model.buffers.average(gradients)
         noise = self._finish_probe()
         norm = None
         measure = needs_norm(self.spec, model.updates, gradients)

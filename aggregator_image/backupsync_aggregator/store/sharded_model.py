@@ -119,12 +119,10 @@ class ShardedModel:
 
     quantized = shared_memory = None
 
-    def __init__(self, parts: ShardParts, saved: SavedState, *, groups_tensors: bool) -> None:
+    def __init__(self, parts: ShardParts, saved: SavedState) -> None:
         """Decide which shard holds which parameters of the model in `saved`, without sending any yet.
 
-        `parts` gives access to the shards. With `groups_tensors` and many shards, similar tensors are spread
-        over the shards together, which saves messages. Raises ManifestError if the manifest does not fit the
-        model.
+        `parts` gives access to the shards. Raises ManifestError if the manifest does not fit the model.
         """
         self.spec = saved.spec
         self.schema = saved.schema
@@ -133,13 +131,7 @@ class ShardedModel:
         self.frozen_digest = b""
         self._earlier_schemas = tuple(saved.document.get("earlier_schemas", ()))
         self._parts = parts
-        self.partition = divide(
-            self.spec,
-            self.schema,
-            parts.count,
-            allow_empty=parts.links.is_auto,
-            groups_tensors=groups_tensors,
-        )
+        self.partition = divide(self.spec, self.schema, parts.count, allow_empty=parts.links.is_auto)
         self.state = ShardCheckpoints(parts, self.partition)
         """Moves tensors between the aggregator and the shards, and saves and loads the shards'
         checkpoints."""
@@ -250,16 +242,13 @@ class ShardedModel:
         self.publish_buffers()
 
 
-def divide(
-    spec: JobSpec, schema: Schema, shards: int, *, allow_empty: bool = False, groups_tensors: bool = True
-) -> Partition:
+def divide(spec: JobSpec, schema: Schema, shards: int, *, allow_empty: bool = False) -> Partition:
     """Decide which of the model's parameters, or slices of them, each parameter server shard holds.
 
-    With `groups_tensors` and many shards, similar tensors are spread over the shards together, which saves
-    messages. Unless `allow_empty`, raises ManifestError if a shard would get none.
+    Unless `allow_empty`, raises ManifestError if a shard would get none.
     """
     can_slice = partial(sliceable, spec.central_optimizer)
-    assign = partial(assign_owners, schema, can_slice=can_slice, groups_tensors=groups_tensors)
+    assign = partial(assign_owners, schema, can_slice=can_slice)
 
     def fits(count: int) -> bool:
         owners = assign(count)

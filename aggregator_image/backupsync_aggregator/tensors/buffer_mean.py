@@ -48,17 +48,14 @@ class BufferState:
         """Return the model's buffers in the schema's order, as views into their packed bytes."""
         return [slot_view(self.section, slot) for slot in self._schema.buffer_slots]
 
-    def average(
-        self, gradients: Sequence[WeightedGradient], *, normalize: bool
-    ) -> tuple[dict[int, Tensor], set[str]]:
+    def average(self, gradients: Sequence[WeightedGradient]) -> tuple[dict[int, Tensor], set[str]]:
         """Replace the model's buffers by the mean of those that workers sent with `gradients`.
 
         Returns the values that the program wrote directly into trainable tensors, by tensor index, and the
-        names of the unit-length buffers that were rescaled after averaging, which happens only with
-        `normalize`.
+        names of the unit-length buffers that were rescaled after averaging.
         """
         written = self._mean.take(gradients, self.section)
-        sent = [gradient.buffers for gradient in gradients] if normalize else []
+        sent = [gradient.buffers for gradient in gradients]
         return written, self._unit_vectors.rescale(sent, self.section)
 
     def fit(self, rescaled: Collection[str], weight_at: Callable[[int], Tensor]) -> None:

@@ -25,6 +25,7 @@ from backupsync.gradient_noise import NoiseMeter, adascale_gain, rate_factor
 from backupsync.optim.optimizer import KIND, Group, assign_groups, build, optimizer_classes
 from backupsync.spec import JobSpec, Mode, OptimizerSpec, Scaling, ScheduleSpec, TrainingSpec
 from backupsync.trace import Header, Line, Pace, Resumed
+from backupsync.trace.migration import recorded_pace
 from backupsync.wire.messages import Keywords
 from backupsync_aggregator.tensors.lr_schedulers import (
     BuiltScheduler,
@@ -33,9 +34,9 @@ from backupsync_aggregator.tensors.lr_schedulers import (
     takes_length,
 )
 
-Paces = list[tuple[int, Pace | None]]
+Paces = list[tuple[int, Pace]]
 """How fast the learning-rate schedule advances over the course of a job: pairs of an update number, and the
-pace that applies from that update on. The pace is None in traces of version 1."""
+pace that applies from that update on."""
 
 _log = logging.getLogger(__name__)
 
@@ -93,10 +94,10 @@ def paces_of(lines: Iterable[Line]) -> Paces:
     paces: Paces = []
     for line in lines:
         if isinstance(line, Header):
-            paces.append((0, line.pace))
+            paces.append((0, recorded_pace(line)))
         elif isinstance(line, Resumed):
             paces = [pace for pace in paces if pace[0] < line.iteration]
-            paces.append((line.iteration, line.pace))
+            paces.append((line.iteration, recorded_pace(line)))
     return paces
 
 
@@ -172,7 +173,7 @@ class LearningRate:
         because slower workers got smaller batches (`minBatchSize`).
         """
         training = self._training
-        pace = self._pace() or Pace()
+        pace = self._pace()
         self.updates += 1
         self.examples += sum(sizes)
         if extra and training.iterations is not None:
@@ -210,7 +211,7 @@ class LearningRate:
         averages.
         """
         pace = self._pace()
-        self._schedule.advance(self._steps(pace, examples), pace.steps if pace else None)
+        self._schedule.advance(self._steps(pace), pace.steps)
         warmup = self._warmup(examples - self.extra_examples)
         factors = (warmup * self._scaling(accepted, name) for name in self._classes)
         groups = zip(self._schedule.groups(), factors, strict=True)
@@ -225,8 +226,8 @@ class LearningRate:
         """
         if self._local_steps == 1 or self._local:
             return self._local
-        pace = self._pace() or Pace()
-        first = self._steps(pace, self.examples)
+        pace = self._pace()
+        first = self._steps(pace)
         built = []
         workers = workers or self._reference
         gradients_per_step = (
@@ -245,14 +246,12 @@ class LearningRate:
         self._local = tuple(built)
         return self._local
 
-    def _pace(self) -> Pace | None:
+    def _pace(self) -> Pace:
         return next(pace for begin, pace in reversed(self._paces) if begin <= self.updates)
 
-    def _steps(self, pace: Pace | None, examples: int) -> int:
+    def _steps(self, pace: Pace) -> int:
         if self._training.scaling is Scaling.ADAPTIVE and not self._schedule.uses_job_length:
             return int(self.worth)
-        if pace is None:
-            return examples // (self._reference * self._training.batch_size)
         if pace.gradients is not None:
             return self.updates * pace.gradients // self._reference
         return int(self.gradients // self._reference)

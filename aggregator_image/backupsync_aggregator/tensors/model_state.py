@@ -183,7 +183,6 @@ class ModelState:
         examples_before: int,
         threads: int = 0,
         *,
-        normalize: bool = True,
         shared_blocks: bool = False,
         extra: int = 0,
         missing: float = 0,
@@ -195,12 +194,11 @@ class ModelState:
         needs the update's number of `mini_batches`, how many `extra` ones came beyond the N required, and by
         how many it fell short (`missing`) because of smaller batches. `threads=0` means `self.threads`.
 
-        A replay reproduces older versions with `normalize=False`, which does not scale averaged unit vectors
-        back to length 1 (see `UnitVectors`), and with `shared_blocks`, which lets quantization blocks span
+        A replay reproduces older versions with `shared_blocks`, which lets quantization blocks span
         tensors. Raises ValueError, before changing anything, for gradients of a different model.
         """
         mean = GradientMean(self.schema, gradients)
-        written, rescaled = self.buffers.average(gradients, normalize=normalize)
+        written, rescaled = self.buffers.average(gradients)
         needed = needs_norm(self.spec, self.updates, gradients)
         norm = math.sqrt(self.squared_norm(mean, threads)) if needed else None
         noise = record_noise(self.rate, gradients, norm)

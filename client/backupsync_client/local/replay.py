@@ -26,6 +26,7 @@ from backupsync.spec import BackupSyncJob, JobSpec, stored_job
 from backupsync.spec.retired import UPGRADE_STEP, is_retired
 from backupsync.spec.short_forms import with_shards
 from backupsync.trace import Ended, Gradient, Header, Membership, Resumed, Summary, read_trace
+from backupsync.trace.migration import changed_computation
 from backupsync_client.local.events import NullObserver
 from backupsync_client.local.job_setup import RunOptions, prepare, start
 from backupsync_client.local.state_directory import JobDirectory
@@ -121,9 +122,29 @@ def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -
     _require_complete(trace, history, 0 if origin is None else origin.iteration)
     with tempfile.TemporaryDirectory(prefix="backupsync-replay-") as scratch:
         status, replayed = _recompute(_replay_job(job, history), manifest, trace, Path(scratch), origin)
+    if replayed is not None:
+        _refuse_if_computed_differently(trace, history, replayed.ended)
     if replayed is not None and job.spec.aggregation.keeps_state:
         _explain_divergence(trace, replayed.ended)
     return _print_result(history, status, replayed, origin)
+
+
+def _refuse_if_computed_differently(trace: Path, history: History, ended: Ended | None) -> None:
+    """Raise ReplayError if a replay has diverged, and the version that wrote the trace can explain that."""
+    cause = changed_computation(history.header, history.gradients, history.iterations)
+    if cause is None or ended is None:
+        return
+    recorded_digest = history.ended.parameter_digest if history.ended else None
+    if ended.reason in (reasons.REPLAY_DIVERGED, reasons.REPLAY_DATA_DIFFERS):
+        difference = ended.message
+    elif ended.outcome == "Succeeded" and recorded_digest not in (None, ended.parameter_digest):
+        difference = "the final weights differ"
+    else:
+        return
+    raise ReplayError(
+        f"{trace}: cannot be replayed bit for bit ({difference}), because the version that wrote it {cause}; "
+        "replay it with that version, or record a new run"
+    )
 
 
 def _explain_divergence(trace: Path, ended: Ended | None) -> None:

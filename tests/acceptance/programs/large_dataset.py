@@ -1,14 +1,11 @@
 """A dataset of any length that takes no memory, as a program and in a script."""
 
 import sys
-from pathlib import Path
 
 import torch
 from torch.utils.data import Dataset
 
 import backupsync
-from backupsync.wire.messages import KEYED_ORDER
-from backupsync_worker.connection import join
 
 
 class Indices(Dataset):
@@ -27,8 +24,6 @@ class Marks(backupsync.Program):
 
     def __init__(self, length):
         self.length = length
-        if Path(__file__).with_name("older").exists():  # the worker joins as one of an older version
-            join.SUPPORTED_PROTOCOLS = (KEYED_ORDER - 1,)
 
     def model(self):
         return torch.nn.ParameterDict({"marks": torch.nn.Parameter(torch.zeros(251))})

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 
 from msgspec import UNSET, UnsetType
 
@@ -123,7 +123,7 @@ class Job:
     """A round with invariant checks. A rank means its attempt 1; (rank, attempt) names another."""
 
     dataset_length: int | UnsetType | None = UNSET
-    mobility: Mobility | Literal["older"] | None = None
+    mobility: Mobility | None = None
 
     def __init__(
         self,
@@ -135,12 +135,12 @@ class Job:
         origin: Origin | None = None,
         desire: events.DesiredState | None = None,
         dataset_length: int | UnsetType | None = UNSET,
-        mobility: Mobility | Literal["older"] | None = None,
+        mobility: Mobility | None = None,
         **how: Any,
     ) -> None:
         """`dataset_length` is what the workers report: None for a stream, and UNSET for their own loader.
 
-        With a `mobility`, they read a sharded stream. Older workers do not say whether it can move.
+        With a `mobility`, they read a sharded stream.
         """
         self.dataset_length = dataset_length if mobility is None else None
         self.mobility = mobility
@@ -209,8 +209,7 @@ class Job:
             member(who),
             holds,
             dataset_length=self.dataset_length,
-            reads_own_shard=self.mobility is not None,
-            mobility=None if self.mobility == "older" else self.mobility,
+            mobility=self.mobility,
         )
         return self.on(ready)
 

@@ -9,10 +9,9 @@ from simulations.simulated_sharded_job import AGGREGATOR, Program, ShardedJob
 from torch import nn
 
 from backupsync.launch_config import AggregatorLaunch
-from backupsync.trace import Ended, Header, Resumed
+from backupsync.trace import Ended, Resumed
 from backupsync.wire.partition import FEWEST_SHARDS_FOR_GROUPS
 from backupsync.wire.shard_messages import GradientChunk
-from backupsync_aggregator.service.service import Service
 
 SHARDS = FEWEST_SHARDS_FOR_GROUPS
 ROUNDED = {"wire": {"compression": "Int8"}, "training": {"iterations": 3, "clipMeanNorm": 0.5}}
@@ -46,22 +45,10 @@ def final_digest(job: ShardedJob) -> str:
     return job.lines(Ended)[-1].parameter_digest
 
 
-def as_before_groups(patch: pytest.MonkeyPatch) -> None:
-    """Make aggregators divide the model, and write checkpoints, like a version without groups."""
-    progress = Service._progress
-    patch.setattr("backupsync_aggregator.service.service.groups_tensors", lambda *_: False)
-    patch.setattr(
-        Service,
-        "_progress",
-        lambda service: {key: value for key, value in progress(service).items() if key != "groups_tensors"},
-    )
-
-
 @pytest.mark.parametrize("overlaps", [False, True])
 def test_groups_train_the_same_model_as_few_shards_and_survive_the_loss_of_one(overlaps):
     with layers_job(2, training={"iterations": 7}) as job:
         expected = final_digest(job.start())
-        assert job.lines(Header)[0].groups_tensors is not True
     with layers_job(mirrors=True, training={"iterations": 7}, fields={"overlapForward": overlaps}) as job:
         job.start().train(4)
         assert slices_per_tensor(job) == {8}
@@ -69,20 +56,16 @@ def test_groups_train_the_same_model_as_few_shards_and_survive_the_loss_of_one(o
         assert final_digest(job) == expected
 
 
-@pytest.mark.parametrize(("began_without_groups", "slices"), [(False, 8), (True, SHARDS)])
-def test_a_run_keeps_its_division_when_it_resumes_and_is_replayed(began_without_groups, slices, tmp_path):
+def test_a_run_keeps_its_division_when_it_resumes_and_is_replayed(tmp_path):
     trace = tmp_path / "trace.jsonl"
     with layers_job(checkpoint={"everyIterations": 1}, **ROUNDED) as job:
         job.checkpoints = str(job.folder / "checkpoints")
-        with pytest.MonkeyPatch.context() as patch:
-            if began_without_groups:
-                as_before_groups(patch)
-            job.start().train(2)
-            job.network.kill(AGGREGATOR)
+        job.start().train(2)
+        job.network.kill(AGGREGATOR)
         job.start_aggregator()
         recorded = final_digest(job)
         assert job.lines(Resumed)
-        assert slices_per_tensor(job) == {slices}
+        assert slices_per_tensor(job) == {8}
         trace.write_bytes((job.folder / "trace.jsonl").read_bytes())
     with layers_job(**ROUNDED) as job, pytest.MonkeyPatch.context() as patch:
         patch.setattr(

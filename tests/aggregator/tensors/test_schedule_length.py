@@ -227,14 +227,14 @@ def test_a_trace_records_the_pace_of_each_segment():
 
     header = Header(job="a", uid="u", manifest={}, started=0, initial_digest="", threads=1)
     one, other = Pace(steps=1), Pace(steps=2)
-    assert paces_of([header, resumed(8, one), resumed(4, other)]) == [(0, None), (4, other)]
+    assert paces_of([header, resumed(8, one), resumed(4, other)]) == [(0, Pace(by_examples=True)), (4, other)]
 
 
 def test_a_trace_of_version_1_counts_the_steps_in_examples():
     spec = job({"name": "ExponentialLR", "gamma": 0.5}, iterations=9)
-    rate = LearningRate(spec.training, 2)
-    rate.follow([(0, None)], updates=5)
-    assert [rate.at(examples, 2).base for examples in (0, 2 * BATCH - 1, 2 * BATCH)] == [0.4, 0.4, 0.2]
+    header = Header(job="a", uid="u", manifest={}, started=0, initial_digest="", threads=1)
+    ((_, pace),) = paces_of([header])
+    assert rates_by_size(spec, [BATCH // 2] * 3, pace) == [0.4, 0.4, 0.2]
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradie
 from backupsync_worker.tensors.flat_model import FlatModel
 
 
-def averaged(model, change, **options):
+def averaged(model, change):
     """Load into `model` the update of three workers that each `change` their copy, and return it."""
     flat = FlatModel(model, "float32", 4096)
     state, gradients = ModelState.initial(flat.schema, spec_of(3, lr=1.0), *flat.initial()), []
@@ -25,7 +25,7 @@ def averaged(model, change, **options):
                 [(a - b).flatten() for a, b in zip(flat.trainable, twin.trainable, strict=True)]
             )
         gradients.append(WeightedGradient(ChunkedArray([difference]), 4, 1.0, (), twin.buffers()))
-    applied = state.apply(gradients, 0, **options)
+    applied = state.apply(gradients, 0)
     flat.load("moving", state.published())
     return applied
 
@@ -54,8 +54,7 @@ def test_the_vectors_of_spectral_norm_fit_the_new_weight(spectral_norm, layer, d
 
 
 @pytest.mark.parametrize(("shape", "dim"), [((8,), 0), ((1, 8), 1), ((4, 8), 1), ((8, 4), 0)])
-@pytest.mark.parametrize("replays_an_old_trace", [False, True])
-def test_other_unit_vectors_are_recognized_by_their_values(shape, dim, replays_an_old_trace):
+def test_other_unit_vectors_are_recognized_by_their_values(shape, dim):
     def train(model):
         model.directions.copy_(normalize(torch.randn(shape), dim=dim))
         model.level += 3
@@ -63,9 +62,9 @@ def test_other_unit_vectors_are_recognized_by_their_values(shape, dim, replays_a
     model = nn.Linear(1, 1)
     model.register_buffer("directions", torch.zeros(shape))
     model.register_buffer("level", torch.zeros(shape))
-    applied = averaged(model, train, normalize=not replays_an_old_trace)
+    applied = averaged(model, train)
     unit = torch.allclose(model.directions.norm(dim=dim), torch.ones(()))
-    assert unit == applied.normalized == (not replays_an_old_trace)
+    assert unit and applied.normalized
     assert (model.level == 3).all()
 
 

@@ -1,6 +1,5 @@
 """With many shards, groups of tensors share them, so that a gradient takes few messages."""
 
-import hashlib
 from collections import Counter
 
 import pytest
@@ -20,10 +19,10 @@ SIZES = st.lists(st.integers(0, 3000) | st.integers(100_000, 3_000_000), min_siz
 few = settings(max_examples=examples(20))
 
 
-def divided(sizes, shards, can_slice=lambda _: True, **options) -> Partition:
+def divided(sizes, shards, can_slice=lambda _: True) -> Partition:
     entries = (TensorEntry(f"t{at}", "float32", (size,), "trainable") for at, size in enumerate(sizes))
     schema = Schema(tuple(entries))
-    return Partition(schema, assign_owners(schema, shards, can_slice, **options), shards)
+    return Partition(schema, assign_owners(schema, shards, can_slice), shards)
 
 
 def slice_counts(partition: Partition) -> list[int]:
@@ -46,22 +45,23 @@ def test_the_messages_of_a_gradient_of_gpt2_stay_under_a_thousand(shards, messag
     assert sum(len(partition.split_gradient(at // 4, (at + size) // 4)) for at, size in chunks) == messages
 
 
-def test_without_groups_a_model_is_divided_as_older_traces_need():
-    owners = divided(GPT2, 100, groups_tensors=False).owners
-    assert hashlib.sha256(repr(sorted(owners.items())).encode()).hexdigest()[:16] == "d2dd48140c234c13"
+def divided_singly(sizes, shards) -> Partition:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("backupsync.wire.partition._groups", lambda *_: ())
+        return divided(sizes, shards)
 
 
 @few
 @given(SIZES, st.integers(1, FEWEST_SHARDS_FOR_GROUPS - 1))
 def test_few_shards_have_no_groups(sizes, shards):
-    assert divided(sizes, shards).owners == divided(sizes, shards, groups_tensors=False).owners
+    assert divided(sizes, shards).owners == divided_singly(sizes, shards).owners
 
 
 @few
 @given(SIZES, st.integers(FEWEST_SHARDS_FOR_GROUPS, 128))
 def test_groups_keep_the_parts_even(sizes, shards):
     grouped = divided(sizes, shards)
-    single = divided(sizes, shards, groups_tensors=False)
+    single = divided_singly(sizes, shards)
     assert all(len(set(held)) == len(held) for held in grouped.owners.values())
     assert sum(part.gradient_elements for part in grouped.parts) == sum(sizes)
     tensors = range(len(sizes))

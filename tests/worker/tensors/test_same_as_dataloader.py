@@ -7,13 +7,12 @@ import random
 from contextlib import ExitStack
 
 import pytest
-from msgspec import UNSET
 from torch.utils.data import DataLoader
 from training_cases.generated_data import Behaviour
 
 from backupsync.spec.training import LoaderSpec
 from backupsync.wire.data_comparison import DataComparison
-from backupsync.wire.messages import Assign, StreamState
+from backupsync.wire.messages import Assign, DataShard, DataShardBatch, DataShardReads, StreamState
 from backupsync_worker.data import stream_cache, stream_snapshots
 from backupsync_worker.data.batches import Batches, EndOfData
 from backupsync_worker.data.data_checks import DataChecks
@@ -35,6 +34,7 @@ class Job:
         self.warnings = []
         self.comparison = DataComparison()
         self.states = {rank: [] for rank in range(WORKERS)}
+        self.unsent_states = {}
         self.applied = {}
         """The micro-batches by ticket, or by rank and place in its shard."""
         self.positions = [0] * WORKERS
@@ -79,10 +79,21 @@ class Job:
             return  # its position would only be an estimate, of which the job warns
         self.workers[rank].close()
         self.workers[rank] = self.start(rank, "again")
-        if states:
-            shard_position = position if self.is_sharded else UNSET
-            assign = Assign(1, 1, 0, None, False, stream_state=states[-1], shard_position=shard_position)
-            self.workers[rank].stream.continue_from(assign)
+        if self.is_sharded:
+            self.unsent_states[rank] = states[-1]
+        elif states:
+            self.workers[rank].stream.continue_from(Assign(1, 1, 0, None, False, stream_state=states[-1]))
+
+    def assign_in_shard(self, rank, ticket):
+        shard = DataShard(rank, WORKERS)
+        position = self.positions[rank]
+        batches = {
+            ticket: DataShardBatch(shard, position),
+            self.next_ticket: DataShardBatch(shard, position + 1),
+        }
+        states = {ticket: self.unsent_states.pop(rank)} if rank in self.unsent_states else {}
+        reads = DataShardReads(batches=batches, states=states)
+        self.workers[rank].stream.continue_from(Assign(1, 1, ticket, None, False, data_shards=reads))
 
     def run(self, loss_rate):
         per_epoch = self.workers[0].batches_per_epoch
@@ -90,6 +101,8 @@ class Job:
         while active and (per_epoch is None or self.next_ticket < EPOCHS * per_epoch or self.requeued):
             rank = self.rng.choice(active)
             ticket = self.take_ticket()
+            if self.is_sharded:
+                self.assign_in_shard(rank, ticket)
             try:
                 parts = self.workers[rank].get(ticket, self.next_ticket if self.loader.workers else None)
             except EndOfData:
@@ -111,7 +124,6 @@ class Job:
             self.positions[rank] += 1
             return
         self.requeued.append(ticket)
-        self.workers[rank].lost([ticket])
         if fate < loss_rate:
             for lost in range(WORKERS) if fate < loss_rate / 4 else [rank]:
                 self.replace(lost)

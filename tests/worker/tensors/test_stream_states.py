@@ -13,11 +13,19 @@ import numpy as np
 import pytest
 import torch
 from message_facts import mentions
-from msgspec import UNSET, msgpack
+from msgspec import msgpack
 from torch.utils.data import IterableDataset
 
 from backupsync.spec.training import LoaderSpec
-from backupsync.wire.messages import Assign, CatchingUp, ShardRead, StreamState
+from backupsync.wire.messages import (
+    Assign,
+    CatchingUp,
+    DataShard,
+    DataShardBatch,
+    DataShardReads,
+    ShardRead,
+    StreamState,
+)
 from backupsync_worker.data import stream_cache, stream_reader, stream_snapshots
 from backupsync_worker.data.batches import Batches, EndOfData
 from backupsync_worker.data.state_encoding import decode_state, encode_state
@@ -170,8 +178,14 @@ class Worker:
     def state_before(self, ticket: int) -> bytes:
         return [one.data for one in self.sent if isinstance(one, StreamState) and one.first <= ticket][-1]
 
-    def after(self, other: "Worker", ticket: int, shard_position: Any = UNSET) -> "Worker":
-        return self.assigned(stream_state=other.state_before(ticket), shard_position=shard_position)
+    def after(self, other: "Worker", ticket: int) -> "Worker":
+        return self.assigned(stream_state=other.state_before(ticket))
+
+    def in_shard(self, state: bytes, position: int) -> "Worker":
+        """Assign the rest of data shard 0 from `position` on, as the tickets from 0 on."""
+        shard = DataShard(0, 2)
+        batches = {ticket: DataShardBatch(shard, position + ticket) for ticket in range(1000)}
+        return self.assigned(data_shards=DataShardReads(batches=batches, states={0: state}))
 
     def assigned(self, aggregator: int = 1, iteration: int = 1, **fields: Any) -> "Worker":
         self.batches.stream.continue_from(Assign(aggregator, iteration, 0, None, to_the_end=False, **fields))
@@ -264,26 +278,29 @@ def test_a_shard_with_a_state_continues_exactly_and_any_other_warns():
     first = Worker(Sharded(), total=2, reading="first")
     expected = first.read(0)
     assert [one.position for one in first.sent if isinstance(one, ShardRead)][:3] == [1, 2, 3]
-    second = Worker(Sharded(), total=2).after(first, 30, shard_position=30)
-    assert (second.read(500), second.warnings) == (expected[30:], [])
-    rescaled = Worker(Sharded(), total=3).after(first, 30, shard_position=30)
-    ((reason, fact, remedy),) = rescaled.warnings
+    second = Worker(Sharded(), total=2).in_shard(first.state_before(30), 30)
+    READ.clear()
+    assert (second.read(0, 1), second.warnings) == (expected[30:31], [])
+    assert len(READ) < 25 * BATCH, "it should not read from the start"
+    assert second.read(1) == expected[31:]
+    ((reason, fact, remedy),) = Worker(Sharded(), total=3).assigned().warnings
     assert reason == "ShareTakenOver"
     assert "the number of workers has changed" in fact
     assert "state_dict" not in remedy
 
 
 @pytest.mark.parametrize(
-    ("aggregator", "iteration", "has_state", "position", "warnings"),
-    [(2, 20, True, 20, 0), (2, 0, False, 0, 0), (2, 20, False, 30, 1), (1, 30, True, 30, 0)],
-    ids=["a checkpoint", "the start", "a checkpoint without a state", "the same aggregator"],
+    ("aggregator", "iteration", "position", "warnings"),
+    [(2, 0, 0, 0), (2, 20, 30, 1), (1, 30, 30, 0)],
+    ids=["the start", "a checkpoint", "the same aggregator"],
 )
-def test_a_shard_follows_the_job_back(aggregator, iteration, has_state, position, warnings):
+def test_a_worker_that_counts_its_shard_itself_follows_the_job_back_or_warns(
+    aggregator, iteration, position, warnings
+):
     expected = Worker(Sharded(), total=2, reading="first").read(0, 40)
     worker = Worker(Sharded(), total=2, reading="first").assigned(iteration=30)
     worker.read(0, 30)
-    saved = {"stream_state": worker.state_before(20), "shard_position": 20} if has_state else {}
-    worker.assigned(aggregator, iteration, **saved)
+    worker.assigned(aggregator, iteration)
     assert worker.read(0, 5) == expected[position : position + 5]
     assert len(worker.warnings) == warnings
 
@@ -437,8 +454,8 @@ def test_a_shuffled_shard_of_hugging_face_loses_at_most_its_buffer():
 
     first = worker("first")
     trained = first.read(0, 12)
-    second = worker("again").after(first, 12, shard_position=12)
-    rows = [row for batch in trained + second.read(500) for row in batch]
+    second = worker("again").in_shard(first.state_before(12), 12)
+    rows = [row for batch in trained + second.read(0) for row in batch]
     assert len(set(rows)) >= LENGTH // 2 - 2 * 40
     assert len(rows) - len(set(rows)) <= 40
     assert [reason for reason, *_ in second.warnings] == ["ShareTakenOver"]

@@ -35,7 +35,6 @@ from backupsync.wire.messages import (
     NOTICES,
     OWN_FROZEN,
     PROGRAM_DIGESTS,
-    SHARES,
     STARTING_WEIGHTS,
     TENSOR_BLOCKS,
     Assign,
@@ -388,7 +387,6 @@ class Membership:
             frozen_digest = self._model.frozen_digest if self.protocol >= OWN_FROZEN else UNSET
             length = self._model.dataset_length() if self.protocol >= EXAMPLE_RANGES else UNSET
             mobility = self._model.mobility()
-            own_shard = True if self.protocol >= SHARES and mobility is not None else UNSET
             self.send(
                 Ready(
                     self.inbox.holds,
@@ -396,7 +394,6 @@ class Membership:
                     uses_shared_memory,
                     frozen_digest,
                     length,
-                    own_shard,
                     mobility if self.protocol >= DATA_SHARDS and mobility is not None else UNSET,
                 )
             )

@@ -56,9 +56,8 @@ class ShardedStream:
     The readers of the data shards may be in a loader process.
 
     The aggregator names the data shard and position for each ticket (mini-batch index). Where it does not,
-    the worker reads its own data shard and counts the mini-batches itself: with an older aggregator, in the
-    replay of an older trace, and in a script that has passed its dataset to BackupSync late or has switched
-    to another dataset.
+    the worker reads its own data shard and counts the mini-batches itself: in a script that has passed
+    its dataset to BackupSync late or has switched to another dataset.
     """
 
     def __init__(
@@ -182,13 +181,10 @@ class ShardedStream:
         position changes only at the start, or with a new aggregator, which may have returned to a checkpoint.
         """
         position = self._position
-        has_state = self._progress_of(self._own).give(assign.stream_state)
         has_new_aggregator = previous is not None and previous.epoch != assign.epoch
         if position.has_begun and not has_new_aggregator:
             return
-        if has_state and assign.shard_position is not UNSET:
-            position.continue_at(assign.shard_position)
-        elif has_new_aggregator and assign.iteration == 0:
+        if has_new_aggregator and assign.iteration == 0:
             position.continue_at(0)
         elif previous is not None and assign.iteration < previous.iteration:
             self._link.notice(*_NOT_REWOUND)
@@ -270,8 +266,7 @@ class ShardedStream:
         """Send the aggregator a message about `shard`, a part of the streamed dataset.
 
         Unless the aggregator assigns data shards and this worker can open others' too, a saved state is sent
-        without naming its data shard, and `ShardRestored` is not sent at all. An older aggregator would
-        refuse both.
+        without naming its data shard, and `ShardRestored` is not sent at all.
         """
         is_named = self._reads is not None and self._readers.opener is not None
         if isinstance(message, StreamState) and is_named:

@@ -5,7 +5,7 @@ Evaluation has its state in its own folder. Balancing keeps its state in `SizedT
 """
 
 import math
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from backupsync.wire.messages import DataShard, Mobility
 from backupsync_aggregator.round.events import MemberId
@@ -14,10 +14,6 @@ from backupsync_aggregator.round.features.streams.shard_positions import ShardPo
 from backupsync_aggregator.round.features.streams.shard_readers import ShardReaders
 from backupsync_aggregator.round.features.streams.stream_states import SavedStream, StateHistory
 from backupsync_aggregator.round.workers.worker_state import Assignment
-
-Obstacle = Mobility | Literal["older-image"]
-"""Why a worker cannot take over other workers' data shards (their parts of a streamed dataset). The value
-`movable` of `Mobility` means that it can, and so never occurs here."""
 
 
 class AdaptiveWaitState:
@@ -83,9 +79,9 @@ class DataShardsState:
         """The index of the data shard whose worker is asked to test whether loading a saved `state_dict`
         continues with exactly the same examples; None if no test is due. The test precedes the first swap of
         data shards between a slow and a fast worker."""
-        self.obstacles: dict[MemberId, Obstacle | None] = {}
+        self.obstacles: dict[MemberId, Mobility | None] = {}
         """For each live worker, why it cannot take over the data shards of others; None if it can."""
-        self.obstacle: Obstacle | None = None
+        self.obstacle: Mobility | None = None
         """The first reported reason why workers cannot take over each other's data shards; None if they can.
         It is kept while no worker is live."""
         self.opened: dict[MemberId, set[DataShard]] = {}

@@ -1,21 +1,18 @@
 """A job that resumes with other batch sizes or data continues at the same example, or says why it cannot."""
 
 import random
-from dataclasses import replace
 
 import pytest
 from message_facts import mentions
 from msgspec import UNSET
 
-from backupsync.errors import BackupSyncError
 from backupsync.trace import Noticed, Regrouped
 from backupsync.wire.messages import Timing
-from backupsync_aggregator.checkpoints.saved_batching import saved_batching
 from backupsync_aggregator.round import MemberId, Origin, events
 from backupsync_aggregator.round.data.data_position import Batching
 from backupsync_worker.data.batches import Batches
 
-from ..round_dsl import Job, member, spec_of
+from ..round_dsl import Job, member
 
 
 class Resumable(Job):
@@ -235,39 +232,3 @@ def test_a_script_that_reads_its_own_data_keeps_its_tickets():
 @pytest.mark.parametrize(("size", "finish"), [(32, None), (64, ("Failed", "BatchSizeChanged"))])
 def test_an_older_worker_continues_only_with_the_same_size(size, finish):
     assert resume({"batchSize": size}, per_epoch=50, length=UNSET).emitted.finish == finish
-
-
-def older_progress(examples, gradients, per_epoch):
-    schedule = {"gradients": gradients}
-    return {
-        "examples": examples,
-        "next_ticket": gradients,
-        "batches_per_epoch": per_epoch,
-        "schedule": schedule,
-    }
-
-
-@pytest.mark.parametrize(
-    ("progress", "current", "first", "expected"),
-    [
-        (older_progress(3232, 101, 200), 64, None, 32),
-        (older_progress(1000, 40, 4), 32, None, 32),
-        (older_progress(1000, 40, 4), 16, 32, 32),
-        (older_progress(50 * 32 + 50 * 64, 100, 200), 64, 32, 64),
-        ({"examples": 320, "next_ticket": 22}, 32, 16, 16),
-        ({"examples": 320, "next_ticket": 22}, 32, None, 32),
-    ],
-)
-def test_the_batch_size_of_an_older_checkpoint_is_inferred(progress, current, first, expected):
-    assert saved_batching(progress, spec_of(training={"batchSize": current}), first) == Batching(expected)
-
-
-def test_an_older_checkpoint_with_divided_batches_names_its_size():
-    found = saved_batching({"divided_batch_size": 32}, spec_of(), None)
-    assert found == replace(Batching(32), divided=True)
-
-
-def test_an_older_checkpoint_with_an_unknown_other_size_is_refused():
-    with pytest.raises(BackupSyncError) as refused:
-        saved_batching(older_progress(1010, 40, 4), spec_of(training={"batchSize": 64}), None)
-    assert mentions(str(refused.value), "spec.training.batchSize = 64", "previous batchSize")

@@ -9,9 +9,10 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.formatting import format_count
+from backupsync.wire.messages import Mobility
 from backupsync_aggregator.round.effects import tickets_in
-from backupsync_aggregator.round.features.states import DataShardsState, Obstacle
-from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions, saved_total
+from backupsync_aggregator.round.features.states import DataShardsState
+from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions
 from backupsync_aggregator.round.features.streams.shard_readers import (
     Policy,
     ShardReaders,
@@ -23,11 +24,7 @@ from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.trace_lines import warn_once, warning_line
 
 _NEW_OBJECT: Final = "let shard(rank, total) return a new object with state_dict() and load_state_dict()"
-_OBSTACLES: Final[dict[Obstacle, tuple[str, str]]] = {
-    "older-image": (
-        "a worker runs an older version of BackupSync",
-        "use the aggregator's version of BackupSync in the workers' image",
-    ),
+_OBSTACLES: Final[dict[Mobility, tuple[str, str]]] = {
     "no-state": ("the stream's data shards have no state", _NEW_OBJECT),
     "unusable-state": (
         "the state of the stream's data shards cannot be used",
@@ -51,20 +48,17 @@ users see them."""
 
 def set_up(state: State) -> None:
     """Restore the positions of a sharded stream's data shards, if the job's checkpoint has any."""
-    if _is_in_checkpoint(state):
+    if state.origin.stream.shards:
         create(state)
-
-
-def _is_in_checkpoint(state: State) -> bool:
-    saved = state.origin.stream
-    return saved.total is not None or bool(saved.shards)
 
 
 def create(state: State) -> DataShardsState:
     """Create and return the state that tracks a stream's data shards, from the checkpoint if it has any."""
     saved = state.origin.stream
-    total = saved_total(saved) or _ranks(state)
-    positions = ShardPositions.restored(saved, total, int(state.finished_at_start))
+    if saved.shards:
+        positions = ShardPositions.restored(saved)
+    else:
+        positions = ShardPositions.estimated(_ranks(state), int(state.finished_at_start))
     shards = DataShardsState(positions, saved.is_exact)
     state.streams.shards = shards
     # A stream is read in order, so a discarded mini-batch would be lost.
@@ -187,7 +181,7 @@ def _divide_again(state: State, shards: DataShardsState, *, can_move: bool) -> N
     before = shards.positions.total
     total = _ranks(state)
     has_begun = any(shard.position or shard.tickets for shard in shards.positions.shards)
-    workers_have_old_shards = bool(shards.last_readers) or not _is_in_checkpoint(state)
+    workers_have_old_shards = bool(shards.last_readers) or not state.origin.stream.shards
     workers_keep_shards = workers_have_old_shards and not can_move
     shards.positions.divide_again(total, keeps_positions=workers_keep_shards)
     shards.readers = ShardReaders(total)

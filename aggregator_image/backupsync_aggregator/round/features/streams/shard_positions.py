@@ -1,11 +1,8 @@
 """Tracks how far each data shard has been trained on, and which mini-batch a ticket stands for."""
 
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Self
-
-from msgspec import DecodeError, Struct, msgpack
 
 from backupsync.wire.messages import DataShard, DataShardBatch
 from backupsync_aggregator.round.features.streams.stream_states import SavedShard, SavedStream, StateHistory
@@ -70,17 +67,15 @@ class ShardPositions:
         that the ticket stands for."""
 
     @classmethod
-    def restored(cls, saved: SavedStream, total: int, finished_batches: int) -> Self:
-        """Restore the positions of `total` data shards from a checkpoint.
+    def restored(cls, saved: SavedStream) -> Self:
+        """Restore the positions of the data shards in a checkpoint."""
+        return cls([_restored(shard) for _, shard in sorted(saved.shards.items())])
 
-        `finished_batches` is the number of mini-batches that the job has finished in all of them. If the
-        checkpoint lacks some data shards, the mini-batches that it does not account for are divided evenly
-        among those.
-        """
-        known = {index: shard for index, shard in saved.shards.items() if index < total}
-        unaccounted = max(0, finished_batches - sum(shard.position for shard in known.values()))
-        estimate = SavedShard(unaccounted // max(1, total - len(known)), None)
-        return cls([_restored(known.get(index, estimate)) for index in range(total)])
+    @classmethod
+    def estimated(cls, total: int, finished_batches: int) -> Self:
+        """Start `total` data shards, as if the job's finished mini-batches came evenly from all."""
+        position = finished_batches // total
+        return cls([ShardProgress(position, position) for _ in range(total)])
 
     @property
     def total(self) -> int:
@@ -123,7 +118,7 @@ class ShardPositions:
     def continue_at(self, index: int, number: int) -> None:
         """Move data shard `index` to mini-batch `number`, where its worker has reported that it really is.
 
-        This is for a worker of an older version, which chooses its mini-batches itself.
+        This is for a worker that chooses its mini-batches itself.
         """
         shard = self.shards[index]
         for ticket in list(shard.tickets.values()):
@@ -181,30 +176,4 @@ class ShardPositions:
 
 
 def _restored(saved: SavedShard) -> ShardProgress:
-    trained = saved.position if saved.trained is None else saved.trained
-    return ShardProgress(saved.position, trained, set(saved.finished), states=StateHistory(saved.state))
-
-
-class _Batching(Struct):
-    shards: int
-
-
-class _Snapshot(Struct):
-    """The part of a stream's saved state that says into how many data shards the stream was divided."""
-
-    batching: _Batching
-
-
-def saved_total(saved: SavedStream) -> int | None:
-    """Return into how many data shards a checkpoint's stream was split; None if that is unknown.
-
-    An older checkpoint has the number only inside the stream states that workers have sent.
-    """
-    if saved.total is not None:
-        return saved.total
-    totals = set()
-    for shard in saved.shards.values():
-        with suppress(DecodeError):
-            if shard.state is not None:
-                totals.add(msgpack.decode(shard.state.data, type=_Snapshot).batching.shards)
-    return totals.pop() if len(totals) == 1 else None
+    return ShardProgress(saved.position, saved.trained, set(saved.finished), states=StateHistory(saved.state))

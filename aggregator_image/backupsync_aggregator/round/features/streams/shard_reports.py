@@ -4,9 +4,9 @@ from backupsync import reasons
 from backupsync.trace import INEXACT_HANDOVER_EVENT
 from backupsync.wire.messages import Commit, DataShard, DataShardBatch
 from backupsync_aggregator.round import events
-from backupsync_aggregator.round.features.states import DataShardsState, Obstacle
+from backupsync_aggregator.round.features.states import DataShardsState
 from backupsync_aggregator.round.features.streams import data_shards
-from backupsync_aggregator.round.features.streams.stream_states import SavedState
+from backupsync_aggregator.round.features.streams.stream_states import ESTIMATED_POSITIONS, SavedState
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.trace_lines import warn_once
 from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
@@ -24,7 +24,7 @@ def on_ready(state: State, worker: WorkerState, event: events.MemberReady) -> No
     """
     if event.is_implied:
         return
-    if not event.reads_own_shard:
+    if event.mobility is None:
         is_other_data = state.dataset_reported and not state.streams.has_reported_shard
         if is_other_data and state.streams.shards is not None:
             _forget_data_shards(state)
@@ -32,9 +32,7 @@ def on_ready(state: State, worker: WorkerState, event: events.MemberReady) -> No
     state.needs_check = state.needs_check or not state.streams.has_reported_shard
     state.streams.has_reported_shard = True
     shards = _ensure_data_shards(state)
-    own: Obstacle | None = None
-    if event.mobility != "movable":
-        own = event.mobility or "older-image"
+    own = None if event.mobility == "movable" else event.mobility
     if worker.member not in shards.obstacles or shards.obstacles[worker.member] != own:
         shards.obstacles[worker.member] = own
         _warn_if_estimated(state, shards)
@@ -58,13 +56,9 @@ def _forget_data_shards(state: State) -> None:
 
 
 def _warn_if_estimated(state: State, shards: DataShardsState) -> None:
-    unknown = shards.positions.total - len(state.origin.stream.shards)
-    if unknown > 1 and state.finished_at_start:
-        fact = (
-            "the checkpoint does not say how far each data shard of the stream was read, so the job "
-            "estimates that, and some examples are repeated or skipped"
-        )
-        warn_once(state, reasons.SHARE_TAKEN_OVER, fact, "no action is needed; later checkpoints say it")
+    """Warn if the job resumed without its data shards' positions, as when a stream has gained `shard()`."""
+    if not state.origin.stream.shards and shards.positions.total > 1 and state.finished_at_start:
+        warn_once(state, ESTIMATED_POSITIONS.reason, ESTIMATED_POSITIONS.fact, ESTIMATED_POSITIONS.remedy)
 
 
 def on_state(state: State, event: events.StreamStateTaken) -> None:
@@ -86,7 +80,7 @@ def _is_reader(shards: DataShardsState, rank: int, shard: DataShard) -> bool:
 def on_shard_read(state: State, event: events.ShardRead) -> None:
     """Record which mini-batch of its data shard (part of a stream) a worker has read for its assignment.
 
-    A worker of an older version chooses the mini-batch itself. If that is not the expected one, the
+    The worker reports that if it has chosen the mini-batch itself. If that is not the expected one, the
     aggregator corrects its record of how far the data shard was read.
     """
     worker = state.roster.get(event.member)

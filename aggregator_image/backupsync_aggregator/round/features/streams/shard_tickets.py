@@ -7,7 +7,6 @@ from backupsync.trace import HANDOVER_EVENT
 from backupsync.wire.messages import DataShard, DataShardBatch, DataShardReads
 from backupsync_aggregator.round.features.states import DataShardsState
 from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions
-from backupsync_aggregator.round.features.streams.stream_states import StreamStart
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
 
@@ -136,16 +135,3 @@ def _record_handover(state: State, shards: DataShardsState, worker: WorkerState,
     if previous != rank:
         shards.unconfirmed.add((rank, index))
         state.note_member(worker, HANDOVER_EVENT, f"it continues data shard {index} of worker {previous}")
-
-
-def start_for_older_worker(state: State, assignment: Assignment) -> StreamStart | None:
-    """Return the stream's saved `state_dict` and the mini-batch at which a worker continues its data shard.
-
-    Returns None if no usable state was saved. A worker of an older version needs this, because it counts its
-    mini-batches itself.
-    """
-    shards = state.streams.shards
-    assert shards is not None
-    shard, number = assignment.data_shards[0]
-    saved = shards.positions.shards[shard.index].states.before(number)
-    return None if saved is None else StreamStart(saved.data, number)

@@ -1,8 +1,16 @@
 """Keeps the states from which a worker can continue a stream. Only workers can load them."""
 
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
 
+from backupsync import reasons
+
+ESTIMATED_POSITIONS: Final = reasons.Remark(
+    reasons.SHARE_TAKEN_OVER,
+    "the checkpoint does not say how far each data shard of the stream was read, so the job estimates that, "
+    "and some examples are repeated or skipped",
+    "no action is needed; later checkpoints say it",
+)
 MAX_WAITING_STATES: Final = 8
 """The most `state_dict`s of a stream that are kept although they lie beyond an unfinished mini-batch, and so
 cannot be used yet. Later ones are ignored."""
@@ -26,12 +34,11 @@ class SavedShard:
     state: SavedState | None
     """The latest `state_dict` of this shard of a streamed dataset from which its first unfinished mini-batch
     (`position`) can be read; None if no worker has sent one."""
-    finished: tuple[int, ...] = ()
+    finished: tuple[int, ...]
     """The numbers of the mini-batches in this shard of a streamed dataset that are already in an update or
     were given up, although they come after its first unfinished one (`position`)."""
-    trained: int | None = None
-    """How many mini-batches from this shard of a streamed dataset have been part of an update. It is None in
-    older checkpoints."""
+    trained: int
+    """How many mini-batches from this shard of a streamed dataset have been part of an update."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,21 +47,13 @@ class SavedStream:
 
     shared: SavedState | None = None
     shards: dict[int, SavedShard] = field(default_factory=dict)
-    """The progress in each part (shard) of the streamed dataset, by index. Older checkpoints have only the
-    parts for which a worker has sent a `state_dict`."""
+    """The progress in each part (shard) of the streamed dataset, by index."""
     total: int | None = None
     """The number of parts (shards) into which the streamed dataset is split; None if all workers share the
-    stream, and in older checkpoints."""
+    stream."""
     is_exact: bool | None = None
     """Whether a shard of the streamed dataset continues with exactly the same examples after its saved
     `state_dict` is loaded; None until a worker has tried."""
-
-
-class StreamStart(NamedTuple):
-    """The saved state from which a worker that has just joined continues reading a streamed dataset."""
-
-    state: bytes
-    shard_position: int | None = None
 
 
 class StateHistory:

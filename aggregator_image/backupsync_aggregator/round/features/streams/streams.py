@@ -6,8 +6,8 @@ from backupsync import reasons
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.data.tickets import GivenUp
 from backupsync_aggregator.round.features.states import StreamPosition
-from backupsync_aggregator.round.features.streams import shard_reports, shard_tickets
-from backupsync_aggregator.round.features.streams.stream_states import SavedState, SavedStream, StreamStart
+from backupsync_aggregator.round.features.streams import shard_reports
+from backupsync_aggregator.round.features.streams.stream_states import SavedState, SavedStream
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.trace_lines import warn_once
 from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
@@ -41,17 +41,15 @@ def saved(state: State, given_up: GivenUp) -> SavedStream:
     return SavedStream(None, shards.positions.saved(unfinished), shards.positions.total, shards.is_exact)
 
 
-def start_for(state: State, worker: WorkerState, assignment: Assignment) -> StreamStart | None:
-    """Return the saved state from which a newly joined worker should continue a streamed dataset.
+def start_for(state: State, worker: WorkerState, assignment: Assignment) -> bytes | None:
+    """Return the saved state from which a newly joined worker should continue a shared stream.
 
     Return None if there is no such state, or the worker has already sent a gradient since it joined.
     """
-    if not state.batching.streamed or worker.has_computed:
+    if not state.batching.streamed or worker.has_computed or assignment.data_shards:
         return None
-    if assignment.data_shards:
-        return shard_tickets.start_for_older_worker(state, assignment)
     shared = state.streams.shared.before(_first_unfinished(state))
-    return None if shared is None else StreamStart(shared.data)
+    return None if shared is None else shared.data
 
 
 def on_commit(state: State, worker: WorkerState, assignment: Assignment) -> None:

@@ -3,11 +3,10 @@
 import pytest
 
 from backupsync.trace import Evaluation
-from backupsync_aggregator.checkpoints.saved_evaluations import saved_evaluations
 from backupsync_aggregator.round import Origin, events
 from backupsync_aggregator.round.effects import Evaluate, Finish
 
-from ...round_dsl import Job, spec_of
+from ...round_dsl import Job
 
 BEST = {"best": {"metric": "m", "direction": "Minimize"}}
 PATIENT = {"metric": "m", "direction": "Minimize", "noBetterFor": 2}
@@ -160,22 +159,3 @@ def test_a_job_that_failed_for_its_metric_begins_with_an_evaluation():
     job = train_to(job_of().start(), 2)
     assert job.evaluated(0, other=1).finish == ("Failed", "UnknownMetric")
     assert requested(resume(job).start()) == [(2, False)]
-
-
-@pytest.mark.parametrize(
-    ("schedule", "iteration", "results", "due"),
-    [
-        ({"everyIterations": 20}, 40, 1, True),
-        ({"everyIterations": 20}, 40, 2, False),
-        ({"everyIterations": 20}, 41, 1, False),
-        ({"everyIterations": 20}, 0, 0, False),
-        ({"everyEpochs": 1}, 13, 0, True),
-        ({"everyEpochs": 1}, 13, 1, False),
-        ({"everyEpochs": 1}, 14, 0, False),
-        ({}, 40, 0, False),
-    ],
-)
-def test_an_older_checkpoint_shows_a_due_evaluation_by_its_missing_result(schedule, iteration, results, due):
-    progress = {"iteration": iteration, "next_ticket": 2 * iteration, "batches_per_epoch": 25}
-    progress["account"] = {"evaluated": results}
-    assert saved_evaluations(progress, spec_of(training={"evaluation": schedule})).due is due

@@ -14,10 +14,7 @@ from backupsync_aggregator.round import Origin, events
 from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.features.streams.shard_readers import ABSENCE_SECONDS
 from backupsync_aggregator.round.features.streams.stream_states import (
-    SavedShard,
-    SavedState,
     SavedStream,
-    StreamStart,
 )
 
 from ...round_dsl import Job, member
@@ -130,7 +127,7 @@ def test_a_job_completes_only_when_the_data_shard_of_a_lost_worker_has_ended_too
 
 @pytest.mark.parametrize(
     ("mobility", "remedy"),
-    [("no-state", "state_dict()"), ("not-independent", "new object"), ("older", "image")],
+    [("no-state", "state_dict()"), ("not-independent", "new object")],
 )
 def test_a_job_waits_for_the_worker_of_a_data_shard_that_cannot_move_and_says_what_would_help(
     mobility, remedy
@@ -270,28 +267,19 @@ def test_a_replacement_beside_its_predecessor_repeats_and_skips_nothing():
     assert trained(job) == all_batches([6])
 
 
-def test_an_older_worker_gets_its_state_and_its_own_count_is_followed():
-    job = sharded_job(2, mobility="older")
+def test_the_count_of_a_worker_that_chooses_its_own_mini_batches_is_followed():
+    job = sharded_job(2, mobility="other-dataset")
     send_state(job, 1, 10)
     send_state(job, 1, 12)
     job.on(events.ShardRead(member(1), job.assignments[member(1)].ticket, 11))
     job.push(0, 1)
     job.on(events.ShardRead(member(1), job.assignments[member(1)].ticket, 12))
     job.push(1)
-    resumed = sharded_job(2, mobility="older", origin=origin_of(job))
-    assert resumed.assignments[member(1)].stream == StreamStart(b"10", shard_position=11)
-    assert resumed.assignments[member(0)].stream is None
+    saved = job.round.stream.shards
+    assert (saved[1].position, saved[1].state.data, saved[0].state) == (11, b"10", None)
 
 
-def test_an_older_checkpoint_keeps_its_data_shards_with_fewer_workers():
-    state = SavedState(4, msgspec.msgpack.encode({"batching": {"seed": 0, "shards": 3}, "number": 2}))
-    stream = SavedStream(shards={0: SavedShard(9, state), 2: SavedShard(8, state)})
-    job = sharded_job(1, origin=Origin(iteration=9, next_ticket=20, returned=(17, 19), stream=stream))
-    assert {index: shard.position for index, shard in job.round.stream.shards.items()} == {0: 9, 1: 1, 2: 8}
-    assert warnings(job) == {}
-
-
-def test_an_older_checkpoint_without_states_continues_at_an_estimate_with_a_warning():
+def test_a_checkpoint_without_data_shards_continues_at_an_estimate_with_a_warning():
     job = sharded_job(2, mobility="no-state", origin=Origin(iteration=10, next_ticket=20))
     assert [reads(job, rank) for rank in (0, 1)] == [[(0, 10)], [(1, 10)]]
     assert "ShareTakenOver" in warnings(job)

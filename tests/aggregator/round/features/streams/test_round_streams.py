@@ -11,7 +11,6 @@ from backupsync_aggregator.round.features.streams.stream_states import (
     SavedState,
     SavedStream,
     StateHistory,
-    StreamStart,
 )
 from backupsync_aggregator.status import catching_up_note
 from backupsync_aggregator.telemetry.stream_gaps import StreamGaps
@@ -42,10 +41,10 @@ def test_a_joining_worker_gets_the_latest_state_before_every_unfinished_ticket_u
         send_state(job, 0, first)
     job.leave(1)
     job.enter(1)
-    assert job.assignments[member(1)].stream == StreamStart(b"6")
+    assert job.assignments[member(1)].stream_state == b"6"
     assert job.round.stream == SavedStream(SavedState(6, b"6"))
     job.push(0, 1)
-    assert job.assignments[member(1)].stream is None
+    assert job.assignments[member(1)].stream_state is None
     assert job.round.stream == SavedStream(SavedState(7, b"7"))
 
 

@@ -68,7 +68,6 @@ def test_a_job_with_epochs_moves_exact_data_shards_for_balance():
     [
         ({"training": {"epochs": 1, "batchSize": 1024}, "buffer_size": 10}, "training.iterations"),
         ({"mobility": "no-state"}, "state_dict()"),
-        ({"mobility": "older"}, "image"),
     ],
 )
 def test_a_data_shard_that_may_not_move_stays_behind_with_a_warning(how, remedy):
