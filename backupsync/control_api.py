@@ -377,6 +377,8 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     """The current or latest period in which the aggregator waited for shards that had stopped answering. None
     if there was none."""
     refusals: tuple[Refusal, ...] = ()
+    version_conflict: str = ""
+    """The error about one of the job's workers that speaks another protocol version; else empty."""
     left_out: int = 0
     """The number of mini-batches that were skipped because every worker that tried them exited. Those exits
     are due to the data, not to the workers."""

@@ -3,8 +3,6 @@
 import logging
 from typing import Final
 
-from msgspec import UnsetType
-
 from backupsync.memory_needs import MEBIBYTE, MemoryNeeds
 from backupsync.runtime.process import memory_limit_bytes
 from backupsync.runtime.termination_message import write_termination_message
@@ -77,10 +75,7 @@ class MemoryReporter:
             return _limit_obstacle("the aggregator", memory_limit_bytes(), self.needs.aggregator_mebibytes)
         for part in self.placement.parts.all:
             link = part.primary
-            limit_bytes = link.hello.memory_limit
-            if isinstance(limit_bytes, UnsetType):
-                return f"{link.name} runs an older image"
-            if obstacle := _limit_obstacle(link.name, limit_bytes, self.needs.shard_mebibytes):
+            if obstacle := _limit_obstacle(link.name, link.hello.memory_limit, self.needs.shard_mebibytes):
                 return obstacle
         return ""
 

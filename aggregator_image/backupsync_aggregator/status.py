@@ -1,7 +1,7 @@
 """Builds and publishes the aggregator's status: progress, workers, checkpoints and warnings."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Any, Final
@@ -179,6 +179,7 @@ class StatusSources:
     executor: Executor
     metrics: Metrics
     refusals: RefusalLog
+    version_conflict: Callable[[], str]
     advisor: BackupAdvisor
     scripts: ScriptReports
     memory: MemoryReporter
@@ -351,6 +352,7 @@ class StatusPublisher:
             standstill_note=standstill_note(recorder.pause_seconds(now)) if should_advance else None,
             catching_up=catching_up,
             refusals=self._sources.refusals.all(),
+            version_conflict=self._sources.version_conflict(),
             left_out=recorder.counters.left_out,
             remarks=remarks,
             after_loop=self._sources.scripts.after_loop,

@@ -49,9 +49,9 @@ class Messenger:
     def send_shard_moved(self, member: MemberId, message: wire.ShardMoved) -> bool:
         """Tell a worker that another shard now serves a part of the parameters.
 
-        Returns False if the worker is not connected, or its protocol version is too old for this message.
+        Returns False if the worker is not connected.
         """
-        if (peer := self._peers.of(member)) is None or peer.hello.protocol < wire.FAILOVER:
+        if (peer := self._peers.of(member)) is None:
             return False
         self._sender.send(peer, message)
         return True
@@ -79,11 +79,6 @@ class Messenger:
                 self._send_moving(peer, effect.iteration, store)
         elif peer.maps and parameters.shared_memory is not None:  # it may have released its lease
             peer.leases = [Lease(parameters.shared_memory, parameters.published())]
-        shared_blocks = (
-            self._spec.packs and effect.shared_blocks and peer.hello.protocol >= wire.TENSOR_BLOCKS
-        )
-        companded = self._spec.packs and not effect.linear_levels and peer.hello.protocol >= wire.COMPANDED
-        data_shards = effect.data_shards if peer.hello.protocol >= wire.DATA_SHARDS else None
         assign = wire.Assign(
             self._aggregator_attempt,
             effect.iteration,
@@ -91,14 +86,12 @@ class Messenger:
             effect.next_ticket,
             effect.to_the_end,
             store.rate.local(effect.workers) or UNSET,
-            shared_blocks=shared_blocks or UNSET,
             serial=UNSET if serial is None else serial,
-            companded=companded or UNSET,
             ranges=dict(effect.ranges) if effect.ranges else UNSET,
             batches=effect.batches or UNSET,
             order=self._order(),
             stream_state=effect.stream_state or UNSET,
-            data_shards=data_shards or UNSET,
+            data_shards=effect.data_shards or UNSET,
             grouping=self._grouping or UNSET,
         )
         self._sender.send(peer, assign)
@@ -125,15 +118,10 @@ class Messenger:
         """Tell a worker to leave the job, with the reason `why` and its explanation in words, `detail`.
 
         If the job has succeeded and the worker's program may read the trained model, the final parameters in
-        `store` are sent first, unless `store` is None or the worker's protocol version is too old.
+        `store` are sent first, unless `store` is None.
         """
         result: int | UnsetType = UNSET
-        if (
-            why == "succeeded"
-            and store is not None
-            and peer.may_read_model
-            and peer.hello.protocol >= wire.RESULTS
-        ):
+        if why == "succeeded" and store is not None and peer.may_read_model:
             result = store.parameters.updates
             if store.shards is not None:
                 store.shards.prepare_result(peer.member)

@@ -228,7 +228,7 @@ class Decider:
         work = [self._work[iteration, rank] for rank in range(len(self.history.ranks))]
         timeline = Timeline(work)
         last_indexes = {rank_work.passes[-1].done.index for rank_work in work}
-        if len(last_indexes - {None}) > 1:  # ranks with protocol 1 send no index
+        if len(last_indexes) > 1:
             self.unequal_passes = True
 
         skips = _reported_skips(work)

@@ -108,7 +108,7 @@ def find_late_ranks(positions: Positions, waiting: Positions) -> Verdict | None:
 def compare_waiting_ranks(waiting: Positions, counts: Mapping[int, Counts]) -> Verdict:
     """Diagnose a hang in which every rank waits in a collective, such as a mismatch or a stuck GPU.
 
-    `counts` has each rank's numbers of batches and backward passes. Ranks of older versions send none.
+    `counts` has each rank's numbers of batches and backward passes.
     """
     conflicts = [groups for groups in _conflicts(waiting) if len(groups) > 1]
     if not conflicts:

@@ -97,7 +97,7 @@ class RankServer:
         made progress."""
         self.silent: dict[int, float] = {}
         """The workers that have sent no heartbeat within the timeout, each with its seconds of silence."""
-        self._auth = Authenticator(wire.RankHello, uid, key, epoch, _MAX_CHALLENGES)
+        self._auth = Authenticator(wire.RankHello, uid, key, epoch, _MAX_CHALLENGES, self._is_member)
         self._processes = processes
         self._send = send
         self._record = record
@@ -116,7 +116,7 @@ class RankServer:
         """The ZeroMQ identities of the ranks and agents from before the last restart. Their messages are
         ignored while they finish and save."""
         self._closed_routes: list[bytes] = []
-        self._protocols: dict[int, int] = {}
+        self._ever_connected: set[int] = set()
         self._paces: dict[int, wire.Pace] = {}
         self._first_warnings: dict[str, Remark] = {}
         self._updated_warnings: dict[str, Remark] = {}
@@ -137,6 +137,11 @@ class RankServer:
         """The number of connected ranks."""
         return len(self._routes)
 
+    @property
+    def version_conflict(self) -> str:
+        """The error about a process of the job that speaks another protocol version; else empty."""
+        return self._auth.version_conflict
+
     def admits(self, route: bytes) -> bool:
         """Whether the ZeroMQ identity `route` is an authenticated rank, torchrun agent or supervisor."""
         groups = (self._ranks, self._agents, self.supervisors, self._exiting, self._previous_attempt)
@@ -148,9 +153,9 @@ class RankServer:
 
     def absent_ranks(self) -> list[int]:
         """Return the ranks that have never connected; empty until some other rank has begun to train."""
-        if not self._has_trained or len(self._protocols) == len(self._attempts) * self._processes:
+        if not self._has_trained or len(self._ever_connected) == len(self._attempts) * self._processes:
             return []
-        return [rank for rank in range(len(self._attempts) * self._processes) if rank not in self._protocols]
+        return sorted(set(range(len(self._attempts) * self._processes)) - self._ever_connected)
 
     def placement(self) -> Placement:
         """Return the known node names of the workers, and of the ranks that a hung job is waiting for."""
@@ -319,12 +324,16 @@ class RankServer:
 
     def _on_agent(self, worker: int, message: wire.FromRank, now: float) -> None:
         match message:
-            case wire.HeartbeatV3():
+            case wire.Heartbeat():
                 self._hangs.on_agent(worker, now)
             case wire.Stack(rank, position) if position and rank in self._ranks_of(worker):
                 self._hangs.on_stack(rank, position)
             case wire.Goodbye():
                 self._hangs.on_agent_exit(worker)
+
+    def _is_member(self, hello: wire.RankHello) -> bool:
+        worker = hello.rank // self._processes
+        return self._attempts.get(worker) == hello.attempt and worker < len(self._attempts)
 
     def _admit(self, route: bytes, proof: wire.FromRank, now: float) -> None:
         hello, _, mac = self._auth.verify(route, proof if isinstance(proof, wire.RankProof) else None)
@@ -333,7 +342,7 @@ class RankServer:
             self.supervisors.admit(route, worker, hello.attempt, now)
             self._send(route, encode(wire.RankWelcome(mac)))
             return
-        if self._attempts.get(worker) != hello.attempt or worker >= len(self._attempts):
+        if not self._is_member(hello):
             detail = f"worker {worker} (attempt {hello.attempt}) is not a worker of this job"
             raise Rejected(RefusalCode.NOT_A_MEMBER, detail)
         if isinstance(proof, wire.AgentProof):
@@ -344,30 +353,27 @@ class RankServer:
         self._ranks.pop(self._routes.get(hello.rank, b""), None)
         self._ranks[route] = hello.rank
         self._routes[hello.rank] = route
-        self._protocols[hello.rank] = hello.protocol
+        self._ever_connected.add(hello.rank)
         self._tell(hello.rank, wire.RankWelcome(mac))
         if worker not in self.live and all(rank in self._routes for rank in self._ranks_of(worker)):
             self.live[worker] = ""
             self._record_membership(worker, "joined", now)
 
     def _on_message(self, rank: int, message: wire.FromRank, now: float) -> None:
-        """Handle a message from an authenticated rank.
-
-        The cases name the message classes of the oldest protocol versions, which also match the newer ones.
-        """
+        """Handle a message from an authenticated rank."""
         match message:
-            case wire.ReadyV1() | wire.DoneV1() if self.ignores_training:
+            case wire.Ready() | wire.Done() if self.ignores_training:
                 pass
-            case wire.ReadyV1():
-                if decision := self._decider.on_ready(rank, wire.convert(message, wire.Ready), now):
+            case wire.Ready():
+                if decision := self._decider.on_ready(rank, message, now):
                     self._tell(rank, decision)
-            case wire.HeartbeatV3():
-                self._hangs.on_heartbeat(rank, wire.convert(message, wire.Heartbeat), now)
+            case wire.Heartbeat():
+                self._hangs.on_heartbeat(rank, message, now)
                 self._waiting.nodes[rank] = message.node
-            case wire.DoneV1():
+            case wire.Done():
                 self._has_trained = True
                 self._hangs.on_progress(trained=True)
-                if update := self._decider.on_done(rank, wire.convert(message, wire.Done), now):
+                if update := self._decider.on_done(rank, message, now):
                     self._on_update(update, now)
             case wire.RankNotice(name, fact, remedy) if name not in self._first_warnings:
                 self._warn(Remark(reasons.Reason(name), fact, remedy), now)
@@ -422,7 +428,7 @@ class RankServer:
             return False
         if isinstance(message, wire.Pace):
             self._paces[rank] = message
-        return self._send(self._routes[rank], encode(wire.for_protocol(message, self._protocols[rank])))
+        return self._send(self._routes[rank], encode(message))
 
     def _remove(self, route: bytes, event: str, now: float) -> None:
         rank = self._ranks.pop(route, None)

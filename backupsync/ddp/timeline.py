@@ -49,7 +49,7 @@ class Work:
     @property
     def is_whole(self) -> bool:
         """Whether the rank reported all its passes of the iteration; False if it connected midway."""
-        return self.passes[-1].done.index in (None, len(self.passes) - 1)
+        return self.passes[-1].done.index == len(self.passes) - 1
 
     def step(self) -> Step:
         """Return the rank's time in this iteration, divided into compute, data loading, GC and the rest.

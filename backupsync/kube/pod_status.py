@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple
 from backupsync import reasons
 from backupsync.lifecycle.types import Role
 from backupsync.runtime.crash_output import strip_module_list
+from backupsync.runtime.exit_codes import VERSION_REMEDY
 from backupsync.runtime.logs import as_text, without_routine_lines
 
 Status = Mapping[str, Any]
@@ -17,7 +18,6 @@ INITIALIZING: Final = reasons.INITIALIZING
 """The reason that BackupSync reports for a pod whose init container is still running."""
 _INVALID_MANIFEST: Final = re.compile(r"validation errors? for BackupSyncJob$", re.MULTILINE)
 _UNKNOWN_FIELD: Final = re.compile(r"^(spec\.\S+)\n +Extra inputs are not permitted", re.MULTILINE)
-_NO_SHARD_MODULE: Final = "No module named backupsync_aggregator.shard"
 _NO_WORKER: Final = {
     r"\A\S*python[\d.]*: No module named backupsync_worker\Z": (
         "does not contain BackupSync; set spec.worker.installBackupSync to true"
@@ -107,30 +107,10 @@ def unsuitable_image(role: Role, container: Status) -> str:
         for pattern, cause in _NO_WORKER.items():
             if re.search(pattern, text):
                 return f"the image {image} {cause}"
-    return outdated_image(role, container)
-
-
-def outdated_image(role: Role, container: Status) -> str:
-    """Return the cause and the remedy if a container exited because its image is too old for the job.
-
-    The result is empty in any other case. An old image cannot know that it is old, so this recognizes the
-    errors that it prints.
-    """
-    text = termination_message(state(container, "terminated"))
-    fields = _UNKNOWN_FIELD.findall(text) if _INVALID_MANIFEST.search(text) else []
-    if role == "shard" and _NO_SHARD_MODULE in text:
-        fields = ["spec.aggregation.shards"]
-    if not fields:
-        return ""
-    image = container.get("image") or "of this container"
-    unknown = " and ".join(fields)
-    templates = f"spec.{role}.template"
-    if role == "shard":  # it inherits the aggregator's image
-        templates += " or spec.aggregator.template"
-    return (
-        f"the image {image} has an older BackupSync that does not support {unknown}; in {templates}, use an "
-        f"image with the same BackupSync version as the operator, or remove {unknown}"
-    )
+    # The process has exited before it could compare protocol versions with its aggregator.
+    if _INVALID_MANIFEST.search(text) and (fields := _UNKNOWN_FIELD.findall(text)):
+        return f"the BackupSync in the image {image} does not know {' and '.join(fields)}; {VERSION_REMEDY}"
+    return ""
 
 
 def newest_init_container(status: Status) -> Status:

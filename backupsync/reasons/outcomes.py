@@ -86,9 +86,9 @@ GPU_UNUSABLE = groups.FAILED.declare(
 BAD_CONFIGURATION = groups.FAILED.declare(
     "BadConfiguration",
     "A pod's environment is invalid: the key is missing, the port is in use, or the open file limit is too "
-    "low for this many workers. Or its image is too old for a field of the job, such as "
-    "`aggregation.shards`.",
-    remedy="Rebuild an old image on the operator's version. Otherwise, usually a template overrides "
+    "low for this many workers. Or its image has a BackupSync that speaks another protocol version than the "
+    "job's other pods, or does not know a field of the job.",
+    remedy="Rebuild your own image with the operator's version. Otherwise, usually a template overrides "
     "something that the operator injects: see [bring your own image](../advanced/bring-your-own-image.md).",
 )
 CANNOT_WRITE = groups.FAILED.declare(
@@ -148,8 +148,8 @@ DATA_NOT_DIVISIBLE = groups.FAILED.declare(
 )
 BATCH_SIZE_CHANGED = groups.FAILED.declare(
     "BatchSizeChanged",
-    "The job resumed with another batch size, and cannot continue at the same example: its data is a stream, "
-    "or a worker's version is too old. The checkpoint is unchanged.",
+    "The job resumed with another batch size, and cannot continue at the same example, because its data is "
+    "a stream. The checkpoint is unchanged.",
     remedy="Use `--resume` with the `batchSize` that the message names, or start a new job "
     "with `training.initFrom`.",
 )

@@ -190,20 +190,6 @@ FIGURES_NOT_FINITE = groups.TRAINING_WARNINGS.declare(
     "micro-batches, and from the status, trace and report. Other metrics are not affected.",
     remedy="Look for a division by zero, or a mean over no examples. Only the first such metric is reported.",
 )
-SHARED_INT8_BLOCKS = groups.TRAINING_WARNINGS.declare(
-    "SharedInt8Blocks",
-    "A worker or the aggregator runs an older version, whose `Int8` blocks span tensors. A tensor with "
-    "small changes, such as one with a tiny learning rate, then gets the rounding error of the next one.",
-    remedy="Use the same version in all images, or turn `wire.compression` off.",
-)
-COARSE_GRADIENTS = groups.TRAINING_WARNINGS.declare(
-    "CoarseGradients",
-    "A worker runs an older version, or the job began with one, so `Int8` has linear levels, and the "
-    "aggregator uses an optimizer such as Adam. An element with a tiny gradient next to large ones then "
-    "learns slowly.",
-    remedy="Use the same version in all images, or start a new job with this job's weights as "
-    "`training.initFrom`.",
-)
 STEPS_BEYOND_DATA = groups.TRAINING_WARNINGS.declare(
     "StepsBeyondData",
     "A pass over the data has fewer mini-batches than `aggregation.localSteps`, so each worker makes one "

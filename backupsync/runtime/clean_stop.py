@@ -13,8 +13,7 @@ from backupsync.runtime.termination_message import STOPPED_WITH_OTHERS, message_
 
 VARIABLE: Final = "BACKUPSYNC_EXIT_ZERO_ON_STOP"
 """The environment variable that lets a container exit with 0 instead of RESTART (75) when its script was
-stopped without an error. It is set by operators that can restore the real code from the termination
-message."""
+stopped without an error. The operator sets it, and restores the real code from the termination message."""
 UNFINISHED: Final = "the script was stopped before it had finished"
 """Starts the termination message of a container that exits with 0 although its script was stopped early.
 Operators and images of different versions rely on these words."""

@@ -15,9 +15,6 @@ from backupsync.runtime.patches import Patch
 
 HANG_PREFIX: Final = "it is stuck in "
 """Prefix of the last line that a hung worker prints."""
-HANG_PREFIXES: Final = (HANG_PREFIX, "it stands in ")
-"""The prefixes by which a hung worker's last output line is recognized, including the one that older versions
-print."""
 FATAL_PREFIX: Final = "Fatal Python error: "
 """The words with which `faulthandler` begins its report of a crash."""
 _MODULES: Final = re.compile(r"\n*^(?:Extension modules: )?\S+(?:, \S+)* \(total: \d+\)$", re.MULTILINE)

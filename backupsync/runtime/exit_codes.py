@@ -7,11 +7,15 @@ from enum import IntEnum, StrEnum
 from typing import Final
 
 NO_CHECKPOINT: Final = "finds no checkpoint in"
-"""Part of the message of an aggregator that exits with BAD_INPUT because the checkpoints are gone. This case
-is recognized by these words, which all versions write. It has no exit code of its own, because an older
-operator would not know that code and would retry."""
+"""Part of the message of an aggregator that exits with BAD_INPUT because the checkpoints are gone."""
 NO_DEBUGGER: Final = "but this worker has no terminal for a debugger"
 """Part of the message of a worker that exits with BAD_INPUT because its program has reached a breakpoint."""
+SAME_VERSION: Final = "all pods of a job need the same version of BackupSync"
+"""Part of the message about an image whose BackupSync does not fit the job, which no retry can change."""
+VERSION_REMEDY: Final = (
+    f"{SAME_VERSION}: rebuild your own image with the operator's version, set spec.worker.installBackupSync "
+    "to true in place of a worker's own BackupSync, or remove the image from the pod's template"
+)
 UNUSABLE_GPU: Final = "the pod was given a GPU, but cannot use it"
 """Part of the error message of a process that exits with the code NO_GPU, as torch cannot use its GPU."""
 GPU_ACCESS_DENIED: Final = "access to the GPU is denied"
@@ -45,7 +49,7 @@ class Exit(IntEnum):
     FENCED = 76
     """A newer process, such as a replacement worker or aggregator, has taken this one's place in the job."""
     CONFIGURATION = 78
-    """EX_CONFIG: the process is misconfigured (wrong key, port in use)."""
+    """EX_CONFIG: the process is misconfigured (wrong key, port in use, another protocol version)."""
     OUT_OF_MEMORY = 137
     """128 + SIGKILL, as after an OOM kill. MemoryError also exits with it."""
 

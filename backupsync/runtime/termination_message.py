@@ -172,7 +172,7 @@ def encode_final_status(status: AggregatorStatus) -> str:
     Metrics, warnings and the start of the message are dropped as needed.
     """
     status = structs.replace(status, members=(), supervisors=(), parts=(), shard_silence=None, refusals=())
-    status = _shorten_message(status)
+    status = _shorten_message(structs.replace(status, version_conflict=""))
     for name in reversed(_OPTIONAL_FIELDS):
         if len(_line(status)) <= MAX_BYTES:
             break

@@ -105,8 +105,8 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
     ddp_batch_size: int = 0
     """The batch size per rank of a DDP job in which all ranks have the same one; 0 for any other job."""
     can_balance: dict[int, bool] = {}
-    """By rank, whether `backupsync.ddp.balance` could change the batch size of the worker's DataLoader. Ranks
-    of older versions do not report this, and are missing."""
+    """By rank, whether `backupsync.ddp.balance` could change the batch size of the worker's DataLoader.
+    A rank without a DataLoader is missing."""
     ddp: bool = False
     backups: bool = False
     not_awaited: int = 0

@@ -396,10 +396,8 @@ def with_nodes(breakdown: TimeBreakdown, nodes: Mapping[int, str]) -> TimeBreakd
         if not finding.ranks or not all(map(nodes.get, finding.ranks)):
             return finding
         names = tuple(sorted({nodes[rank] for rank in finding.ranks}))
-        message = finding.message
-        for noun in ("worker", "rank"):  # an older aggregator says the latter
-            without_nodes = waiting_for(finding.ranks, noun=noun)
-            message = message.replace(without_nodes, waiting_for(finding.ranks, names, "worker"), 1)
+        without_nodes = waiting_for(finding.ranks, noun="worker")
+        message = finding.message.replace(without_nodes, waiting_for(finding.ranks, names, "worker"), 1)
         return structs.replace(finding, nodes=names, message=message)
 
     return structs.replace(breakdown, findings=tuple(map(located, breakdown.findings)))

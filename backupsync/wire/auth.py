@@ -6,25 +6,21 @@
 import hashlib
 import hmac
 import secrets
+from collections.abc import Callable
 from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from backupsync.wire.ddp_messages import SUPPORTED_DDP_PROTOCOLS, RankHello
+from backupsync.runtime.exit_codes import VERSION_REMEDY
+from backupsync.wire.ddp_messages import RankHello
 from backupsync.wire.frames import Rejected
-from backupsync.wire.messages import PROTOCOL, SUPPORTED_PROTOCOLS, Challenge, Hello, RefusalCode
+from backupsync.wire.messages import PROTOCOL, Challenge, Hello, RefusalCode
 from backupsync.wire.shard_messages import ShardHello
 
 AnyHello = Hello | ShardHello | RankHello
 H = TypeVar("H", bound=AnyHello)
 
-_ROLES: Final[dict[type, tuple[str, tuple[int, ...], str]]] = {
-    Hello: ("worker", SUPPORTED_PROTOCOLS, "run the same BackupSync version on both"),
-    ShardHello: ("shard", (PROTOCOL,), "use the aggregator's image in spec.shard.template"),
-    RankHello: ("rank", SUPPORTED_DDP_PROTOCOLS, "run the same version of BackupSync on both"),
-}
-"""For each type of hello message, which opens a connection: who sends it, the supported protocol versions,
-and the suggested fix for a peer with another version."""
+_ROLES: Final[dict[type, str]] = {Hello: "worker", ShardHello: "shard", RankHello: "rank"}
 
 
 class Signed(Protocol):
@@ -55,16 +51,29 @@ class _Pending(NamedTuple, Generic[H]):
 class Authenticator(Generic[H]):
     """The aggregator's side of the HMAC handshake, for one `kind` of peer, such as workers.
 
-    It only checks that a peer holds the job's key. The caller decides who belongs to the job.
+    It only checks that a peer holds the job's key, and speaks this protocol version. The caller
+    decides who belongs to the job.
     """
 
-    def __init__(self, kind: type[H], uid: str, key: bytes, epoch: int, limit: int) -> None:
+    def __init__(
+        self,
+        kind: type[H],
+        uid: str,
+        key: bytes,
+        epoch: int,
+        limit: int,
+        is_member: Callable[[H], bool] = lambda _: False,
+    ) -> None:
         """Prepare to authenticate the peers whose hello message has the type `kind`, for the job `uid`.
 
         `epoch` is the aggregator's attempt number, which rises with each replacement. At most `limit`
         unanswered challenges are kept; beyond that, the oldest is dropped.
         """
-        self._role, _, _ = _ROLES[kind]
+        self.version_conflict = ""
+        """The error about the first authenticated peer with another protocol version for which `is_member`
+        holds; else empty. It fails the job, which a stranger or a replaced pod must not be able to do."""
+        self._is_member = is_member
+        self._role = _ROLES[kind]
         self._uid = uid
         self._key = key
         self._epoch = epoch
@@ -74,9 +83,13 @@ class Authenticator(Generic[H]):
     def challenge(self, route: bytes, hello: H, now: float = 0.0) -> Challenge:
         """Return a new challenge for the peer that sent `hello`, and remember it under its ZeroMQ `route`.
 
-        `now` is stored for `expire`. Raises Rejected if the peer has another protocol version or job.
+        `now` is stored for `expire`. Raises Rejected if the peer belongs to another job.
         """
-        check_hello(hello, self._uid)
+        if hello.job != self._uid:
+            detail = (
+                f"this aggregator serves job {self._uid}, but the {self._role} belongs to job {hello.job}"
+            )
+            raise Rejected(RefusalCode.WRONG_JOB, detail)
         challenge = Challenge(secrets.token_bytes(32), self._epoch)
         self._pending.pop(route, None)
         self._pending[route] = _Pending(hello, challenge, now)
@@ -102,6 +115,7 @@ class Authenticator(Generic[H]):
             raise Rejected(RefusalCode.NOT_JOINED, detail)
         hello, challenge, _ = self._pending.pop(route)
         check_proof(self._key, hello, challenge, proof)
+        self._check_protocol(hello)
         return Authenticated(hello, challenge, aggregator_proof(self._key, hello, challenge))
 
     def expire(self, before: float) -> None:
@@ -110,25 +124,22 @@ class Authenticator(Generic[H]):
             route: pending for route, pending in self._pending.items() if pending.sent_at >= before
         }
 
-
-def check_hello(hello: AnyHello, uid: str) -> None:
-    """Raise Rejected if the peer uses another protocol version or belongs to another job."""
-    role, protocols, remedy = _ROLES[type(hello)]
-    if hello.protocol not in protocols:
-        supported = f"{protocols[0]} to {protocols[-1]}" if len(protocols) > 1 else protocols[0]
+    def _check_protocol(self, hello: H) -> None:
+        if hello.protocol == PROTOCOL:
+            return
         detail = (
-            f"the aggregator supports protocol {supported}, but the {role} uses {hello.protocol}; {remedy}"
+            f"the aggregator speaks protocol {PROTOCOL}, but a {self._role} speaks protocol "
+            f"{hello.protocol}; {VERSION_REMEDY}"
         )
+        if not self.version_conflict and self._is_member(hello):
+            self.version_conflict = detail
         raise Rejected(RefusalCode.PROTOCOL, detail)
-    if hello.job != uid:
-        detail = f"this aggregator serves job {uid}, but the {role} belongs to job {hello.job}"
-        raise Rejected(RefusalCode.WRONG_JOB, detail)
 
 
 def check_proof(key: bytes, hello: AnyHello, challenge: Challenge, proof: Signed) -> None:
     """Raise Rejected unless the peer holds the job's key."""
     if not matches(worker_proof(key, hello, challenge), proof.mac):
-        role, _, _ = _ROLES[type(hello)]
+        role = _ROLES[type(hello)]
         detail = f"the {role} could not prove that it holds this job's key (its shared secret)"
         raise Rejected(RefusalCode.WRONG_KEY, detail)
 

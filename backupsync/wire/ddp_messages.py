@@ -4,9 +4,9 @@ An iteration is one all-reduce of gradients. A backward pass is identified by it
 within that iteration, which is above 0 only with gradient accumulation. Every rank counts both from 0.
 """
 
-from typing import Annotated, Final, Literal, TypeVar
+from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct, structs
+from msgspec import Meta, Struct
 from msgspec.msgpack import Decoder
 
 from backupsync.wire.messages import (
@@ -21,11 +21,8 @@ from backupsync.wire.messages import (
     ThreadLoads,
 )
 
-DDP_PROTOCOL: Final = 6
-SUPPORTED_DDP_PROTOCOLS: Final = (1, 2, 3, 4, 5, 6)
 IDLE_SECONDS: Final = 4.0
 """How long a rank must have made no progress before its heartbeats say where it is stuck, with its stack."""
-M = TypeVar("M", bound=Message)
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 
 
@@ -57,12 +54,12 @@ class SupervisorProof(RankProof, tag="supervisor-proof", frozen=True):
     """The proof of the job's key from a supervisor, the process that restarts a pod's ranks in place.
 
     Each restart of the ranks raises the attempt number, but the supervisor's `RankHello` has the one with
-    which its pod was created. Since protocol 5.
+    which its pod was created.
     """
 
 
-class ReadyV1(Message, tag="ready", frozen=True):
-    """A rank's report that it has finished a forward pass, as sent in protocol 1."""
+class Ready(Message, tag="ready", frozen=True):
+    """A DDP rank tells the aggregator that it has finished a forward pass, and that backward is next."""
 
     iteration: Index
     index: Index
@@ -70,11 +67,6 @@ class ReadyV1(Message, tag="ready", frozen=True):
     waits: bool = False
     """Whether the rank waits for the aggregator's `Decision`, which says if it may leave out this backward
     pass, before it continues."""
-
-
-class Ready(ReadyV1, tag="ready-2", frozen=True):
-    """A DDP rank tells the aggregator that it has finished a forward pass, and that backward is next."""
-
     other: Seconds = 0.0
     size: Index = 0
     data_was_late: bool = False
@@ -83,8 +75,25 @@ class Ready(ReadyV1, tag="ready-2", frozen=True):
     such delays are rare."""
 
 
-class DoneV1(Message, tag="done", frozen=True, kw_only=True):
-    """A rank's report that it has computed or skipped a backward pass, as sent in protocol 1."""
+class Wait(Struct, frozen=True, forbid_unknown_fields=True):
+    """A collective before backward in which the rank has waited for the others."""
+
+    place: Literal["other", "buffers", "forward"]
+    """Where the rank waited: between two passes (`other`), in DDP's broadcast of the buffers (`buffers`), or
+    from the start of the forward pass on (`forward`)."""
+    after: Seconds
+    """The seconds that the rank had worked since its previous backward pass when it reached this collective.
+    Time spent waiting in collectives is not included."""
+    name: Short
+    """What identifies the collective in which the rank waited: the script's line that called it or, for DDP's
+    broadcast of the model's buffers, the name of one of them."""
+
+
+class Done(Message, tag="done", frozen=True, kw_only=True):
+    """A DDP rank's report that it has computed a backward pass, or left it out because it is slow.
+
+    Its times for the phases of the step are those of the rank's device.
+    """
 
     iteration: Index
     last: bool = True
@@ -105,36 +114,12 @@ class DoneV1(Message, tag="done", frozen=True, kw_only=True):
     examples: Index = 0
     loss: float | None = None
     device: Short = "cpu"
-
-
-class Wait(Struct, frozen=True, forbid_unknown_fields=True):
-    """A collective before backward in which the rank has waited for the others."""
-
-    place: Literal["other", "buffers", "forward"]
-    """Where the rank waited: between two passes (`other`), in DDP's broadcast of the buffers (`buffers`), or
-    from the start of the forward pass on (`forward`)."""
-    after: Seconds
-    """The seconds that the rank had worked since its previous backward pass when it reached this collective.
-    Time spent waiting in collectives is not included."""
-    name: Short
-    """What identifies the collective in which the rank waited: the script's line that called it or, for DDP's
-    broadcast of the model's buffers, the name of one of them."""
-
-
-class DoneV2(DoneV1, tag="done-2", frozen=True, kw_only=True):
-    """A rank's report that it has computed or skipped a backward pass, as sent in protocol 2."""
-
-    index: Index | None = None
+    index: Index = 0
     size: Index = 0
     """The number of elements in the model's input tensors."""
     all_reduce: Seconds = 0.0
     """The seconds for which the rank waited for the all-reduce of the gradients."""
     waits: tuple[Wait, ...] = ()
-
-
-class DoneV3(DoneV2, tag="done-3", frozen=True, kw_only=True):
-    """A rank's report that it has computed or skipped a backward pass, as sent in protocol 3."""
-
     ddp: bool = True
     """Whether the script has a DistributedDataParallel model. A script without one reports all passes of an
     iteration as a single pass."""
@@ -156,11 +141,6 @@ class DoneV3(DoneV2, tag="done-3", frozen=True, kw_only=True):
     line: Short = ""
     """The script's line at which the rank was sampled most often between two passes, outside forward and
     backward."""
-
-
-class DoneV4(DoneV3, tag="done-4", frozen=True, kw_only=True):
-    """A rank's report that it has computed or skipped a backward pass, as sent in protocols 4 and 5."""
-
     batches: Index = 0
     """How many batches of training data the rank has fetched so far."""
     can_balance: bool | None = None
@@ -181,14 +161,6 @@ class DoneV4(DoneV3, tag="done-4", frozen=True, kw_only=True):
     hooks: Index = 0
     """The number of hooks on the model's modules and parameters."""
     modules: Index = 0
-
-
-class Done(DoneV4, tag="done-6", frozen=True, kw_only=True):
-    """A DDP rank's report that it has computed a backward pass, or left it out because it is slow.
-
-    Its times for the phases of the step are those of the rank's device.
-    """
-
     threads: ThreadLoads = ()
     """The script's other threads that are not idle, the busiest first."""
 
@@ -227,8 +199,7 @@ class Position(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unk
     started: Annotated[dict[Short, Index], Meta(max_length=64)] = {}
     """By process group, how many collectives the stuck rank has started."""
     exception: Short = ""
-    """The type and the line of an exception that the rank is handling, if any. Since protocol 4, like
-    `gpu_phase` and `still_seconds`."""
+    """The type and the line of an exception that the rank is handling, if any."""
     gpu_phase: Short = ""
     """The oldest phase of the stuck rank's training step that its GPU has not finished; empty if there is
     none."""
@@ -236,22 +207,17 @@ class Position(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unk
     """For how long the rank has made no progress, fetched no batch and reached no other line."""
 
 
-class HeartbeatV3(Message, tag="rank-heartbeat", frozen=True):
-    """A rank's periodic sign of life, as sent in protocol 3."""
+class Heartbeat(Message, tag="rank-heartbeat", frozen=True):
+    """A sign of life that each rank sends every second, with its progress.
+
+    Each worker's agent, which launches the ranks, sends it too, but leaves the fields empty.
+    """
 
     node: Short = ""
     progress: Index = 0
     """A counter that changes when the rank has communicated or finished a backward pass, so that a hang can
     be noticed."""
     position: Position | None = None
-
-
-class Heartbeat(HeartbeatV3, tag="rank-heartbeat-4", frozen=True):
-    """A sign of life that each rank sends every second, with its progress.
-
-    Each worker's agent, which launches the ranks, sends it too, but leaves the fields empty.
-    """
-
     counts: Counts | None = None
     """The rank's numbers of batches, backward passes and process groups so far; None if they cannot be
     compared with the other ranks'."""
@@ -310,18 +276,13 @@ class Decision(Message, tag="decision", frozen=True):
     skip: bool
 
 
-class PaceV1(Message, tag="pace", frozen=True):
-    """Tells a rank whether it is slow, and should ask to skip backward passes, as sent in protocol 1."""
-
-    slow: bool
-
-
-class Pace(PaceV1, tag="pace-2", frozen=True):
+class Pace(Message, tag="pace", frozen=True):
     """Tells a rank when to ask the aggregator whether it may skip a backward pass.
 
     A rank that is `slow` asks before every one.
     """
 
+    slow: bool
     late_seconds: Seconds | None = None
     """If a rank spends more than these seconds between two passes, its data counts as late. None if no limit
     is known yet."""
@@ -379,44 +340,12 @@ FromRank = (
     | SupervisorProof
     | SupervisorState
     | Ready
-    | ReadyV1
     | Done
-    | DoneV4
-    | DoneV3
-    | DoneV2
-    | DoneV1
     | Heartbeat
-    | HeartbeatV3
     | Stack
     | RankNotice
     | Goodbye
 )
-ToRank = Challenge | RankWelcome | Refused | Decision | Pace | PaceV1 | Stack | Command
+ToRank = Challenge | RankWelcome | Refused | Decision | Pace | Stack | Command
 FROM_RANK: Final[Decoder[FromRank]] = Decoder(FromRank)
 TO_RANK: Final[Decoder[ToRank]] = Decoder(ToRank)
-_OLDER: Final[dict[int, dict[type[Message], type[Message]]]] = {
-    1: {Ready: ReadyV1, Done: DoneV1, Pace: PaceV1},
-    2: {Done: DoneV2},
-    3: {Done: DoneV3, Heartbeat: HeartbeatV3},
-    4: {Done: DoneV4},
-    5: {Done: DoneV4},
-}
-
-
-def convert(message: Message, kind: type[M]) -> M:
-    """Return a message as the type `kind`, its counterpart in another protocol version.
-
-    The fields that both types have are copied.
-    """
-    if type(message) is kind:
-        return message
-    return kind(**{name: getattr(message, name) for name in kind.__struct_fields__ if hasattr(message, name)})
-
-
-def for_protocol(message: Message, protocol: int) -> Message:
-    """Return a message as a peer with this protocol version understands it."""
-    if protocol < 4 and isinstance(message, Heartbeat) and message.position:
-        position = structs.replace(message.position, exception="", gpu_phase="", still_seconds=0.0)
-        message = structs.replace(message, position=position)
-    older_kinds = _OLDER.get(protocol, {})
-    return convert(message, older_kinds.get(type(message), type(message)))

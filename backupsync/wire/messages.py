@@ -1,8 +1,7 @@
 """The messages of the wire protocol, as tagged structs.
 
 A message is a msgpack header and an optional payload frame of raw tensor bytes. On one host it may name
-shared memory instead. Nothing is ever unpickled. Fields added in later versions are `UNSET` when unused,
-which omits them, so that older peers understand the rest.
+shared memory instead. Nothing is ever unpickled. A field that is `UNSET` is not sent.
 """
 
 import re
@@ -14,81 +13,9 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.busy_threads import ThreadLoad
 
-PROTOCOL: Final = 17
-"""The newest version of the wire protocol between the workers and the aggregator, which both prefer."""
-SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, PROTOCOL)
-"""The wire protocol versions that the aggregator and workers support, oldest first. A worker's `Hello` names
-the one that it has chosen."""
-WEIGHTS: Final = 3
-"""First wire protocol version in which a program can set its gradient's weight in the average."""
-FINISHING: Final = 3
-"""First wire protocol version in which the user's program can end its job early, as with `finish()`."""
-UNREADABLE: Final = 3
-"""First wire protocol version in which a worker tells the aggregator that it cannot read a mini-batch,
-instead of crashing."""
-NOTICES: Final = 3
-"""First wire protocol version in which a worker can send a warning."""
-BUFFERS_APART: Final = 3
-"""First wire protocol version in which a worker may send the model's buffers before the COMMIT message that
-completes its gradient, or omit them."""
-RESULTS: Final = 3
-"""First wire protocol version in which a worker receives the final parameters before it exits."""
-
-ROLES: Final = 3
-"""First wire protocol version in which a tensor's role can change while a job runs, as when a parameter is
-unfrozen."""
-OWN_FROZEN: Final = 4
-"""First wire protocol version in which a worker is not sent frozen parameters that it already has."""
-TENSOR_BLOCKS: Final = 5
-"""First wire protocol version in which each block of an Int8 gradient, whose values share one scale, lies
-within a single tensor."""
-COMPANDED: Final = 6
-"""First wire protocol version in which Int8 compression may quantize the fourth roots of a gradient's values,
-which keeps small values more precise."""
-STARTING_WEIGHTS: Final = 5
-"""First wire protocol version in which a worker fetches the job's starting weights, and loads them itself."""
-PROGRAM_DIGESTS: Final = 5
-"""First wire protocol version in which a worker reports hashes of the program's files that it runs."""
-
-METRIC_WEIGHTS: Final = 5
-"""First wire protocol version in which a logged metric can have its own weight in the average over workers,
-instead of the weight of the gradient that it is sent with."""
-
-SHARDS: Final = 6
-"""First wire protocol version in which a worker can exchange tensors with the shards of a parameter
-server."""
-DEVICES: Final = 7
-"""First wire protocol version in which a worker tells the aggregator which devices hold its model."""
-FAILOVER: Final = 9
-"""First wire protocol version in which a worker keeps its gradient when another shard of the parameter server
-takes over a portion of the parameters."""
-OVERLAP: Final = 10
-"""First wire protocol version in which a worker can choose the order in which it receives the parameters, and
-report its progress within a step."""
-EXAMPLE_RANGES: Final = 11
-"""First wire protocol version in which a worker reports its dataset's length, and can be told which examples
-make up a mini-batch."""
-THREADS: Final = 13
-"""First wire protocol version in which a worker reports how busy the threads are that its program runs beside
-training."""
-SHARES: Final = 14
-"""First wire protocol version in which a worker can accumulate several mini-batches into one gradient, to
-cover for missing workers."""
-KEYED_ORDER: Final = 14
-"""First wire protocol version in which a worker can shuffle a very large dataset with a keyed permutation,
-which needs no list of all indices."""
-STREAM_STATES: Final = 14
-"""First wire protocol version in which a worker reports its position in a streamed dataset, and can continue
-from another worker's."""
-DATA_LOADING: Final = 15
-"""First wire protocol version in which a worker reads its data as a DataLoader does, for example by passing
-whole micro-batches to `__getitems__`, and sends hashes of it for comparison with other workers."""
-DATA_SHARDS: Final = 16
-"""First wire protocol version in which the aggregator tells a worker which mini-batch to read, and from which
-shard of a streamed dataset."""
-LENGTH_GROUPING: Final = 17
-"""First wire protocol version in which a worker can group examples by their length, and reports the padded
-size of an example with its gradient."""
+PROTOCOL: Final = 18
+"""The version of the messages between all processes of a job: the aggregator, workers, shards and DDP ranks.
+Any change of a message needs a new one."""
 
 MAX_STREAM_STATE_BYTES: Final = 1 << 20
 MAX_THREADS: Final = 16
@@ -100,8 +27,6 @@ every worker loads itself."""
 EXAMPLE_LENGTHS: Final = "<example lengths>"
 """The pseudo file name under which a `ProgramDigests` message reports the hash of the example lengths that a
 worker uses for `groupByLength`."""
-NOTES: Final = 5
-"""First wire protocol version in which a worker's process that has not joined the job can send a warning."""
 AFTER_LOOP: Final = "after-loop"
 """The `phase` that a worker's heartbeat reports once its script has left the training loop."""
 
@@ -124,7 +49,7 @@ class RefusalCode(StrEnum):
     """Why the aggregator refuses a peer, a message or a gradient."""
 
     PROTOCOL = "protocol"
-    """The peer uses an unsupported protocol version."""
+    """The peer speaks another protocol version."""
     MALFORMED = "malformed"
     """The frames are not a valid message, or exceed a limit."""
     WRONG_JOB = "wrong-job"
@@ -142,7 +67,7 @@ class RefusalCode(StrEnum):
     """The peer sent a message before it had completed the handshake with which it joins the job."""
     UNSUPPORTED = "unsupported"
     """The aggregator refuses a worker that it cannot train with, as when the model has no trainable
-    parameters or is too large, or the worker is too old for a feature that the job uses."""
+    parameters or is too large."""
 
 
 class Outcome(StrEnum):
@@ -238,7 +163,6 @@ class Hello(Message, tag="hello", frozen=True):
     """A random value that identifies the worker's process, to distinguish a reconnect from a second
     process."""
     protocol: int
-    """The protocol version for this connection."""
     schema_hash: Digest
     nonce: Nonce
 
@@ -267,12 +191,12 @@ class Proof(Message, tag="proof", frozen=True):
 
     mac: Mac
     schema: Annotated[tuple[TensorEntry, ...], Meta(max_length=100_000)]
-    device: Short | UnsetType = UNSET
-    """The devices that hold the joining worker's model, for display. Since version 7."""
+    device: Short = ""
+    """The devices that hold the joining worker's model, for display."""
 
 
 class FetchWeights(Message, tag="fetch-weights", frozen=True):
-    """A worker asks for the job's starting weights, without joining the job. Since version 5.
+    """A worker asks for the job's starting weights, without joining the job.
 
     This answers the aggregator's challenge, and `mac` proves that the worker has the job's key.
     """
@@ -281,7 +205,7 @@ class FetchWeights(Message, tag="fetch-weights", frozen=True):
 
 
 class ProgramDigests(Message, tag="program-digests", frozen=True):
-    """A worker reports the SHA-256 of the files of the user's program that it runs. Since version 5.
+    """A worker reports the SHA-256 of the files of the user's program that it runs.
 
     Files that it has already reported on this connection are left out.
     """
@@ -308,9 +232,8 @@ class InitialDone(Message, tag="initial-done", frozen=True):
     tensors."""
     batches_per_epoch: Index | None
     """Mini-batches per epoch; None if the dataset has no length."""
-    loaded: bool | UnsetType = UNSET
-    """Whether the worker has loaded the job's starting weights into the initial model that it sent. Since
-    version 5."""
+    loaded: bool = False
+    """Whether the worker has loaded the job's starting weights into the initial model that it sent."""
 
 
 class Ready(Message, tag="ready", frozen=True):
@@ -323,17 +246,16 @@ class Ready(Message, tag="ready", frozen=True):
     """Whether the worker can map the aggregator's memory, so parameters need not be sent."""
     frozen: Digest | UnsetType = UNSET
     """SHA-256 of the frozen parameters as the worker's own program has built them. If they equal the job's,
-    they need not be sent to the worker. Since version 4."""
+    they need not be sent to the worker."""
     dataset_length: Index | UnsetType | None = UNSET
-    """The number of examples in the worker's dataset; None for a stream, and omitted without a dataset. Since
-    version 11."""
+    """The number of examples in the worker's dataset; None for a stream, and omitted without a dataset."""
     mobility: Mobility | UnsetType = UNSET
     """If the worker reads its own shard of a streamed dataset, whether it can also read other workers' shards
-    (`movable`), or why not. Since version 16."""
+    (`movable`), or why not."""
 
 
 class ParameterOrder(Message, tag="parameter-order", frozen=True):
-    """A worker asks to be sent the parameters in the order given by `offsets`. Since version 10.
+    """A worker asks to be sent the parameters in the order given by `offsets`.
 
     It asks the aggregator or a shard of the parameter server. The order applies to the trainable tensors and
     buffers (the `moving` section).
@@ -348,7 +270,7 @@ class ParameterOrder(Message, tag="parameter-order", frozen=True):
 
 
 class Progress(Message, tag="progress", frozen=True):
-    """A worker reports that it has loaded its mini-batch, or when it expects to finish. Since version 10.
+    """A worker reports that it has loaded its mini-batch, or when it expects to finish.
 
     If the manifest sets `adaptiveWait`, the aggregator uses this to decide whether to wait for the gradient.
     """
@@ -363,17 +285,14 @@ class Progress(Message, tag="progress", frozen=True):
 
 
 class CatchingUp(Message, tag="catching-up", frozen=True):
-    """The worker is still reading through its data stream to reach its mini-batch. Since version 14."""
+    """The worker is still reading through its data stream to reach its mini-batch."""
 
     position: Index
     target: Index
 
 
 class StreamState(Message, tag="stream-state", frozen=True):
-    """A saved state of a worker's data stream, from which reading resumes at mini-batch `first`.
-
-    Since version 14.
-    """
+    """A saved state of a worker's data stream, from which reading resumes at mini-batch `first`."""
 
     first: Index
     data: Annotated[bytes, Meta(max_length=MAX_STREAM_STATE_BYTES)]
@@ -382,11 +301,11 @@ class StreamState(Message, tag="stream-state", frozen=True):
     """Whether the state is that of a data shard, and not of a stream that all workers share."""
     shard: DataShard | UnsetType = UNSET
     """The shard of the streamed dataset whose saved state this message carries; if omitted, the one whose
-    index is the worker's rank. Since version 16."""
+    index is the worker's rank."""
 
 
 class ShardRestored(Message, tag="shard-restored", frozen=True):
-    """The worker has restored a shard of a streamed dataset from a saved state. Since version 16.
+    """The worker has restored a shard of a streamed dataset from a saved state.
 
     It does so to continue reading there, or only to test whether restoring is exact.
     """
@@ -398,7 +317,7 @@ class ShardRestored(Message, tag="shard-restored", frozen=True):
 
 
 class ShardRead(Message, tag="shard-read", frozen=True):
-    """Reports how far a worker has read its own shard of a streamed dataset. Since version 14.
+    """Reports how far a worker has read its own shard of a streamed dataset.
 
     If the gradient of the job's mini-batch with index `ticket` is applied, the shard continues at its own
     mini-batch `position`. The message is sent only if the assignment did not say which mini-batch to read.
@@ -409,7 +328,7 @@ class ShardRead(Message, tag="shard-read", frozen=True):
 
 
 class DataFingerprint(Message, tag="data-fingerprint", frozen=True):
-    """A hash of what the worker has read, to be compared with those of the others. Since version 15."""
+    """A hash of what the worker has read, to be compared with those of the others."""
 
     kind: Literal["stream", "shard", "batch", "example", "changing", "generator", "other-dataset"]
     """What was hashed.
@@ -439,17 +358,10 @@ class Chunk(Message, tag="chunk", frozen=True):
 
     iteration: Index
     ticket: Index
-    shard: Annotated[int, Meta(ge=0, le=0)]
-    """Always 0. The field is unused, but older versions require it."""
     offset: Index
-    pieces: (
-        Annotated[tuple[Annotated[int, Meta(ge=1, le=2**62)], ...], Meta(max_length=100_000)] | UnsetType
-    ) = UNSET
+    pieces: Annotated[tuple[Annotated[int, Meta(ge=1, le=2**62)], ...], Meta(max_length=100_000)] = ()
     """With Int8 compression, the number of elements in each piece of the chunk that was quantized separately,
-    so that no two tensors share a scale. Since version 5."""
-    companded: bool | UnsetType = UNSET
-    """With Int8 compression, whether the fourth roots of the values were quantized, and not the values. Since
-    version 6."""
+    so that no two tensors share a scale."""
 
 
 class Timing(Struct, frozen=True, forbid_unknown_fields=True):
@@ -473,8 +385,8 @@ class Timing(Struct, frozen=True, forbid_unknown_fields=True):
 class Commit(Message, tag="commit", frozen=True):
     """A worker declares that it has sent its whole gradient, and reports the loss and its timings.
 
-    The payload is the model's buffers, if it has any. Since version 3 it may be missing: the buffers were
-    sent earlier (`apart`), or are unchanged.
+    The payload is the model's buffers, if it has any. It is missing if the buffers were sent
+    earlier (`apart`), or are unchanged.
     """
 
     epoch: Index
@@ -503,28 +415,28 @@ class Commit(Message, tag="commit", frozen=True):
     iteration's parameters would."""
     weight: float | UnsetType = UNSET
     """The gradient's weight in the average, such as its number of labelled tokens. If it is omitted,
-    `examples` is the weight. Since version 3."""
-    apart: bool | UnsetType = UNSET
+    `examples` is the weight."""
+    apart: bool = False
     """Whether the model's buffers were delivered outside this message: in BUFFERS messages, or after the
-    gradient in shared memory. Since version 3."""
-    metric_weights: Annotated[dict[Short, float], Meta(max_length=64)] | UnsetType = UNSET
+    gradient in shared memory."""
+    metric_weights: Annotated[dict[Short, float], Meta(max_length=64)] = {}
     """The averaging weights of those `metrics` that belong to the previous gradient, but were logged after it
-    was sent. The other metrics get this gradient's weight. Since version 5."""
-    threads: ThreadLoads | UnsetType = UNSET
+    was sent. The other metrics get this gradient's weight."""
+    threads: ThreadLoads = ()
     """How busy the threads are that the user's program runs beside training, the busiest first. Idle ones are
-    left out. Since version 13."""
-    keyed: bool | UnsetType = UNSET
+    left out."""
+    keyed: bool = False
     """Whether the gradient's examples were shuffled by the keyed permutation for very large datasets, which
-    needs no list of all indices. Since version 14."""
+    needs no list of all indices."""
     example_size: Annotated[float, Meta(gt=0, le=2**62)] | UnsetType = UNSET
     """The size of one example with its padding: the mini-batch's tensor elements per example, or with
-    `groupByLength` its greatest length. Since version 17."""
+    `groupByLength` its greatest length."""
 
 
 class Buffers(Message, tag="buffers", frozen=True):
     """A chunk of the model's buffers that go with a gradient (payload: their bytes from `offset`).
 
-    It is sent before the COMMIT message if the buffers are too large for that. Since version 3.
+    It is sent before the COMMIT message if the buffers are too large for that.
     """
 
     iteration: Index
@@ -536,7 +448,7 @@ class Roles(Message, tag="roles", frozen=True):
     """A worker announces that some tensors have a new role or shape, as after unfreezing a parameter.
 
     The new layout applies from this mini-batch (`ticket`) on, whose gradient is sent in chunks and not
-    through shared memory. Since version 3.
+    through shared memory.
     """
 
     iteration: Index
@@ -555,11 +467,10 @@ class Abandoned(Message, tag="abandoned", frozen=True):
     timing: Timing = Timing()
     unreadable: Detail | UnsetType = UNSET
     """The error that the dataset raised, if that is why the worker gave up the mini-batch. It can also say
-    that the program skipped the mini-batch (`SKIPPED_BATCH`), or fails on a short one (`SHORT_BATCH`). Since
-    version 3."""
-    repeat: bool | UnsetType = UNSET
+    that the program skipped the mini-batch (`SKIPPED_BATCH`), or fails on a short one (`SHORT_BATCH`)."""
+    repeat: bool = False
     """Whether the worker asks for the same mini-batch again, to compute it with a smaller loss scale, or
-    without overlapping forward with the arrival of the parameters. Since version 10."""
+    without overlapping forward with the arrival of the parameters."""
 
 
 class Exhausted(Message, tag="exhausted", frozen=True):
@@ -575,8 +486,7 @@ SHORT_BATCH: Final = "the program fails in an epoch's short last mini-batch"
 """The start of the error text in `Abandoned.unreadable` if the program fails because an epoch's last
 mini-batch is smaller than the others."""
 SKIPPED_BATCH: Final = "its loss was None"
-"""The text in `Abandoned.unreadable` for a mini-batch that the program has skipped on purpose. An older
-aggregator takes it for a read error, and retries the mini-batch before it leaves it out."""
+"""The text in `Abandoned.unreadable` for a mini-batch that the program has skipped on purpose."""
 EVALUATION_ABORTED: Final = "aborted"
 """The `error` of an evaluation that the worker gave up, on request or because it must stop or reconnect."""
 
@@ -596,7 +506,7 @@ class Evaluated(Message, tag="evaluated", frozen=True):
 class Finished(Message, tag="finished", frozen=True):
     """A worker asks the aggregator to end the job successfully, on behalf of the user's program.
 
-    The worker repeats this until it is told to exit (LEAVE). Since version 3.
+    The worker repeats this until it is told to exit (LEAVE).
     """
 
     iteration: Index
@@ -606,7 +516,7 @@ class Finished(Message, tag="finished", frozen=True):
 
 
 class Noticed(Message, tag="noticed", frozen=True):
-    """A worker's warning about the user's program, which the job reports. Since version 3."""
+    """A worker's warning about the user's program, which the job reports."""
 
     reason: Short
     """The warning's reason, in CamelCase."""
@@ -615,7 +525,7 @@ class Noticed(Message, tag="noticed", frozen=True):
 
 
 class Note(Message, tag="note", frozen=True):
-    """A warning from a worker's process that has not joined the job. Since version 5.
+    """A warning from a worker's process that has not joined the job.
 
     It is sent on a connection of its own, as the answer to the aggregator's challenge.
     """
@@ -650,7 +560,7 @@ class Goodbye(Message, tag="goodbye", frozen=True):
 
 
 class ShardUnreachable(Message, tag="shard-unreachable", frozen=True):
-    """The worker cannot reach one of the parameter server's shards. Since version 6.
+    """The worker cannot reach one of the parameter server's shards.
 
     It has given up its mini-batch, and waits for a SHARDS message with new addresses.
     """
@@ -685,7 +595,7 @@ class Welcome(Message, tag="welcome", frozen=True):
 class WeightsHeader(Message, tag="weights", frozen=True):
     """The aggregator lists the tensors of the job's starting weights, whose bytes follow in chunks.
 
-    This answers a worker's FETCH-WEIGHTS. Since version 5.
+    This answers a worker's FETCH-WEIGHTS.
     """
 
     mac: Mac
@@ -700,7 +610,7 @@ class WeightsHeader(Message, tag="weights", frozen=True):
 
 
 class WeightsChunk(Message, tag="weights-chunk", frozen=True):
-    """Part of the starting weights (payload: bytes of tensor `index` from `offset`). Since version 5."""
+    """Part of the starting weights (payload: bytes of tensor `index` from `offset`)."""
 
     index: Index
     offset: Index
@@ -731,14 +641,14 @@ class Parameters(Message, tag="parameters", frozen=True):
     form: Literal["change", "bfloat16", "own"] | UnsetType = UNSET
     """How the payload is encoded, if it is not the plain values. `change`: it is an Int8 delta from the
     previous iteration. `own`: there is no payload, because the worker's frozen parameters equal the job's.
-    Both since version 4. `bfloat16`: it is a bfloat16 delta. Since version 6."""
+    `bfloat16`: it is a bfloat16 delta."""
     index: Index | UnsetType = UNSET
     """The number of this chunk within its flat array of parameters (`section`), from 0. It is set if the
-    worker has asked for its own order of the chunks with PARAMETER-ORDER. Since version 10."""
+    worker has asked for its own order of the chunks with PARAMETER-ORDER."""
 
 
 class Layout(Message, tag="layout", frozen=True):
-    """Tells a worker the job's new list of tensors, after a change such as unfreezing. Since version 3."""
+    """Tells a worker the job's new list of tensors, after a change such as unfreezing."""
 
     schema: Annotated[tuple[TensorEntry, ...], Meta(max_length=100_000)]
     gradient: Region | None = None
@@ -747,7 +657,7 @@ class Layout(Message, tag="layout", frozen=True):
 
 
 class Shards(Message, tag="shards", frozen=True):
-    """Tells a worker which shards of the parameter server to connect to. Since version 6.
+    """Tells a worker which shards of the parameter server to connect to.
 
     They replace any earlier shards, and the parameters that the worker has received from those.
     """
@@ -765,7 +675,7 @@ class Shards(Message, tag="shards", frozen=True):
 class ShardMoved(Message, tag="shard-moved", frozen=True):
     """Tells a worker that a portion of the parameters has moved to another shard of the parameter server.
 
-    The worker connects to that shard with the connection id that it already has. Since version 9.
+    The worker connects to that shard with the connection id that it already has.
     """
 
     shard: Index
@@ -809,38 +719,30 @@ class Assign(Message, tag="assign", frozen=True):
     compute time is measured."""
     rates: tuple[Keywords, ...] | UnsetType = UNSET
     """If workers take several optimizer steps locally (`localSteps`), the settings of each parameter group,
-    such as `lr`, for each of those steps. Since version 4."""
-    shared_blocks: bool | UnsetType = UNSET
-    """Whether to quantize each Int8 chunk as a whole, so that neighbouring tensors may share a scale, as
-    older versions did. It is used to replay their traces. Since version 5."""
-    companded: bool | UnsetType = UNSET
-    """With Int8 compression, whether the worker should quantize the fourth roots of the gradient's values.
-    Since version 6."""
+    such as `lr`, for each of those steps."""
     serial: Index | UnsetType = UNSET
     """With a sharded parameter server, the number that identifies this gradient in the worker's messages to
-    the shards. Since version 6."""
+    the shards."""
     ranges: dict[Index, tuple[tuple[Index, Index], ...]] | UnsetType = UNSET
     """By ticket (a mini-batch's index), the [start, stop) ranges of shuffled examples that make up the
     mini-batch, where they do not follow from its index and the batch size. That applies to `ticket` and
     `next_ticket` if a resume has regrouped the examples, and to each of `batches` that is not a whole
-    mini-batch. Since version 11."""
+    mini-batch."""
     batches: Annotated[tuple[Index, ...], Meta(min_length=1)] | UnsetType = UNSET
     """The indices of the mini-batches to accumulate into one gradient, of which `ticket` is the first. It is
-    set while this worker covers for missing workers. Since version 14."""
-    order: OrderKind | UnsetType = UNSET
-    """How to shuffle a map-style dataset. `list`, also if omitted: shuffle a list of all indices. `keyed`:
+    set while this worker covers for missing workers."""
+    order: OrderKind = "list"
+    """How to shuffle a map-style dataset. `list`: shuffle a list of all indices. `keyed`:
     compute each index with a pseudorandom permutation, which needs no such list. `by-size`: use `keyed` only
-    for a very large dataset. Since version 14."""
+    for a very large dataset."""
     stream_state: bytes | UnsetType = UNSET
     """A saved state of the streamed dataset, from which a new worker can start reading, because it precedes
-    all unfinished mini-batches. It is sent until the worker has delivered its first gradient. Since version
-    14."""
+    all unfinished mini-batches. It is sent until the worker has delivered its first gradient."""
     data_shards: DataShardReads | UnsetType = UNSET
     """For a streamed dataset with shards, which mini-batches of which shards to read. It replaces
-    `stream_state`. Since version 16."""
+    `stream_state`."""
     grouping: LengthGrouping | UnsetType = UNSET
-    """With `groupByLength`, how the shuffled examples are cut into windows that are each sorted by length.
-    Since version 17."""
+    """With `groupByLength`, how the shuffled examples are cut into windows that are each sorted by length."""
 
 
 class Verdict(Message, tag="verdict", frozen=True):
@@ -887,7 +789,7 @@ class Leave(Message, tag="leave", frozen=True):
     detail: Detail = ""
     result: Index | UnsetType = UNSET
     """The iteration of the final parameters, if they were sent just before this message because the program
-    uses them after training. Since version 3."""
+    uses them after training."""
 
 
 FromWorker = (

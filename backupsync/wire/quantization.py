@@ -15,13 +15,11 @@ import hashlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from functools import cache
-from itertools import accumulate
 from typing import Final, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from backupsync import reasons
 from backupsync.spec import WireSpec
 from backupsync.wire.frames import Buffer
 from backupsync.wire.schema import ITEM_BYTES
@@ -49,7 +47,7 @@ def encode_gradient(wire: WireSpec, data: Buffer, sizes: Sequence[int], seed: tu
     """Compress a chunk of a gradient to Int8 if `wire` asks for that, or else return it unchanged.
 
     `data` is in `wire.gradient_dtype`, and consists of pieces of `sizes` elements that belong to different
-    tensors. The format is that of the current wire version. Int8 rounds stochastically, as `seed` determines.
+    tensors. Int8 rounds stochastically, as `seed` determines.
     A block with NaN or infinity decodes as non-finite.
     """
     if not wire.packs:
@@ -112,20 +110,17 @@ def apply_delta(before: Buffer, change: Buffer, form: DeltaForm = "change") -> m
     return values.view(np.uint8).data
 
 
-def pack(values: Floats, seed: tuple[int, ...] | None = None) -> bytes:
+def pack(values: Floats) -> bytes:
     """Quantize to linear Int8 with one scale per block of 256 values, and return the payload.
 
-    Values are rounded to the nearest level or, with `seed`, stochastically and without bias.
-
-    A block with NaN or infinity unpacks as non-finite.
+    Values are rounded to the nearest level. A block with NaN or infinity unpacks as non-finite.
     """
     payload = bytearray(_packed_bytes([len(values)]))
-    random = None if seed is None else np.random.default_rng(seed)
     with np.errstate(all="ignore"):
         for tile, scales, levels in _tiles(values, memoryview(payload), [len(values)]):
             scaled = np.abs(tile)
             np.divide(tile, _fit_scales(scaled, scales), out=scaled)
-            scaled += 0.5 if random is None else random.random(len(tile), np.float32)
+            scaled += 0.5
             levels[:] = np.floor(scaled, out=scaled).clip(-LEVELS, LEVELS, out=scaled)
     return bytes(payload)
 
@@ -154,36 +149,6 @@ def piece_sizes(begin: int, end: int, starts: Sequence[int]) -> tuple[int, ...]:
             sizes.append(start - begin)
             begin = start
     return (*sizes, end - begin)
-
-
-def pack_pieces(values: Floats, sizes: Sequence[int], seed: tuple[int, ...]) -> bytes:
-    """Compress a gradient to linear Int8, as wire version 5 does, and return the payload.
-
-    `values` is cut into pieces of `sizes` elements, each of which is quantized separately with `pack`.
-    """
-    pieces = np.split(values, list(accumulate(sizes))[:-1])
-    return b"".join(pack(piece, (*seed, index)) for index, piece in enumerate(pieces))
-
-
-def unpack_pieces(payload: Buffer, sizes: Sequence[int]) -> Floats:
-    """Decode the Int8 payload of `pack_pieces` to float32.
-
-    `sizes` are the element counts of its pieces. Raises ValueError if its length does not match them.
-    """
-    return _unpack(payload, sizes)
-
-
-def shared_blocks_warning(peer: str) -> reasons.Remark:
-    """Return the warning that another process's older Int8 compression shares scales between tensors.
-
-    `peer` names that process. The warning applies before version 5 of the wire protocol.
-    """
-    return reasons.Remark(
-        reasons.SHARED_INT8_BLOCKS,
-        f"{peer} runs an older version, whose Int8 compression shares one scale between neighbouring "
-        "tensors, so tensors with small values lose precision",
-        "use the same version in all images, or set aggregation.wire.compression to None",
-    )
 
 
 def _unpack(payload: Buffer, sizes: Sequence[int], *, companded: bool = False) -> Floats:

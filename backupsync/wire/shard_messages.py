@@ -1,4 +1,4 @@
-"""The messages that a shard exchanges with its aggregator and with workers. Since wire version 6.
+"""The messages that a shard exchanges with its aggregator and with workers.
 
 A shard decides nothing: it runs the aggregator's commands in order. A *connection* is a number under which
 the aggregator lets one worker attach to all shards. A *serial* is the number of one assignment of a ticket.
@@ -91,9 +91,8 @@ class ShardHello(Message, tag="shard-hello", frozen=True):
     writes_checkpoints: bool = False
     """Whether the shard has access to the job's checkpoints."""
     node: Short | UnsetType = UNSET
-    memory_limit: Index | UnsetType | None = UNSET
-    """The bytes that the shard's container may use; None without a limit. A shard that omits the field is
-    older, and cannot copy its state for a checkpoint (`CopyState`)."""
+    memory_limit: Index | None = None
+    """The bytes that the shard's container may use; None without a limit."""
 
 
 class ShardProof(Message, tag="shard-proof", frozen=True):
@@ -176,10 +175,10 @@ class SendParameters(Message, tag="send-parameters", frozen=True):
     exact: bool = False
     """Whether the shard must send the worker the exact parameters, even if workers normally get a compressed
     copy."""
-    written: bool | UnsetType = UNSET
+    written: bool = False
     """Whether the shard sends the worker an earlier iteration's parameters in place of the parameters' moving
     average, so that their evaluation can be repeated after a resume. The aggregator has written them to the
-    shard under the key prefix `EARLIER`. Since wire version 12."""
+    shard under the key prefix `EARLIER`."""
 
 
 class Disconnect(Message, tag="disconnect", frozen=True):

@@ -23,7 +23,7 @@ from backupsync.spec import BackupSyncJob
 from backupsync.wire import ddp_messages as wire
 from backupsync.wire.auth import worker_proof
 from backupsync.wire.frames import decode, encode
-from backupsync.wire.messages import Challenge, Message
+from backupsync.wire.messages import PROTOCOL, Challenge, Message
 from harness.local_runs import manifest
 
 SLOW_RANK: Final = 1
@@ -41,7 +41,7 @@ class Peer:
         self._socket, self._asks = context.socket(zmq.DEALER), False
         self._socket.rcvtimeo = 1000 * _TIMEOUT_SECONDS
         self._socket.connect(launch.endpoint)
-        self.send(hello := wire.RankHello(launch.uid, rank, 1, wire.DDP_PROTOCOL, os.urandom(32)))
+        self.send(hello := wire.RankHello(launch.uid, rank, 1, PROTOCOL, os.urandom(32)))
         self.send(proof(worker_proof(launch.key(), hello, self._expect(Challenge))))
         self._expect(wire.RankWelcome)
 

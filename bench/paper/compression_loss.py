@@ -11,11 +11,9 @@ from torch.utils.data import TensorDataset
 from backupsync.inject import Profile
 from backupsync.report import Report
 from backupsync.spec import BackupSyncJob
-from backupsync.wire.messages import COMPANDED
 from backupsync_client.local.job_setup import RunOptions
 from backupsync_client.plotting.report import COLOURS
 from backupsync_worker import Program
-from backupsync_worker.connection import join
 from paper.analysis import ExperimentResult, Mean, new_figure, reached, table
 from paper.runner import Runner, Setup
 
@@ -38,12 +36,10 @@ _CLASS_WEIGHT: Final = 1e-4
 class TwoLosses(Program):
     """An autoencoder of the digits, whose last layer also predicts the class for a loss with a tiny weight.
 
-    The rows of the two tasks share Int8 blocks. `linear` makes the worker use wire version 5.
+    The rows of the two tasks share Int8 blocks.
     """
 
-    def __init__(self, linear: bool) -> None:
-        if linear:
-            join.SUPPORTED_PROTOCOLS = (COMPANDED - 1,)
+    def __init__(self) -> None:
         images, labels = load_digits(return_X_y=True)
         order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
         self.images = torch.tensor(images / 16, dtype=torch.float32)[order]
@@ -81,10 +77,9 @@ class _TwoLossesSetup(Setup):
 
 
 def run_experiment(runner: Runner) -> ExperimentResult:
-    two_losses = _compressions(_TwoLossesSetup, "digits", {"linear": False})
     models = {
         "Language model": _compressions(Setup, "charlm", {"length": 32, "layers": 1, "tested": 256}),
-        "Two losses": two_losses | {"Int8, linear": two_losses["Int8"]._replace(args={"linear": True})},
+        "Two losses": _compressions(_TwoLossesSetup, "digits", {}),
     }
     figure, panels = new_figure(len(models))
     rows = []

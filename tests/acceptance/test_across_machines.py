@@ -1,6 +1,5 @@
 """Reducing communication: local steps, 8-bit quantization and frozen parameters that are not sent."""
 
-import json
 import math
 import signal
 
@@ -8,11 +7,9 @@ import pytest
 from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
 
-from backupsync.checkpoints.layout import DOCUMENT, STATE, SUMS
 from backupsync.spec import load_manifest
 from backupsync.trace import Gradient
 from backupsync.wire.messages import PROTOCOL
-from backupsync_aggregator.checkpoints.tensor_files import file_digest
 from backupsync_client.local.replay import ReplayError, replay
 
 
@@ -125,44 +122,18 @@ def test_a_lost_worker_and_a_lost_aggregator_are_recomputed_bit_for_bit(jobs, st
     job.wait_until_accepted(1, 2)
     job.wait(lambda: job.updates()[-1].loss < job.updates()[0].loss / 2)
     assert job.stop() == 130
-    assert all(remark["reason"] != "CoarseGradients" for remark in job.report["remarks"])
     assert {line.protocol for line in job.lines(Gradient)} == {PROTOCOL}
     assert replay(load_manifest(job.manifest), job.manifest, job.home.trace_file, job.home.checkpoints) == 0
 
 
-def test_unit_vectors_and_a_worker_of_version_4_train_in_8_bits_and_are_recomputed(jobs):
-    job = jobs("mixed")
-    job.gate("older").touch()
-    job.write(
-        program={"entrypoint": "stepping:Spectral", "args": {"older": str(job.gate("older"))}},
+def test_unit_vectors_train_in_8_bits_and_are_recomputed(jobs):
+    job = jobs("spectral").write(
+        program={"entrypoint": "stepping:Spectral"},
         aggregation={"workers": 2, "backupWorkers": 0, "localSteps": 8, "wire": {"compression": "Int8"}},
         training={"iterations": 4, "optimizer": {"name": "Adam", "lr": 0.02}},
     )
     assert math.hypot(*result(job)["0.parametrizations.weight.0._u"]) == pytest.approx(1)
     assert job.updates()[-1].loss < job.updates()[0].loss / 2
-    assert {(line.rank, line.protocol) for line in job.lines(Gradient)} == {(0, 4), (1, PROTOCOL)}
-    assert [remark["reason"] for remark in job.report["remarks"]] == ["SharedInt8Blocks"]
-    job.gate("older").unlink()
-    assert replay(load_manifest(job.manifest), job.manifest, job.home.trace_file, job.home.checkpoints) == 0
-
-
-def test_a_job_from_before_version_6_keeps_its_linear_levels_and_is_recomputed(jobs):
-    job = jobs("linear").write(
-        aggregation={"workers": 1, "backupWorkers": 0, "wire": {"compression": "Int8"}},
-        training={"iterations": 10**5, "optimizer": {"name": "AdamW", "lr": 0.002}},
-    )
-    job.start().wait_for_iteration(2)
-    assert job.stop() == 130
-    stopped, newest = len(job.updates()), max(job.home.checkpoints.glob("checkpoint-*"))
-    document = json.loads((newest / DOCUMENT).read_text())
-    del document["progress"]["linear_levels"]
-    (newest / DOCUMENT).write_text(json.dumps(document))
-    (newest / SUMS).write_text("".join(f"{file_digest(newest / n)}  {n}\n" for n in (STATE, DOCUMENT)))
-
-    job.start().wait_for_iteration(stopped + 2)
-    assert job.stop() == 130
-    assert {line.protocol for line in job.lines(Gradient) if line.iteration > stopped} == {5}
-    assert "CoarseGradients" in [remark["reason"] for remark in job.report["remarks"]]
     assert replay(load_manifest(job.manifest), job.manifest, job.home.trace_file, job.home.checkpoints) == 0
 
 

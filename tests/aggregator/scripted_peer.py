@@ -154,7 +154,7 @@ class ScriptedPeer:
             return
         for offset, size in chunks(len(data), CHUNK):
             if offset != skip:
-                chunk = wire.Chunk(assign.iteration, assign.ticket, 0, offset)
+                chunk = wire.Chunk(assign.iteration, assign.ticket, offset)
                 self.send(chunk, data[offset : offset + size])
 
     def commit(self, assign: wire.Assign, payload: bytes | None = None, **changes: Any) -> None:

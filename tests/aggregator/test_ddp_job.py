@@ -2,6 +2,7 @@
 
 import pytest
 import zmq
+from message_facts import mentions
 from sample_runs.ddp_traces import ddp_job
 
 from backupsync import reasons
@@ -12,7 +13,7 @@ from backupsync.trace import Summary, read_trace
 from backupsync.wire import ddp_messages as wire
 from backupsync.wire.auth import worker_proof
 from backupsync.wire.frames import decode, encode
-from backupsync.wire.messages import Challenge, Refused
+from backupsync.wire.messages import PROTOCOL, Challenge, Refused
 
 from .running_aggregator import DEADLINE, KEY, UID, desired
 
@@ -21,7 +22,6 @@ SUCCEEDED = JobOutcome("Succeeded", reasons.COMPLETED)
 
 class Rank:
     def __init__(self, context, aggregator, rank, attempt, key, protocol):
-        self.protocol = protocol
         self.socket = context.socket(zmq.DEALER)
         self.socket.rcvtimeo = int(DEADLINE * 1000)
         self.socket.connect(aggregator.launch.endpoint)
@@ -30,7 +30,7 @@ class Rank:
         self.answer = self.expect(wire.RankWelcome | Refused)
 
     def send(self, message):
-        self.socket.send_multipart(encode(wire.for_protocol(message, self.protocol)))
+        self.socket.send_multipart(encode(message))
 
     def expect(self, kind):
         while not isinstance(message := decode(self.socket.recv_multipart(), 0, wire.TO_RANK)[0], kind):
@@ -42,7 +42,7 @@ class Rank:
 def connect():
     context, made = zmq.Context(), []
 
-    def ranks(aggregator, numbers=(0, 1, 2), attempt=1, key=KEY, protocol=wire.DDP_PROTOCOL):
+    def ranks(aggregator, numbers=(0, 1, 2), attempt=1, key=KEY, protocol=PROTOCOL):
         made.extend(Rank(context, aggregator, rank, attempt, key, protocol) for rank in numbers)
         return made[-len(numbers) :]
 
@@ -124,14 +124,12 @@ def test_the_aggregator_may_be_the_first_to_use_the_volume(serve, tmp_path):
     assert trace.exists()
 
 
-@pytest.mark.parametrize("protocol", wire.SUPPORTED_DDP_PROTOCOLS)
-def test_a_slow_machine_is_told_to_ask_and_may_skip(serve, connect, protocol):
+def test_a_slow_machine_is_told_to_ask_and_may_skip(serve, connect):
     aggregator = serve()
-    ranks = connect(aggregator, protocol=protocol)
+    ranks = connect(aggregator)
     train(aggregator, ranks, 4)
-    while not (pace := ranks[2].expect(wire.PaceV1)).slow:
+    while not ranks[2].expect(wire.Pace).slow:
         pass
-    assert type(pace) is (wire.PaceV1 if protocol == 1 else wire.Pace)
     for rank, forward in ((ranks[0], 0.1), (ranks[2], 0.3)):
         rank.send(wire.Ready(4, 0, forward, waits=True))
         assert rank.expect(wire.Decision).skip == (rank is ranks[2])
@@ -260,3 +258,18 @@ def test_only_a_job_that_saves_on_sigterm_is_warned_of_a_short_grace_period(star
             rank.send(wire.Done(iteration=iteration, skipped=False, forward=0.1, backward=0.2, examples=4))
         status = aggregator.until_status(lambda s, sent=iteration: s.iteration > sent, "the iteration")
     assert (reasons.GRACE_PERIOD_TOO_SHORT in {remark.reason for remark in status.remarks}) == saves
+
+
+def test_only_one_of_the_jobs_ranks_with_another_protocol_is_reported_as_a_conflict(serve, connect):
+    aggregator = serve()
+    (stranger,) = connect(aggregator, (0,), key=bytes(32), protocol=1)
+    (replaced,) = connect(aggregator, (0,), attempt=2, protocol=2)
+    (member,) = connect(aggregator, (0,), protocol=6)
+    assert [rank.answer.code for rank in (stranger, replaced, member)] == [
+        "wrong-key",
+        "protocol",
+        "protocol",
+    ]
+    status = aggregator.until_status(lambda status: status.version_conflict, "the conflict")
+    assert mentions(status.version_conflict, f"protocol {PROTOCOL}", "protocol 6", "installBackupSync")
+    assert not status.members

@@ -3,6 +3,7 @@
 import secrets
 
 import pytest
+from message_facts import mentions
 
 from backupsync.control_api import DesiredMember
 from backupsync.wire import messages as wire
@@ -25,7 +26,7 @@ def test_a_worker_with_the_key_is_welcomed_and_the_first_is_asked_for_its_parame
     [
         ({"key": b"x" * 32}, wire.RefusalCode.WRONG_KEY, "key"),
         ({"job": "another"}, wire.RefusalCode.WRONG_JOB, "another"),
-        ({"protocol": 1}, wire.RefusalCode.PROTOCOL, f"protocol 2 to {wire.PROTOCOL}"),
+        ({"protocol": 1}, wire.RefusalCode.PROTOCOL, "a worker speaks protocol 1;"),
         ({"attempt": 2}, wire.RefusalCode.NOT_A_MEMBER, "only the attempts [1]"),
     ],
 )
@@ -225,3 +226,13 @@ def test_a_worker_that_is_gone_when_it_is_welcomed_back_is_lost(aggregator, join
     monkeypatch.setattr(Sender, "send", fail)
     join(aggregator, 0, joined=False, incarnation=incarnation).prove()
     aggregator.until_status(lambda s: [m.state for m in s.members] == ["Lost", "Live"], "its loss")
+
+
+def test_only_one_of_the_jobs_workers_with_another_protocol_is_reported_as_a_conflict(aggregator, join):
+    join(aggregator, 0, joined=False, key=b"x" * 32, protocol=1).refusal()
+    join(aggregator, 0, joined=False, attempt=2, protocol=2).refusal()
+    join(aggregator, 0, joined=False, protocol=17).refusal()
+    join(aggregator, 0, joined=False, protocol=16).refusal()
+    status = aggregator.until_status(lambda s: sum(r.count for r in s.refusals) == 4, "the refusals")
+    assert mentions(status.version_conflict, f"protocol {wire.PROTOCOL}", "protocol 17", "installBackupSync")
+    assert not status.members

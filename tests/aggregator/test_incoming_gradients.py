@@ -52,7 +52,7 @@ def commit(ticket: int = 7, **changes) -> wire.Commit:
 def send(inbound: IncomingGradients, data: bytes, ticket: int = 7, skip: int | None = None) -> None:
     for offset, size in chunks(len(data), CHUNK):
         if offset != skip:
-            inbound.put(MEMBER, wire.Chunk(3, ticket, 0, offset), bytearray(data[offset : offset + size]))
+            inbound.put(MEMBER, wire.Chunk(3, ticket, offset), bytearray(data[offset : offset + size]))
 
 
 def held(inbound: IncomingGradients) -> torch.Tensor:
@@ -103,11 +103,11 @@ def test_one_element_that_is_not_finite_is_found_among_values_whose_sum_overflow
 
 def test_unexpected_chunks_are_discarded_and_counted():
     inbound = gradients()
-    inbound.put(MEMBER, wire.Chunk(3, 7, 0, 0), bytes(CHUNK))
+    inbound.put(MEMBER, wire.Chunk(3, 7, 0), bytes(CHUNK))
     inbound.expect(MEMBER, 3, 7)
     for iteration, ticket in ((2, 7), (3, 8)):
-        inbound.put(MEMBER, wire.Chunk(iteration, ticket, 0, 0), bytes(CHUNK))
-    inbound.put(MemberId(0, 2), wire.Chunk(3, 7, 0, 0), bytes(CHUNK))
+        inbound.put(MEMBER, wire.Chunk(iteration, ticket, 0), bytes(CHUNK))
+    inbound.put(MemberId(0, 2), wire.Chunk(3, 7, 0), bytes(CHUNK))
     assert inbound.discarded == 4
     assert inbound.commit(MEMBER, commit(), None) == (False, True)
 
@@ -248,5 +248,5 @@ def test_large_chunks_are_checked_in_other_threads_before_the_commit_returns(las
     gradients = IncomingGradients(schema, WireSpec(chunk_bytes=1 << 20), lambda _: True, threads=3)
     gradients.expect(member, 0, 0)
     for index, half in enumerate(values.chunk(2)):
-        gradients.put(member, Chunk(0, 0, 0, index << 20), bytearray(half.numpy().tobytes()))
+        gradients.put(member, Chunk(0, 0, index << 20), bytearray(half.numpy().tobytes()))
     assert gradients.commit(member, Commit(1, 1, 0, 0, 1.0, 1, True, 1.0, 1.0), None) == (True, last == 1)

@@ -4,7 +4,6 @@ import json
 
 import pytest
 from message_facts import mentions
-from msgspec import UNSET
 from pydantic import ValidationError
 
 from backupsync.spec import JobSpec
@@ -13,7 +12,7 @@ from backupsync.wire.messages import Commit
 from backupsync_aggregator.handlers.job_order import JobOrder, choose_grouping
 
 
-def commit(keyed=UNSET):
+def commit(keyed=False):
     return Commit(1, 1, 0, 0, scale=1.0, examples=8, finite=True, norm=1.0, loss=1.0, keyed=keyed)
 
 
@@ -28,7 +27,7 @@ def test_a_new_job_lets_the_size_decide_also_after_its_first_checkpoint():
 
 def test_a_keyed_first_gradient_fixes_that_order_and_has_it_stored():
     order = JobOrder({})
-    assert all(order.take(commit(keyed)) for keyed in (True, UNSET, True))
+    assert all(order.take(commit(keyed)) for keyed in (True, False, True))
     assert order.saved() == {"order": "keyed"}
     assert order.kind == resumed(order).kind == "keyed"
 

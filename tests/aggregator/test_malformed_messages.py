@@ -212,7 +212,7 @@ def test_corrupted_worker_messages_are_survived_and_nothing_partial_is_accepted(
         gradient = peer.gradient()
         recorded = [encode(wire.Ready(peer.held)), encode(wire.Heartbeat(1, "compute"))]
         recorded += [
-            encode(wire.Chunk(assign.iteration, assign.ticket, 0, offset), gradient[offset : offset + size])
+            encode(wire.Chunk(assign.iteration, assign.ticket, offset), gradient[offset : offset + size])
             for offset, size in chunks(BYTES, CHUNK)
         ]
         fields = {"scale": 1.0, "examples": 4, "finite": True, "norm": 1.0, "loss": 0.5}

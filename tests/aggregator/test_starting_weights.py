@@ -220,14 +220,6 @@ def test_an_optimizer_saved_by_torch_is_reported_as_not_taken(attach, tmp_path, 
     assert "the optimizer starts from scratch" in capsys.readouterr().err
 
 
-def test_a_worker_of_version_4_is_given_the_weights_by_name(start, join, tmp_path):
-    save_file({"module.w": torch.full([SIZE], 7.0)}, tmp_path / "start")
-    aggregator = start({"training": {"initFrom": str(tmp_path / "start")}})
-    peers = [join(aggregator, rank, protocol=4) for rank in range(2)]
-    peers[0].assigned()
-    assert set(peers[0].parameters()) == {7.0}
-
-
 def test_weights_are_sent_only_to_a_peer_with_the_key(start, join, tmp_path):
     save_file({"w": torch.zeros(SIZE)}, tmp_path / "start")
     peer = join(start({"training": {"initFrom": str(tmp_path / "start")}}), joined=False)

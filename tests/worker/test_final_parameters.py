@@ -50,7 +50,7 @@ def test_final_parameters_are_loaded_when_the_loop_ends(aggregator, start, line,
     assert torch.equal(found[0], FINAL)
 
 
-def test_an_older_aggregator_sends_no_final_parameters(aggregator, start, line):
+def test_a_worker_that_is_sent_no_final_parameters_keeps_its_last_ones(aggregator, start, line):
     worker, found = worker_at_end(aggregator, start, line)
     aggregator.dismiss()
     worker.join()

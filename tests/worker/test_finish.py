@@ -2,17 +2,14 @@
 
 import pytest
 
-from backupsync.errors import ProgramError
 from backupsync.runtime.exit_codes import Exit
 from backupsync.wire.messages import (
     AFTER_LOOP,
-    PROTOCOL,
     Abandoned,
     Commit,
     Evaluated,
     Finished,
     Heartbeat,
-    Hello,
     Ready,
     RefusalCode,
     Refused,
@@ -108,17 +105,6 @@ def test_the_program_restarts_if_the_updates_it_has_seen_are_lost(aggregator, st
     aggregator.send(Refused(RefusalCode.NOT_JOINED, "join again"))
     aggregator.welcome(epoch=2, iteration=2)
     with pytest.raises(RestartRequired, match=r"iteration 4.*resumes.*iteration 2"):
-        worker.join()
-
-
-def test_an_aggregator_of_version_2_cannot_be_asked_to_end_the_job(aggregator, start, line):
-    worker = start(model=line, body=ends_when(0, line))
-    for _ in range(PROTOCOL, 2, -1):
-        aggregator.receive(Hello)
-        aggregator.send(Refused(RefusalCode.PROTOCOL, "this aggregator speaks protocol 2"))
-    aggregator.welcome()
-    aggregator.one_iteration(0, 0)
-    with pytest.raises(ProgramError, match="runs an older version"):
         worker.join()
 
 

@@ -11,7 +11,6 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.wire.auth import aggregator_proof, matches, worker_proof
 from backupsync.wire.frames import MAX_HEADER_BYTES
 from backupsync.wire.messages import (
-    SUPPORTED_PROTOCOLS,
     Challenge,
     Hello,
     Proof,
@@ -44,13 +43,11 @@ QUICK = {"workers": 2, "wire": {"heartbeatSeconds": 0.05, "timeoutSeconds": 0.4}
 )
 def test_a_refusal_ends_the_worker_with_its_own_exit_code(aggregator, start, code, expected):
     worker = start()
-    for _ in (
-        SUPPORTED_PROTOCOLS if code == RefusalCode.PROTOCOL else (None,)
-    ):  # it tries every version that it supports
-        aggregator.refuse(code, "because")
+    aggregator.refuse(code, "because")
     with pytest.raises(Refused, match="because") as caught:
         worker.join()
     assert exit_code(caught.value) == expected
+    assert ("installBackupSync" in str(caught.value)) == (code == RefusalCode.PROTOCOL)
 
 
 def test_a_new_worker_retries_until_the_backend_has_registered_it(aggregator, start):

@@ -7,8 +7,9 @@ import torch
 from torch import nn
 
 from backupsync.errors import ProgramError
+from backupsync.spec import WireSpec
 from backupsync.wire.messages import Goodbye, Ready
-from backupsync.wire.quantization import unpack_pieces
+from backupsync.wire.quantization import decode_gradient
 
 from .line_training import TRAINING, finish, line_data, square
 
@@ -76,7 +77,8 @@ def test_each_tensor_of_an_int8_gradient_has_its_own_scale(aggregator, start):
     )
     aggregator.welcome()
     _, payload = aggregator.one_iteration(0, 0)
-    assert unpack_pieces(payload, (1, 2)).tolist() == pytest.approx([1e-6, 1, 1], rel=0.01)
+    values = decode_gradient(WireSpec(compression="Int8"), payload, (1, 2))
+    assert memoryview(values).cast("f").tolist() == pytest.approx([1e-6, 1, 1], rel=0.01)
     finish(aggregator, worker)
 
 

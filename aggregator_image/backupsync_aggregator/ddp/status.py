@@ -88,6 +88,7 @@ class DdpStatus:
             members=tuple(self._member(self._latest[rank], server) for rank in sorted(self._latest)),
             supervisors=server.supervisors.statuses(),
             refusals=self.refusals.all(),
+            version_conflict=server.version_conflict,
             remarks=self._warnings(over=over),
         )
 

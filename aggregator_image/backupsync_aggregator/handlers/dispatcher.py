@@ -253,7 +253,7 @@ class Dispatcher:
         self._gradients(peer).abandon(peer.member, message.iteration, message.ticket)
         self._answered(peer, message)
         why = message.unreadable or ""
-        repeat = message.repeat is True
+        repeat = message.repeat
         self._feed(
             events.BatchAbandoned(peer.member, message.iteration, message.ticket, message.timing, why, repeat)
         )

@@ -96,7 +96,12 @@ class Handshake:
         self.iteration = 0
         """The number of updates that the job has applied so far, which a joining worker is told."""
         self.auth = Authenticator(
-            wire.Hello, identity.uid, identity.key, identity.aggregator_attempt, UNAUTHENTICATED_LIMIT
+            wire.Hello,
+            identity.uid,
+            identity.key,
+            identity.aggregator_attempt,
+            UNAUTHENTICATED_LIMIT,
+            self._is_desired,
         )
         self._identity = identity
         self._callbacks = callbacks
@@ -119,7 +124,7 @@ class Handshake:
     def on_hello(self, route: bytes, hello: wire.Hello, now: float) -> None:
         """Answer the HELLO of a connecting worker, ZeroMQ peer `route`, with an authentication challenge.
 
-        Raises Rejected if it has an unsupported protocol version or belongs to another job.
+        Raises Rejected if it belongs to another job.
         """
         with _naming_peer(hello):
             challenge = self.auth.challenge(route, hello, now)
@@ -129,8 +134,8 @@ class Handshake:
     def on_proof(self, route: bytes, proof: wire.Proof, now: float) -> None:
         """Verify a worker's answer to the authentication challenge, and admit it to the job.
 
-        Raises Rejected if it lacks the job's key, is not in the latest desired state, or has a different
-        model.
+        Raises Rejected if it lacks the job's key, speaks another protocol version, is not in the latest
+        desired state, or has a different model.
         """
         self._callbacks.apply_desired()
         with _naming_peer(self.auth.claimed(route)):
@@ -171,7 +176,7 @@ class Handshake:
         self._forget_provider()
         try:
             self._callbacks.begin(
-                ReceivedState(state, state.close(message), message.batches_per_epoch, bool(message.loaded))
+                ReceivedState(state, state.close(message), message.batches_per_epoch, message.loaded)
             )
         except Rejected:
             self._provider = peer  # losing the provider makes `gone` ask another worker
@@ -225,11 +230,12 @@ class Handshake:
                 ),
             )
 
+    def _is_desired(self, hello: wire.Hello) -> bool:
+        return MemberId(hello.rank, hello.attempt) in self.desired
+
     def _admit(self, peer: Peer, proof: wire.Proof, mac: bytes) -> None:
         hello = peer.hello
         identity = self._identity
-        if identity.sharded:  # not at the HELLO: one that only precedes a NOTE has an old protocol version
-            admission.check_shard_support(hello)
         current = self._peers.of(peer.member)
         previous_hello = current.hello if current else None
         admission.check_membership(
@@ -241,7 +247,7 @@ class Handshake:
             self._supersede(current, peer)
         peer.schema = schema
         peer.memory = self._memory_for(schema)
-        peer.device = proof.device or ""
+        peer.device = proof.device
         sends_initial = self._needs_initial()
         if sends_initial:
             self._ask(peer, schema)

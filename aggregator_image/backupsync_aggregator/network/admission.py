@@ -10,8 +10,8 @@ from backupsync.control_api import Refusal
 from backupsync.runtime.logs import printable
 from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
-from backupsync.wire.frames import Rejected, largest_message
-from backupsync.wire.messages import BUFFERS_APART, Hello, Proof, RefusalCode
+from backupsync.wire.frames import Rejected
+from backupsync.wire.messages import Hello, Proof, RefusalCode
 from backupsync.wire.schema import Schema, elements
 from backupsync_aggregator.network.connection_limits import REFUSAL_LIMIT, SEND_LIMIT, WARNINGS_PER_MINUTE
 from backupsync_aggregator.network.peers import Peer
@@ -25,16 +25,6 @@ but not logged or shown in the status."""
 _MINUTE_SECONDS: Final = 60.0
 
 _log = logging.getLogger(__name__)
-
-
-def check_shard_support(hello: Hello) -> None:
-    """Raise Rejected if a joining worker's version is too old for a sharded parameter server."""
-    if hello.protocol < wire.SHARDS:
-        detail = (
-            "spec.aggregation.shards is above 1, but this worker runs an older version of BackupSync that "
-            "does not support shards; upgrade the worker's image, or remove spec.aggregation.shards"
-        )
-        raise Rejected(RefusalCode.UNSUPPORTED, detail)
 
 
 def check_membership(
@@ -89,7 +79,7 @@ def check_model(hello: Hello, proof: Proof, wire: WireSpec) -> Schema:
         raise Rejected(RefusalCode.MALFORMED, "two tensors of the model have the same name")
     if not any(elements(entry) for entry in schema.trainable):
         raise Rejected(RefusalCode.UNSUPPORTED, "the model has no trainable parameters")
-    _check_size(schema, wire, hello.protocol)
+    _check_size(schema, wire)
     return schema
 
 
@@ -103,21 +93,12 @@ def check_same_model(job: Schema, peer: Schema, rank: int) -> None:
         raise Rejected(RefusalCode.SCHEMA, detail)
 
 
-def _check_size(schema: Schema, wire: WireSpec, protocol: int) -> None:
+def _check_size(schema: Schema, wire: WireSpec) -> None:
     total = sum(schema.section_bytes(slots) for slots in (schema.moving, schema.moving, schema.frozen))
     if total > SEND_LIMIT * wire.chunk_bytes // 2:
         detail = (
             f"the model's parameters ({total} bytes) would be sent in too many chunks of {wire.chunk_bytes} "
             "bytes; raise spec.aggregation.wire.chunkBytes"
-        )
-        raise Rejected(RefusalCode.UNSUPPORTED, detail)
-    buffers = schema.section_bytes(schema.buffer_section)
-    limit = largest_message(wire.chunk_bytes)
-    if buffers > limit and protocol < BUFFERS_APART:
-        detail = (
-            f"the model's buffers ({buffers} bytes) exceed the message limit ({limit} bytes), and this "
-            "worker's version cannot split them; upgrade the worker, or raise "
-            "spec.aggregation.wire.chunkBytes"
         )
         raise Rejected(RefusalCode.UNSUPPORTED, detail)
 

@@ -69,8 +69,7 @@ class Peer:
     """The hash of the worker's current tensor schema: its tensors' names and shapes, and whether each is
     trainable, frozen or a buffer."""
     device: str = ""
-    """The devices that hold the worker's model, for the status; empty for an older worker that does not
-    say."""
+    """The devices that hold the worker's model, for the status."""
     phase: str = "starting"
     ready: Ready | None = field(default=None)
     """The worker's READY message (its request for a mini-batch), if that arrived before the job had

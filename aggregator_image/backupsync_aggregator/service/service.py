@@ -330,6 +330,7 @@ class Service:
             executor=self._executor,
             metrics=self._metrics,
             refusals=refusals,
+            version_conflict=lambda: self._handshake.auth.version_conflict,
             advisor=self._advisor,
             scripts=scripts,
             memory=self._memory,
@@ -500,8 +501,6 @@ class Service:
     def _resume(self, loaded: LoadedCheckpoint) -> None:
         """Resume from a checkpoint."""
         self._saver.resumed_from(loaded.iteration)
-        if self._spec.aggregation.wire.packs and not self._spec.aggregation.shard_replicas:
-            self._executor.linear_levels = loaded.progress.get("linear_levels", True)
         store = self._stores.from_checkpoint(loaded)
         self._schedule.configure(store, self._batches_per_epoch)
         self._check_volume(store)
@@ -627,7 +626,6 @@ class Service:
             **self._saved_evaluations(),
             "initial_digest": self._initial_digest,
             "program": self._program.digests,
-            "linear_levels": self._executor.linear_levels,
             "schedule": self._schedule.state(),
             "account": counters.dump(),
         }

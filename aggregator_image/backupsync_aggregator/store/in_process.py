@@ -87,7 +87,6 @@ class InProcessStore(StoreBase):
             gradients,
             update.examples_before,
             self._threads,
-            shared_blocks=update.shared_blocks,
             extra=update.extra,
             missing=update.missing(self.spec),
             mini_batches=len(update.tickets),

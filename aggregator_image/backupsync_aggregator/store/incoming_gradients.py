@@ -17,7 +17,7 @@ from backupsync.spec import WireSpec
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync.wire.frames import Buffer, Rejected, largest_message
 from backupsync.wire.messages import Buffers, Chunk, Commit, RefusalCode
-from backupsync.wire.quantization import decode_gradient, unpack, unpack_pieces
+from backupsync.wire.quantization import decode_gradient
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.network.reassembly import Assembly, GradientLayout
@@ -197,7 +197,7 @@ class IncomingGradients:
         gradient.absent = commit.absent
         gradient.norm = commit.norm
         gradient.metrics = commit.metrics
-        weights = (commit.metric_weights or {}).items()
+        weights = commit.metric_weights.items()
         gradient.metric_weights = {name: weight for name, weight in weights if 0 <= weight < math.inf}
         gradient.complete = self._collect(member, gradient, memory)
         del self._receiving[member]
@@ -241,17 +241,14 @@ class IncomingGradients:
         self._receiving.pop(member, None)
 
     def _unpacked(self, chunk: Chunk, payload: Buffer) -> Buffer:
-        """Dequantize an Int8 chunk of a gradient, from any protocol version, and return its float32 bytes.
+        """Dequantize an Int8 chunk of a gradient, and return its float32 bytes.
 
         Raises Rejected if it is malformed.
         """
         try:
-            if chunk.companded:
-                return decode_gradient(self._wire, payload, chunk.pieces or ())
-            values = unpack_pieces(payload, chunk.pieces) if chunk.pieces else unpack(payload)
+            return decode_gradient(self._wire, payload, chunk.pieces)
         except ValueError as error:
             raise Rejected(RefusalCode.MALFORMED, str(error)) from error
-        return values.view("uint8").data
 
     def _collect(self, _: MemberId, gradient: IncomingGradient, memory: SharedMemory | None, /) -> bool:
         """Set `gradient.flat` from the received chunks or shared `memory`; return whether it is complete."""

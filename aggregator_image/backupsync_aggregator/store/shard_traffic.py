@@ -8,8 +8,6 @@ from dataclasses import dataclass, field
 from itertools import count, repeat
 from typing import Final, Literal, NamedTuple
 
-from msgspec import UNSET
-
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer, Rejected
 from backupsync.wire.messages import (
@@ -55,7 +53,7 @@ class WorkerConnections:
     def __init__(self, parts: ShardParts, model: ShardedModel) -> None:
         self.notify: Callable[[MemberId, ShardMoved], bool] = lambda *_: False
         """Tells a worker that another shard now serves a part of the model. Returns False if the worker is
-        not connected, or its protocol version is too old for that message."""
+        not connected."""
         self._parts = parts
         self._links = parts.links
         self._model = model
@@ -132,7 +130,7 @@ class WorkerConnections:
         them.
         """
         self._links.command(
-            shard.SendParameters(self._connections[member], section, iteration, exact, written or UNSET)
+            shard.SendParameters(self._connections[member], section, iteration, exact, written)
         )
 
     def disconnect(self, member: MemberId, *, confirm: bool = False) -> None:

@@ -33,8 +33,7 @@ class QuantizedParameters:
     """Encodes each update as a compressed delta, and tracks the rounded parameters that workers then have.
 
     Trainable tensors are quantized up to the first that is not float32, and the rest is sent exactly. The
-    bytes are sent in chunks, which are cut so that no quantization block spans two tensors. Workers of every
-    version accept any chunk boundaries.
+    bytes are sent in chunks, which are cut so that no quantization block spans two tensors.
     """
 
     def __init__(self, schema: Schema, chunk_bytes: int, moving: Buffer, form: DeltaForm = "change") -> None:
@@ -43,32 +42,21 @@ class QuantizedParameters:
         self._rounded = schema.section_bytes(
             tuple(takewhile(lambda slot: slot.entry.dtype == "float32", trainable))
         )
-        rest = ((self._rounded + at, size) for at, size in chunks(len(moving) - self._rounded, chunk_bytes))
-        self._even_cuts = [at for at, _ in (*chunks(self._rounded, chunk_bytes), *rest)]
         starts = [slot.offset // _FLOAT32_BYTES for slot in trainable]
-        self._tensor_cuts: list[int] = []
+        cuts: list[int] = []
         for at, size in chunks(self._rounded, chunk_bytes):
             begin = at // _FLOAT32_BYTES
             sizes = piece_sizes(begin, (at + size) // _FLOAT32_BYTES, starts)
-            self._tensor_cuts += [_FLOAT32_BYTES * cut for cut in accumulate(sizes[:-1], initial=begin)]
-        self._tensor_cuts += [at for at in self._even_cuts if at >= self._rounded]
-        self._cut(moving, self._tensor_cuts)
+            cuts += [_FLOAT32_BYTES * cut for cut in accumulate(sizes[:-1], initial=begin)]
+        cuts += [self._rounded + at for at, _ in chunks(len(moving) - self._rounded, chunk_bytes)]
+        self._whole = [SentChunk(at, bytes(moving[at:end])) for at, end in pairwise([*cuts, len(moving)])]
         self._changes: deque[list[SentChunk]] = deque(maxlen=_KEPT)
 
-    def _cut(self, moving: Buffer, cuts: list[int]) -> None:
-        self._cuts = cuts
-        self._whole = [SentChunk(at, bytes(moving[at:end])) for at, end in pairwise([*cuts, len(moving)])]
-
-    def follow(self, moving: Buffer, *, shared_blocks: bool = False) -> None:
+    def follow(self, moving: Buffer) -> None:
         """After an update, encode the compressed delta that workers add to their copy of the parameters.
 
-        It brings that copy as close as possible to the new exact values, `moving`. `shared_blocks` lets
-        quantization blocks span tensors, to replay a run from before version 5 of the wire protocol.
+        It brings that copy as close as possible to the new exact values, `moving`.
         """
-        cuts = self._even_cuts if shared_blocks else self._tensor_cuts
-        recut = cuts != self._cuts
-        if recut:
-            self._cut(self.section(), cuts)
         whole = []
         change = []
         for at, before, _ in self._whole:
@@ -82,8 +70,6 @@ class QuantizedParameters:
                 change.append(whole[-1])
         self._whole = whole
         self._changes.append(change)
-        if recut:  # the workers' chunk boundaries do not match this delta
-            self._changes.clear()
 
     def versions(self, behind: int | None) -> list[list[SentChunk]]:
         """Return what to send a worker whose parameters are `behind` updates old: deltas, oldest first.

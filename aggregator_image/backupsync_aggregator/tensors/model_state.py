@@ -183,7 +183,6 @@ class ModelState:
         examples_before: int,
         threads: int = 0,
         *,
-        shared_blocks: bool = False,
         extra: int = 0,
         missing: float = 0,
         mini_batches: int | None = None,
@@ -194,8 +193,7 @@ class ModelState:
         needs the update's number of `mini_batches`, how many `extra` ones came beyond the N required, and by
         how many it fell short (`missing`) because of smaller batches. `threads=0` means `self.threads`.
 
-        A replay reproduces older versions with `shared_blocks`, which lets quantization blocks span
-        tensors. Raises ValueError, before changing anything, for gradients of a different model.
+        Raises ValueError, before changing anything, for gradients of a different model.
         """
         mean = GradientMean(self.schema, gradients)
         written, rescaled = self.buffers.average(gradients)
@@ -204,7 +202,7 @@ class ModelState:
         noise = record_noise(self.rate, gradients, norm)
         sizes = [gradient.examples for gradient in gradients]
         plan = plan_update(self.spec, self.rate, sizes, examples_before, norm, extra, missing, mini_batches)
-        self.step(mean, plan, written, threads, rescaled=rescaled, shared_blocks=shared_blocks)
+        self.step(mean, plan, written, threads, rescaled=rescaled)
         return UpdateResult(plan.learning_rate, sum(sizes), plan.scale, noise, bool(rescaled))
 
     def squared_norm(self, mean: GradientMean, threads: int = 0) -> float:
@@ -228,7 +226,6 @@ class ModelState:
         threads: int = 0,
         *,
         rescaled: Collection[str] = (),
-        shared_blocks: bool = False,
         reads: Sequence[EarlyRead] = (),
     ) -> None:
         """Step the optimizer with the mean gradient, and make the new parameters available to workers.
@@ -237,7 +234,6 @@ class ModelState:
         `written` holds values that the program wrote into trainable tensors, by index, which are applied
         first. `rescaled` names the buffers that were scaled back to length 1 when the workers' values were
         averaged. Those of `spectral_norm` are then fitted to the new weights by power iteration.
-        `shared_blocks` lets quantization blocks span tensors, to replay an old trace.
 
         `reads` are byte ranges of the parameters, each of which is delivered as soon as it is updated. The
         parameters are stepped in that order, which does not affect their values.
@@ -259,7 +255,7 @@ class ModelState:
         self._publish_next(change, threads or self.threads, rescaled, reads)
         self.updates += 1
         if self.quantized is not None:
-            self.quantized.follow(self._published, shared_blocks=shared_blocks)
+            self.quantized.follow(self._published)
 
     def optimizer_state(self) -> tuple[dict[str, torch.Tensor], dict[str, dict[str, Scalar]]]:
         """Return the optimizer's tensors and its other state for a checkpoint, both by parameter index."""

@@ -1,7 +1,5 @@
 """The checks of `spec.training` that need torch; they run before a job starts."""
 
-from backupsync import reasons
-from backupsync.reasons import Remark
 from backupsync.spec import JobSpec, ManifestError, OptimizerSpec, Problem, TrainingSpec
 from backupsync.wire.schema import FLOATING, Schema
 from backupsync_aggregator.tensors.learning_rate import pace_of
@@ -36,23 +34,6 @@ def training_warnings(spec: JobSpec) -> list[str]:
         return []
     warning = learning_rate_warning(spec.training, steps, spec.reference_workers)
     return [f"{warning.fact}; {warning.remedy}"] if warning else []
-
-
-def compression_warning(spec: JobSpec) -> Remark | None:
-    """Return the warning that the older Int8 compression rounds small gradients too coarsely.
-
-    It is for jobs that still use the evenly spaced levels of wire version 5, whose error optimizers other
-    than SGD amplify. Returns None with SGD, or without Int8.
-    """
-    if not spec.aggregation.wire.packs or (name := spec.central_optimizer.name) == "SGD":
-        return None
-    return Remark(
-        reasons.COARSE_GRADIENTS,
-        "compression Int8 rounds small gradients coarsely, because a worker runs an older version of "
-        f"BackupSync or the job began with one: with {name}, parameters with much smaller gradients than "
-        "their neighbours learn far more slowly",
-        "use the same version in all images, or start a new job with this job's weights as training.initFrom",
-    )
 
 
 def check_training(training: TrainingSpec, schema: Schema, outer: OptimizerSpec | None = None) -> None:

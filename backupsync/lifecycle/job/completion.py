@@ -1,7 +1,7 @@
 """Job completion: detecting success, failure and deadlines, stopping replicas, and deletion after the TTL."""
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus
+from backupsync.control_api import AggregatorStatus, JobOutcome
 from backupsync.formatting import join_clauses
 from backupsync.lifecycle.roles.aggregator_desired_state import request_shutdown, send_desired
 from backupsync.lifecycle.roles.gpus import describe_missing_gpus
@@ -25,6 +25,14 @@ def check_completion(draft: PlanBuilder) -> None:
         draft.succeed(agg.reason or reasons.COMPLETED, describe_training(agg))
     elif agg.phase == "Failed":
         draft.fail(agg.reason or reasons.AGGREGATOR_FAILED, _describe_failure(draft, agg))
+
+
+def version_conflict(draft: PlanBuilder) -> JobOutcome | None:
+    """Return the job's failure if its aggregator has refused a worker's protocol version; else None."""
+    agg = draft.aggregator
+    if agg is None or not agg.version_conflict or not draft.status.active:
+        return None
+    return JobOutcome("Failed", reasons.BAD_CONFIGURATION, agg.version_conflict)
 
 
 def describe_training(agg: AggregatorStatus) -> str:

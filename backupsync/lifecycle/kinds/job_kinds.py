@@ -52,7 +52,9 @@ def job_kind(spec: JobSpec) -> JobKind:
 
 
 def _reconcile_with_aggregator(draft: PlanBuilder) -> None:
-    if ends_with_scripts(draft):
+    if conflict := completion.version_conflict(draft):
+        draft.fail(conflict.reason, conflict.message)
+    elif ends_with_scripts(draft):
         wait_for_scripts(draft)
     else:
         completion.check_completion(draft)
@@ -67,7 +69,11 @@ def _reconcile_ddp(draft: PlanBuilder) -> None:
     record_supervisors(draft)
     report_failed_saves(draft)
     ddp_workers.report_downtime(draft)
-    outcome = ddp_shutdown.decided_outcome(draft) or ddp_failures.check_success(draft)
+    outcome = (
+        ddp_shutdown.decided_outcome(draft)
+        or completion.version_conflict(draft)
+        or ddp_failures.check_success(draft)
+    )
     if not draft.finished and outcome is None and not _stop_if_requested(draft):
         ddp_shutdown.resume(draft)
         refund_restarts(draft)

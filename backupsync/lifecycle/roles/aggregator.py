@@ -247,7 +247,8 @@ def _complete_move(draft: PlanBuilder, cause: str) -> None:
 
 def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
     detail = describe_server_exit(draft, replica)
-    if replica.exit is ExitKind.PERMANENT and draft.kind.needs_aggregator:
+    can_fail_job = draft.kind.needs_aggregator or Fact.OTHER_VERSION in replica.facts
+    if replica.exit is ExitKind.PERMANENT and can_fail_job:
         reason = reasons.NO_CHECKPOINT if Fact.NO_CHECKPOINT in replica.facts else None
         failures.fail_permanently(draft, replica, reason)
     elif replica.disruption == NODE_RESTARTED:

@@ -7,7 +7,7 @@ from typing import Final
 from backupsync.control_api import Desired
 from backupsync.formatting import first_and_last_line, format_count, format_ranks, shorten
 from backupsync.lifecycle.types import Action, Delete, EmitEvent, Replica, ReplicaId, SendDesired, Start, Stop
-from backupsync.runtime.crash_output import HANG_PREFIXES
+from backupsync.runtime.crash_output import HANG_PREFIX
 from backupsync.runtime.exit_codes import ExitKind, killed_by
 from backupsync.runtime.termination_message import PROGRAM_EXITED, out_of_memory_line
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec
@@ -130,7 +130,7 @@ def location_first(stack: str) -> str:
     Lists of events show only the first line. Any other text is returned unchanged.
     """
     *before, last = stack.splitlines() or [""]
-    return f"{last}\n{stack}" if before and last.startswith(HANG_PREFIXES) else stack
+    return f"{last}\n{stack}" if before and last.startswith(HANG_PREFIX) else stack
 
 
 def explain(lines: Iterable[str | Action], shutdown_request: str = SAVE_AND_EXIT) -> tuple[str, ...]:

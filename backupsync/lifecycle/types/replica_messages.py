@@ -11,7 +11,13 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED, NO_CHECKPOINT, NO_DEBUGGER, UNUSABLE_GPU
+from backupsync.runtime.exit_codes import (
+    GPU_ACCESS_DENIED,
+    NO_CHECKPOINT,
+    NO_DEBUGGER,
+    SAME_VERSION,
+    UNUSABLE_GPU,
+)
 from backupsync.runtime.termination_message import LOST_PEER, SAVE_FAILED, STOPPED_WITH_OTHERS
 
 _CACHED_MESSAGES: Final = 1024
@@ -44,6 +50,8 @@ class Fact(Enum):
     GPU_ACCESS_DENIED = auto()
     BREAKPOINT = auto()
     """The program has reached a breakpoint, and has no terminal for the debugger."""
+    OTHER_VERSION = auto()
+    """The image has a version of BackupSync that does not fit the job."""
     RESOURCE_UNAVAILABLE = auto()
     """The error points to an outage of a file system or a server, rather than to an edit of the program."""
     NO_CHECKPOINT = auto()
@@ -66,6 +74,7 @@ _PATTERNS: Final = {
     Fact.GPU_UNUSABLE: re.escape(UNUSABLE_GPU),
     Fact.GPU_ACCESS_DENIED: re.escape(GPU_ACCESS_DENIED),
     Fact.BREAKPOINT: re.escape(NO_DEBUGGER),
+    Fact.OTHER_VERSION: re.escape(SAME_VERSION),
     Fact.RESOURCE_UNAVAILABLE: r"\b(OS|IO|URL|\w*(Connection|HTTP|Timeout)\w*)Error\b",
     Fact.NO_CHECKPOINT: re.escape(NO_CHECKPOINT),
     Fact.STOPPED_WITH_OTHERS: re.escape(STOPPED_WITH_OTHERS),

@@ -307,6 +307,7 @@ def relevant_fields(status: AggregatorStatus | None) -> tuple[Any, ...] | None:
         status.parts,
         status.shard_silence and structs.replace(status.shard_silence, seconds=0.0),
         tuple((refusal.peer, refusal.code) for refusal in status.refusals),
+        status.version_conflict,
         status.evaluation_problem,
         tuple(remark.reason for remark in status.remarks),
         status.memory_needs,

@@ -1,12 +1,9 @@
 """Programs whose result shows what local steps have done."""
 
-from pathlib import Path
-
 import torch
 from torch import nn
 
 import backupsync
-from backupsync_worker.connection import join
 from backupsync_worker.session import current
 
 
@@ -60,12 +57,6 @@ class Large(backupsync.Program):
 
 
 class Spectral:
-    """While the file `older` exists, worker 0 uses version 4 of the wire protocol."""
-
-    def __init__(self, older):
-        if Path(older).exists() and current().rank == 0:
-            join.SUPPORTED_PROTOCOLS = (4,)
-
     def model(self):
         return nn.Sequential(nn.utils.parametrizations.spectral_norm(nn.Linear(8, 9)), nn.Linear(9, 8))
 

@@ -15,9 +15,7 @@ from backupsync.mirrors import choose_mirrors
 from backupsync.runtime.exit_codes import Exit
 from backupsync.trace import Gradient
 from backupsync.wire import shard_messages as shard
-from backupsync.wire.messages import FAILOVER
 from backupsync_aggregator import event_loop
-from backupsync_worker.connection import join
 
 from .checked_training import CheckedTraining, same
 from .test_faults_at_every_step import on_its_way, with_checkpoints
@@ -252,18 +250,6 @@ def test_a_slow_shard_gets_its_part_back_after_ten_minutes_and_100_windows(secon
         placement._slow = slow._replace(since=slow.since - seconds, window=slow.window - windows)
         job.train(2)
         assert places(job)[1][0] == primary
-
-
-def test_workers_of_the_previous_version_survive_a_failover_and_the_move_back(monkeypatch):
-    monkeypatch.setattr(join, "SUPPORTED_PROTOCOLS", (FAILOVER - 1,))
-    with CheckedTraining(mirrors=True).job as job:
-        job.start().train(2)
-        job.network.run_until(lambda: on_its_way(job, job.shard(2), shard.MeanPiece))
-        job.network.kill(job.shard(1))
-        job.train(2)
-        new = job.add_attempt(1)
-        job.network.run_until(lambda: new in job.live)
-        job.train(2)
 
 
 @pytest.mark.parametrize("shards", range(2, 7))

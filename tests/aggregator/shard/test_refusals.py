@@ -6,15 +6,13 @@ from message_facts import mentions
 from simulations.simulated_network import Client
 from simulations.simulated_sharded_job import AGGREGATOR, KEY, ShardedJob
 
-from backupsync.errors import Refused as RefusedError
 from backupsync.runtime.exit_codes import Exit
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.auth import attach_proof, worker_proof
 from backupsync.wire.frames import FROM_AGGREGATOR
-from backupsync.wire.messages import NOTES, PROTOCOL, SHARDS, Hello, Note, RefusalCode
+from backupsync.wire.messages import PROTOCOL, Hello, Note, RefusalCode
 from backupsync.zmq_client import Address
 from backupsync_aggregator.shard import main as shard_main
-from backupsync_worker.connection import join
 
 NONCE, WRONG_KEY = bytes(32), bytes(32)
 CHUNK = shard.GradientChunk(serial=10**6, offset=0, total=4, pieces=(2,))
@@ -101,7 +99,7 @@ def test_the_aggregator_refuses_a_recorded_proof_and_reports_before_the_handshak
     [
         ("key", Exit.CONFIGURATION, ["not prove", "key"]),
         ("job", Exit.CONFIGURATION, ["job uid", "job another"]),
-        ("version", Exit.CONFIGURATION, ["aggregator's image", "spec.shard.template"]),
+        ("version", Exit.CONFIGURATION, [f"protocol {PROTOCOL}", f"protocol {PROTOCOL + 1}", "image"]),
         ("attempt", Exit.FENCED, ["shard 0 (attempt 2)", "not", "current"]),
     ],
 )
@@ -120,17 +118,9 @@ def test_a_refused_shard_exits_and_says_why(wrong, code, facts, monkeypatch, cap
         assert not job.status.shards
 
 
-def test_a_worker_from_before_shards_is_refused_with_the_remedy(monkeypatch):
-    monkeypatch.setattr(join, "SUPPORTED_PROTOCOLS", (SHARDS - 1,))
-    remedy = r"upgrade the worker's image, or remove spec\.aggregation\.shards"
-    with ShardedJob() as job, pytest.raises(RefusedError, match=remedy) as refused:
-        job.start()
-    assert refused.value.code == RefusalCode.UNSUPPORTED
-
-
-def test_a_warning_sent_with_the_protocol_version_of_notes_is_reported_and_not_refused(job):
+def test_a_warning_from_a_process_that_has_not_joined_is_reported(job):
     ids = {"job": "uid", "rank": 0, "attempt": 1, "start": 0, "incarnation": NONCE}
-    hello = Hello(**ids, protocol=NOTES, schema_hash=NONCE, nonce=NONCE)
+    hello = Hello(**ids, protocol=PROTOCOL, schema_hash=NONCE, nonce=NONCE)
 
     def send():
         link = Client(job.network, None, Address("ipc://workers"), None, 4096, FROM_AGGREGATOR)

@@ -7,7 +7,7 @@ from message_facts import mentions
 from msgspec.structs import replace
 
 from backupsync.ddp.hangs import HangDetector
-from backupsync.wire.ddp_messages import Counts, Heartbeat, Position, for_protocol
+from backupsync.wire.ddp_messages import Counts, Heartbeat, Position
 from backupsync_worker.ddp.measurement import flight_recorder
 from backupsync_worker.ddp.measurement.flight_recorder import interpret
 from backupsync_worker.ddp.measurement.heartbeat import Stillness, position_of
@@ -397,12 +397,6 @@ def test_a_rank_stands_still_while_it_only_repeats_its_lines(looks, seconds):
     for now, work, line in looks:
         stillness.update(now, work, line)
     assert stillness.seconds == seconds
-
-
-def test_an_older_aggregator_gets_only_the_fields_that_it_knows():
-    position = replace(WAITS, exception="MemoryError", gpu_phase="forward", still_seconds=3.0)
-    sent = for_protocol(Heartbeat("n", 1, position, Counts(batches=1)), 3)
-    assert (sent.__struct_config__.tag, sent.position) == ("rank-heartbeat", WAITS)
 
 
 def test_only_batches_that_are_trained_on_are_counted():

@@ -9,7 +9,7 @@ from backupsync.trace import Gradient, Iteration, Membership
 from backupsync.wire import ddp_messages as wire
 from backupsync.wire.auth import worker_proof
 from backupsync.wire.frames import Rejected, decode, encode
-from backupsync.wire.messages import RefusalCode
+from backupsync.wire.messages import PROTOCOL, RefusalCode
 
 KEY = bytes(range(32))
 
@@ -33,7 +33,7 @@ class Served:
         )
         self.server.set_members(dict.fromkeys(range(workers), 1), 1, 0.0)
         for rank in range(workers * processes):
-            hello = wire.RankHello("job", rank, 1, wire.DDP_PROTOCOL, bytes(32))
+            hello = wire.RankHello("job", rank, 1, PROTOCOL, bytes(32))
             self.send(rank, hello)
             self.send(rank, wire.RankProof(worker_proof(KEY, hello, self.last_answer)))
 
@@ -95,7 +95,7 @@ def test_a_short_standstill_is_logged_at_the_end_unless_all_ranks_finished(
 def test_4096_ranks_may_be_in_their_handshake_at_once(later_hellos, is_admitted):
     job = Served(1)
     job.server.set_members({0: 1, 1: 1}, 1, 0.0)
-    hello = wire.RankHello("job", 1, 1, wire.DDP_PROTOCOL, bytes(32))
+    hello = wire.RankHello("job", 1, 1, PROTOCOL, bytes(32))
     job.send(1, hello)
     proof = wire.RankProof(worker_proof(KEY, hello, job.last_answer))
     for number in range(later_hellos):
@@ -106,11 +106,11 @@ def test_4096_ranks_may_be_in_their_handshake_at_once(later_hellos, is_admitted)
 
 
 def test_a_long_refusal_is_cut_to_what_a_rank_can_decode(monkeypatch):
-    def refuse(hello, uid):
+    def refuse(*_):
         raise Rejected(RefusalCode.WRONG_JOB, "x" * 5000)
 
     job = Served(1)
-    monkeypatch.setattr("backupsync.wire.auth.check_hello", refuse)
+    monkeypatch.setattr("backupsync.wire.auth.Authenticator.challenge", refuse)
     with pytest.raises(Rejected):
-        job.send(1, wire.RankHello("job", 1, 1, wire.DDP_PROTOCOL, bytes(32)))
+        job.send(1, wire.RankHello("job", 1, 1, PROTOCOL, bytes(32)))
     assert job.last_answer.detail == "x" * 4096

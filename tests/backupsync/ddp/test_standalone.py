@@ -22,10 +22,11 @@ from backupsync.trace import read_trace
 from backupsync.wire import ddp_messages as wire
 from backupsync.wire.auth import worker_proof
 from backupsync.wire.frames import decode, encode
+from backupsync.wire.messages import PROTOCOL
 from backupsync_worker.ddp import start
 
 KEY = bytes(range(32))
-HELLO = wire.RankHello(standalone.JOB, 0, 1, wire.DDP_PROTOCOL, bytes(32))
+HELLO = wire.RankHello(standalone.JOB, 0, 1, PROTOCOL, bytes(32))
 
 
 def proof_for(challenge_frames):

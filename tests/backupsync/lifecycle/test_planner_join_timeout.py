@@ -6,7 +6,7 @@ from simulations.simulated_backend import World
 
 from backupsync.lifecycle.types import ReplicaId
 
-STACK = "thread MainThread:\nit stands in dataset (/program/mine.py, line 9): lock.acquire()"
+STACK = "thread MainThread:\nit is stuck in dataset (/program/mine.py, line 9): lock.acquire()"
 
 
 def started_world(*, workers: int = 2, backups: int = 1, start_seconds: float = 0.0) -> World:
@@ -90,4 +90,4 @@ def test_its_log_is_reported_whether_it_was_replaced_or_the_job_failed(fails):
     for _ in range(3):
         world.reconcile()
     (message,) = (a.message for a in world.events("WorkerHung"))
-    assert message.endswith("it stands in dataset (/program/mine.py, line 9): lock.acquire()")
+    assert message.endswith("it is stuck in dataset (/program/mine.py, line 9): lock.acquire()")

@@ -151,13 +151,13 @@ def test_a_hang_on_a_healthy_node_is_a_crash(world):
 
 def test_the_first_line_about_a_hung_worker_says_where_it_hung(world):
     world.exit(
-        world.worker(0), 71, "thread MainThread:\n  File mine.py\nit stands in loss (mine.py, line 7): f()"
+        world.worker(0), 71, "thread MainThread:\n  File mine.py\nit is stuck in loss (mine.py, line 7): f()"
     )
     world.reconcile()
     (message,) = (a.message for a in world.events("WorkerReplaced"))
     first, *_, last = message.splitlines()
     assert mentions(first, "hung", "attempt 2", "0 s", "loss (mine.py, line 7): f()")
-    assert last == "it stands in loss (mine.py, line 7): f()"
+    assert last == "it is stuck in loss (mine.py, line 7): f()"
 
 
 def test_a_hung_workers_log_is_reported_once_it_has_exited(world):

@@ -13,10 +13,8 @@ from backupsync.wire.quantization import (
     encode_delta,
     encode_gradient,
     pack,
-    pack_pieces,
     piece_sizes,
     unpack,
-    unpack_pieces,
 )
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors.compression import QuantizedParameters
@@ -79,14 +77,12 @@ def test_the_bits_that_replays_depend_on_never_change():
     values = (np.arange(70_300, dtype=np.float32) * 7919 % 1009 - 500) / np.float32(37)
     before, sizes = np.ones_like(values).tobytes(), (70_001, 299)
     found = {
-        "version 5": unpack_pieces(pack_pieces(values, sizes, (1, 2)), sizes),
         "companded": companded(values, 1, sizes),
     } | {
         form: apply_delta(before, encode_delta(before, values.tobytes(), form), form)
         for form in ("change", "bfloat16")
     }
     assert {name: hashlib.sha256(data).hexdigest()[:12] for name, data in found.items()} == {
-        "version 5": "195704f9228b",
         "companded": "81a603a7f514",
         "change": "8052a2d3434e",
         "bfloat16": "5b33d88e0110",
@@ -94,16 +90,14 @@ def test_the_bits_that_replays_depend_on_never_change():
 
 
 @pytest.mark.parametrize("count", [1, 255, 256, 257, 1000])
-def test_stochastic_rounding_is_unbiased(count):
+def test_a_delta_is_rounded_to_the_nearest_level(count):
     values = drawn(count)
     level = np.abs(values).max() / 127
     assert np.abs(unpack(pack(values)) - values).max() <= 0.501 * level
-    mean = np.mean([unpack(pack(values, (seed,))) for seed in range(400)], axis=0)
-    assert np.abs(mean - values).max() < 0.12 * level
 
 
 def test_zeros_and_non_finite_values_are_preserved():
-    assert not unpack(pack(np.zeros(300, np.float32), (1,))).any()
+    assert not unpack(pack(np.zeros(300, np.float32))).any()
     for bad in (np.nan, np.inf):
         assert not np.isfinite(unpack(pack(np.array([1, bad], np.float32)))).all()
 
@@ -145,14 +139,13 @@ def test_a_piece_ends_only_where_a_block_would_span_two_tensors(begin, end, size
 
 def test_a_tensor_with_small_values_keeps_its_own_scale_in_a_gradient():
     values = np.concatenate([drawn(5), 1e-6 * drawn(300, 1)])
-    payload = pack_pieces(values, (5, 300), (0,))
-    assert np.abs(unpack_pieces(payload, (5, 300)) - values)[5:].max() < 1e-7
+    payload = encode_gradient(INT8, values.tobytes(), (5, 300), (0,))
+    assert np.abs(companded(values, 0, (5, 300)) - values)[5:].max() < 2e-7
     with pytest.raises(ValueError, match=r"wrong length.*306 Int8.* 2 tensors"):
-        unpack_pieces(payload, (5, 301))
+        decode_gradient(INT8, payload, (5, 301))
 
 
-@pytest.mark.parametrize("shared_until", [0, 2])
-def test_a_tensor_with_small_changes_keeps_its_own_scale_unless_an_old_trace_is_replayed(shared_until):
+def test_a_tensor_with_small_changes_keeps_its_own_scale():
     schema = Schema(tuple(TensorEntry(name, "float32", (16,), "trainable") for name in ("large", "small")))
     exact = np.zeros(32, np.float32)
     ours, theirs = QuantizedParameters(schema, 4096, exact.tobytes()), Section(exact.nbytes)
@@ -162,9 +155,6 @@ def test_a_tensor_with_small_changes_keeps_its_own_scale_unless_an_old_trace_is_
         before = np.frombuffer(b"".join(theirs.parts_of(iteration)), np.float32)
         assert before.tobytes() == ours.section()
         exact += np.concatenate([drawn(16, iteration), 1e-6 * drawn(16)])
-        ours.follow(exact.tobytes(), shared_blocks=iteration < shared_until)
+        ours.follow(exact.tobytes())
         now = np.frombuffer(ours.section(), np.float32)
-        if iteration < shared_until:
-            assert np.array_equal(now, before + unpack(pack(exact - before)))
-        else:
-            assert np.abs(now - exact)[16:].max() < 1e-7
+        assert np.abs(now - exact)[16:].max() < 1e-7

@@ -4,6 +4,7 @@ from typing import get_args
 
 from backupsync.batch_ranges import LengthGrouping
 from backupsync.wire.messages import (
+    PROTOCOL,
     Abandoned,
     AbortEvaluation,
     Assign,
@@ -65,7 +66,7 @@ def digest(first: int) -> bytes:
 
 
 HELLO = Hello(
-    job="6f1c", rank=3, attempt=1, start=0, incarnation=digest(0), protocol=2, schema_hash=digest(32),
+    job="6f1c", rank=3, attempt=1, start=0, incarnation=digest(0), protocol=PROTOCOL, schema_hash=digest(32),
     nonce=digest(64),
 )  # fmt: skip
 CHALLENGE = Challenge(nonce=digest(96), epoch=2)
@@ -98,9 +99,8 @@ FROM_WORKER: dict[str, FromWorker] = {
     "ready/length": Ready(holds=7, batches_per_epoch=45, dataset_length=1410),
     "ready/stream": Ready(holds=7, dataset_length=None),
     "ready/maps": Ready(holds=7, batches_per_epoch=45, maps=True),
-    "chunk": Chunk(iteration=7, ticket=42, shard=0, offset=2097152),
-    "chunk/pieces": Chunk(iteration=7, ticket=42, shard=0, offset=0, pieces=(5, 272)),
-    "chunk/companded": Chunk(iteration=7, ticket=42, shard=0, offset=0, pieces=(277,), companded=True),
+    "chunk": Chunk(iteration=7, ticket=42, offset=2097152),
+    "chunk/pieces": Chunk(iteration=7, ticket=42, offset=0, pieces=(5, 272)),
     "commit": Commit(
         epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.5, loss=2.25
     ),
@@ -169,8 +169,6 @@ FROM_AGGREGATOR: dict[str, FromAggregator] = {
     "parameters/change": Parameters(2, 7, "moving", 0, 8192, form="change"),
     "parameters/bfloat16": Parameters(2, 7, "moving", 0, 8192, form="bfloat16"),
     "assign/rates": Assign(2, 7, 42, 48, False, (({"lr": 0.5, "betas": (0.5, 0.75)},),)),
-    "assign/shared-blocks": Assign(2, 7, 42, None, True, shared_blocks=True),
-    "assign/companded": Assign(2, 7, 42, None, True, companded=True),
     "assign/serial": Assign(2, 7, 42, None, True, serial=19),
     "shard-moved": ShardMoved(1, ("tcp://10.0.0.7:5555", digest(0)), serial=41),
     "shards": Shards(

@@ -359,8 +359,5 @@ def test_an_image_that_rejects_a_field_fails_the_job_with_the_remedy():
         BackupSyncJob.model_validate(manifest)
     worker = exited(WORKER, f"the program raised ValidationError\nValidationError: {caught.value}")
     assert worker.exit is ExitKind.PERMANENT
-    assert mentions(worker.message, "spec.aggregation.later", "spec.worker.template", "image")
+    assert mentions(worker.message, "spec.aggregation.later", "installBackupSync", "image")
     assert exited(WORKER, str(caught.value).replace("BackupSyncJob", "Config")).exit is ExitKind.RETRYABLE
-    shard = exited(SHARD, "/usr/bin/python3: No module named backupsync_aggregator.shard")
-    assert shard.exit is ExitKind.PERMANENT
-    assert "remove spec.aggregation.shards" in shard.message

@@ -13,9 +13,9 @@ from waiting import until
 from backupsync.ddp import standalone
 from backupsync.spec import WireSpec
 from backupsync.wire import ddp_messages as wire
-from backupsync.wire.auth import aggregator_proof, worker_proof
+from backupsync.wire.auth import worker_proof
 from backupsync.wire.frames import decode, encode
-from backupsync.wire.messages import Challenge, RefusalCode, Refused
+from backupsync.wire.messages import PROTOCOL, Challenge, RefusalCode
 from backupsync_worker.ddp.connection import Connection, Credentials, _Outage
 
 KEY = bytes(range(32))
@@ -82,7 +82,7 @@ def test_only_a_rank_of_this_job_with_its_key_is_admitted(stack):
         dealer.send_multipart(frames)
         return decode(dealer.recv_multipart(), 0, wire.TO_RANK)[0]
 
-    def join(key=KEY, job=standalone.JOB, rank=0, attempt=1, protocol=wire.DDP_PROTOCOL):
+    def join(key=KEY, job=standalone.JOB, rank=0, attempt=1, protocol=PROTOCOL):
         answer = answer_to(encode(hello := wire.RankHello(job, rank, attempt, protocol, bytes(32))))
         if not isinstance(answer, Challenge):
             return answer
@@ -95,29 +95,6 @@ def test_only_a_rank_of_this_job_with_its_key_is_admitted(stack):
     assert join(protocol=0).code == RefusalCode.PROTOCOL
     assert join(rank=2).code == join(attempt=2).code == RefusalCode.NOT_A_MEMBER
     assert isinstance(join(), wire.RankWelcome)
-
-
-def test_a_rank_uses_protocol_1_with_an_aggregator_that_refuses_the_current_one(stack):
-    router = open_socket(stack, zmq.ROUTER)
-    endpoint = f"tcp://127.0.0.1:{router.bind_to_random_port('tcp://127.0.0.1')}"
-    rank, challenge = connect(stack, endpoint, 0, heartbeatSeconds=0.5, timeoutSeconds=1.0), Challenge(KEY, 1)
-    message = None
-    while not isinstance(message, wire.DoneV1):
-        rank.send(wire.Done(iteration=3, forward=1.0, size=8))
-        if not router.poll(50):
-            continue
-        route, *frames = router.recv_multipart()
-        match message := decode(frames, 0, wire.FROM_RANK)[0]:
-            case wire.RankHello():
-                hello, answer = (
-                    message,
-                    challenge if message.protocol == 1 else Refused(RefusalCode.PROTOCOL, ""),
-                )
-                router.send_multipart([route, *encode(answer)])
-            case wire.RankProof():
-                welcome = wire.RankWelcome(aggregator_proof(KEY, hello, challenge))
-                router.send_multipart([route, *encode(welcome)])
-    assert message == wire.DoneV1(iteration=3, forward=1.0)
 
 
 def test_a_rank_takes_no_permission_from_a_server_without_the_key(stack):

@@ -1,4 +1,4 @@
-"""Joins a worker to its job, or fetches the starting weights, in a protocol that the aggregator supports."""
+"""Joins a worker to its job, or fetches the starting weights."""
 
 import logging
 import random
@@ -9,7 +9,6 @@ from contextlib import closing
 from typing import NamedTuple, TypeVar
 
 import zmq
-from msgspec import UNSET
 
 from backupsync.connector import Connector, expect
 from backupsync.errors import Refused as RefusedError
@@ -17,9 +16,7 @@ from backupsync.launch_config import WorkerLaunch
 from backupsync.spec import JobSpec
 from backupsync.wire.frames import FROM_AGGREGATOR
 from backupsync.wire.messages import (
-    DEVICES,
-    STARTING_WEIGHTS,
-    SUPPORTED_PROTOCOLS,
+    PROTOCOL,
     WEIGHTS_CHUNK_BYTES,
     FetchWeights,
     FromAggregator,
@@ -68,9 +65,6 @@ class Joiner:
         self._jitter = random.Random(self._incarnation)
         self._backoff_seconds = _FIRST_PAUSE_SECONDS
         self._has_joined = False
-        self.protocol = SUPPORTED_PROTOCOLS[-1]
-        """The protocol version of the newest connection: the highest that both this worker and the aggregator
-        support."""
         self.device = ""
         """A description of the devices that hold the model, such as `cuda:0 (NVIDIA L4)`, for the job's
         status."""
@@ -109,13 +103,12 @@ class Joiner:
     def _until_done(self, attempt: Callable[[], T], check: Callable[[], None]) -> T:
         began = time.monotonic()
         self._backoff_seconds = _FIRST_PAUSE_SECONDS
-        self.protocol = SUPPORTED_PROTOCOLS[-1]  # the next aggregator may be newer than the last
 
         def try_once() -> T:
             try:
                 return attempt()
             except RefusedError as error:
-                if self._prepare_retry(error, time.monotonic() - began):
+                if self._may_retry(error, time.monotonic() - began):
                     raise ConnectionLost(str(error)) from error
                 raise
 
@@ -134,25 +127,16 @@ class Joiner:
             attempt=launch.attempt,
             start=launch.start,
             incarnation=self._incarnation,
-            protocol=self.protocol,
+            protocol=PROTOCOL,
             schema_hash=schema.hash,
             nonce=secrets.token_bytes(32),
         )
 
-    def _prepare_retry(self, error: RefusedError, waited: float) -> bool:
+    def _may_retry(self, error: RefusedError, waited: float) -> bool:
         """After the aggregator has refused to admit this worker, return whether a retry may help.
 
-        It may if the protocol version was the problem, in which case this falls back to an older one. It also
-        may in the first seconds, as a worker can connect before the aggregator has been told to expect it.
+        It may in the first seconds, as a worker can connect before the aggregator has been told to expect it.
         """
-        if error.code == RefusalCode.PROTOCOL and self.protocol > SUPPORTED_PROTOCOLS[0]:
-            self.protocol = SUPPORTED_PROTOCOLS[SUPPORTED_PROTOCOLS.index(self.protocol) - 1]
-            _log.info(
-                "the aggregator runs a different BackupSync version, so this worker falls back to protocol "
-                "version %d",
-                self.protocol,
-            )
-            return True
         may_be_early = not self._has_joined and waited < self._wire.timeout_seconds
         return error.code == RefusalCode.NOT_A_MEMBER and may_be_early
 
@@ -166,16 +150,17 @@ class Joiner:
         return Link(self._context, address, self._wire, max_payload, SHARD_TO_WORKER)
 
     def _attempt(self, schema: Schema, max_payload: int, check: Callable[[], None]) -> JoinedConnection:
-        device = self.device if self.device and self.protocol >= DEVICES else UNSET
         link, welcome = self._connector.connect(
-            self.hello(schema), lambda mac: Proof(mac, schema.entries, device), Welcome, max_payload, check
+            self.hello(schema),
+            lambda mac: Proof(mac, schema.entries, self.device),
+            Welcome,
+            max_payload,
+            check,
         )
         self._has_joined = True
         return JoinedConnection(link, welcome)
 
     def _fetch(self, check: Callable[[], None]) -> FetchedWeights | None:
-        if self.protocol < STARTING_WEIGHTS:
-            return None
         hello = self.hello(Schema(()))
         link, header = self._connector.connect(hello, FetchWeights, WeightsHeader, WEIGHTS_CHUNK_BYTES, check)
         with closing(link):

@@ -16,7 +16,6 @@ from itertools import accumulate, pairwise
 from mmap import mmap
 from typing import NamedTuple
 
-import numpy as np
 from msgspec import UNSET, UnsetType, structs
 
 from backupsync import reasons
@@ -28,15 +27,6 @@ from backupsync.spec import JobSpec
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import (
     AFTER_LOOP,
-    BUFFERS_APART,
-    DATA_SHARDS,
-    EXAMPLE_RANGES,
-    NOTES,
-    NOTICES,
-    OWN_FROZEN,
-    PROGRAM_DIGESTS,
-    STARTING_WEIGHTS,
-    TENSOR_BLOCKS,
     Assign,
     Buffers,
     Chunk,
@@ -60,7 +50,7 @@ from backupsync.wire.messages import (
     Roles,
     Timing,
 )
-from backupsync.wire.quantization import encode_gradient, pack, pack_pieces, piece_sizes
+from backupsync.wire.quantization import encode_gradient, piece_sizes
 from backupsync.wire.schema import ITEM_BYTES, Schema, chunks, shared_buffers
 from backupsync.wire.shared_memory import ReadOnlyMapping
 from backupsync.zmq_client import ConnectionLost, Link
@@ -68,7 +58,6 @@ from backupsync_worker.connection.inbox import Inbox
 from backupsync_worker.connection.join import FetchedWeights, Joiner
 from backupsync_worker.connection.sections import AGGREGATOR
 from backupsync_worker.connection.shared_memory import SharedMemoryMappings
-from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.runtime.gil_watchdog import WATCHDOG
 from backupsync_worker.runtime.hang_detector import StallTimer, handle_hang
 from backupsync_worker.runtime.program_digests import PROGRAM_FILES
@@ -166,8 +155,7 @@ class Membership:
         """How long the worker has waited since the aggregator's last message."""
         self._probing = False
         """Whether the worker awaits the answer to a HELLO that tests if the aggregator is alive. It sends no
-        heartbeat or periodic READY meanwhile, because an older aggregator stops answering heartbeats once it
-        has 64 unread messages."""
+        heartbeat or periodic READY meanwhile, which would only pile up at an aggregator that is busy."""
         self._last_heartbeat = 0.0
         self._last_ready = 0.0
         self._pending_warnings: list[Noticed] = []
@@ -202,11 +190,6 @@ class Membership:
     def joined(self) -> bool:
         """Whether the worker is connected, as far as it knows."""
         return self._link is not None
-
-    @property
-    def protocol(self) -> int:
-        """The version of the wire protocol that was agreed with the current aggregator."""
-        return self._joiner.protocol
 
     @property
     def gradient_memory(self) -> mmap | None:
@@ -255,8 +238,6 @@ class Membership:
             self._probing = False
             self._files_reported = 0
             self._metrics.joined()
-            if self.protocol < NOTES:
-                NOTE_SENDER.disable()
             _log.info(
                 "joined the aggregator (attempt %d) at iteration %d",
                 joined.welcome.epoch,
@@ -324,9 +305,6 @@ class Membership:
         `data` starts at byte `offset` of the flat gradient, whose tensors `schema` lists. Raises
         ConnectionLost.
         """
-        if self._wire.packs and not self.quantizes(assign):
-            self._send_linear_int8(assign, schema, offset, data)
-            return
         item_bytes = ITEM_BYTES[self._wire.gradient_dtype]
         begin = offset // item_bytes
         for message in self.gradient_messages(assign, schema, begin, begin + len(data) // item_bytes):
@@ -344,11 +322,6 @@ class Membership:
                 values = b"".join(views)
             message.send(encode_gradient(self._wire, values, sizes, message.seed))
 
-    def quantizes(self, assign: Assign) -> bool:
-        """Whether an assigned mini-batch's gradient is sent in the current wire version's Int8 encoding."""
-        is_current_encoding = self.protocol >= TENSOR_BLOCKS and assign.companded and not assign.shared_blocks
-        return self._wire.packs and bool(is_current_encoding)
-
     def gradient_messages(
         self, assign: Assign, schema: Schema, begin: int, end: int
     ) -> list[GradientMessage]:
@@ -357,21 +330,10 @@ class Membership:
         Each has a `send` function, which takes the encoded values. Raises ConnectionLost.
         """
         offset = begin * ITEM_BYTES[self._wire.gradient_dtype]
-        sizes = _piece_sizes(schema, begin, end) if self._wire.packs else UNSET
-        chunk = Chunk(assign.iteration, assign.ticket, 0, offset, sizes, assign.companded)
+        sizes = _piece_sizes(schema, begin, end) if self._wire.packs else ()
+        chunk = Chunk(assign.iteration, assign.ticket, offset, sizes)
         ranges = list(pairwise(accumulate(sizes or [end - begin], initial=begin)))
         return [GradientMessage(ranges, (self._seed, assign.ticket, offset), partial(self.send, chunk))]
-
-    def _send_linear_int8(self, assign: Assign, schema: Schema, offset: int, data: memoryview) -> None:
-        """Send a chunk of a gradient, quantized to Int8 in the way of an older protocol version."""
-        values = np.frombuffer(data, np.float32)
-        seed = (self._seed, assign.ticket, offset)
-        chunk = Chunk(assign.iteration, assign.ticket, 0, offset, UNSET, assign.companded)
-        if self.protocol < TENSOR_BLOCKS or assign.shared_blocks:
-            self.send(chunk, pack(values, seed))
-        else:
-            sizes = _piece_sizes(schema, offset // values.itemsize, (offset + len(data)) // values.itemsize)
-            self.send(structs.replace(chunk, pieces=sizes), pack_pieces(values, sizes, seed))
 
     def ready(self, *, at_once: bool = False) -> None:
         """Ask the aggregator for work (READY), at most once per heartbeat interval unless `at_once`.
@@ -384,17 +346,16 @@ class Membership:
             assert self._model is not None
             self._trained = self._trained or self.inbox.holds >= 0
             uses_shared_memory = self._mappings.gradient is not None
-            frozen_digest = self._model.frozen_digest if self.protocol >= OWN_FROZEN else UNSET
-            length = self._model.dataset_length() if self.protocol >= EXAMPLE_RANGES else UNSET
+            length = self._model.dataset_length()
             mobility = self._model.mobility()
             self.send(
                 Ready(
                     self.inbox.holds,
                     self._model.batches_per_epoch(),
                     uses_shared_memory,
-                    frozen_digest,
+                    self._model.frozen_digest,
                     length,
-                    mobility if self.protocol >= DATA_SHARDS and mobility is not None else UNSET,
+                    mobility or UNSET,
                 )
             )
             self._last_ready = now
@@ -408,7 +369,7 @@ class Membership:
         self._pending_warnings.append(Noticed(reason, fact, remedy))
 
     def _send_notices(self) -> None:
-        while self._pending_warnings and self._joiner.protocol >= NOTICES:
+        while self._pending_warnings:
             self.send(self._pending_warnings[0])
             del self._pending_warnings[0]
 
@@ -427,7 +388,7 @@ class Membership:
 
     def _report_files(self) -> None:
         new_digests = PROGRAM_FILES.digests[self._files_reported :]
-        if new_digests and self.protocol >= PROGRAM_DIGESTS:
+        if new_digests:
             self.send(ProgramDigests(dict(new_digests)))
             self._files_reported += len(new_digests)
 
@@ -438,7 +399,7 @@ class Membership:
         """
         if commit.written and self._mappings.take_buffers(buffers):
             return True
-        if len(buffers) <= self._wire.chunk_bytes or self.protocol < BUFFERS_APART:
+        if len(buffers) <= self._wire.chunk_bytes:
             return False
         for offset, size in chunks(len(buffers), self._wire.chunk_bytes):
             piece = buffers[offset : offset + size]
@@ -575,8 +536,7 @@ class Membership:
                     return
         digest = hashlib.sha256(moving)
         digest.update(frozen)
-        loaded = True if self._has_starting_weights and self.protocol >= STARTING_WEIGHTS else UNSET
-        self.send(InitialDone(digest.digest(), model.batches_per_epoch(), loaded))
+        self.send(InitialDone(digest.digest(), model.batches_per_epoch(), self._has_starting_weights))
 
     def _sent_initial(self, size: int) -> None:
         """A hook that runs after the worker has sent `size` bytes of its initial weights to the aggregator.

@@ -153,13 +153,6 @@ class ShardedMembership(Membership):
             for index in orders.keys() & self._shards.links.keys():
                 self._shards.send(index, orders[index])
 
-    def quantizes(self, assign: Assign) -> bool:  # noqa: ARG002
-        """Whether the job quantizes its gradients to Int8.
-
-        `assign` does not matter, because shards support only the newest version of that encoding.
-        """
-        return self._wire.packs
-
     def gradient_messages(
         self, assign: Assign, schema: Schema, begin: int, end: int
     ) -> list[GradientMessage]:

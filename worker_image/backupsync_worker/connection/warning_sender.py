@@ -18,7 +18,7 @@ from backupsync.launch_config import WorkerLaunch
 from backupsync.spec import JobSpec
 from backupsync.wire.auth import worker_proof
 from backupsync.wire.frames import FROM_AGGREGATOR
-from backupsync.wire.messages import NOTES, Challenge, Hello, Note
+from backupsync.wire.messages import PROTOCOL, Challenge, Hello, Note
 from backupsync.zmq_client import Address, ConnectionLost, Link, curve_key, resolve
 
 _RETRY_SECONDS: Final = 1.0
@@ -50,10 +50,6 @@ class NoteSender:
         """Set the job whose aggregator gets the warnings, and this process's index within its worker."""
         self._job = (launch, spec)
         self._process = process
-
-    def disable(self) -> None:
-        """Stop sending warnings, because the aggregator is too old to understand their `Note` messages."""
-        self._job = None
 
     def send(
         self,
@@ -121,7 +117,7 @@ def _deliver(note: Note, launch: WorkerLaunch, spec: JobSpec, turn: int) -> None
         attempt=launch.attempt,
         start=launch.start,
         incarnation=secrets.token_bytes(32),
-        protocol=NOTES,
+        protocol=PROTOCOL,
         schema_hash=_UNSIGNED,
         nonce=secrets.token_bytes(32),
     )

@@ -19,7 +19,7 @@ from backupsync.reasons import Remark
 from backupsync.spec import WireSpec
 from backupsync.wire import ddp_messages as wire
 from backupsync.wire.ddp_messages import RankProof
-from backupsync.wire.messages import RefusalCode
+from backupsync.wire.messages import PROTOCOL, RefusalCode
 from backupsync.zmq_client import SLICE, ConnectionLost, Link
 
 _RETRY_SECONDS: Final = 0.25
@@ -33,20 +33,6 @@ _HEARTBEAT_SECONDS: Final = 1.0
 _HEARTBEAT_EARLINESS: Final = 0.9
 """A heartbeat is due after this fraction of the heartbeat interval, so that it does not just miss a wake-up
 of the background thread."""
-_HEARTBEATS_VERSION: Final = 3
-"""The first version of the DDP wire protocol in which ranks send heartbeats, and in which each worker's
-torchrun agent connects too."""
-_HEARTBEATS_AT_EXIT_VERSION: Final = 4
-"""The first version of the DDP wire protocol in which a rank may go on sending heartbeats after `Goodbye`,
-its message that the script has finished."""
-_SUPERVISORS_VERSION: Final = 5
-"""The first version of the DDP wire protocol in which a pod's supervisor connects: the process that restarts
-the ranks inside the pod."""
-_FIRST_PROTOCOLS: Final = {
-    wire.RankProof: 1,
-    wire.AgentProof: _HEARTBEATS_VERSION,
-    wire.SupervisorProof: _SUPERVISORS_VERSION,
-}
 _NEVER_ASKS: Final = wire.Pace(slow=False)
 
 
@@ -127,9 +113,8 @@ class Connection:
         self.on_command: Callable[[wire.Command], None] = lambda _: None
         """The callback for the aggregator's commands to a pod's supervisor, such as to stop or start its
         ranks. It runs on a background thread."""
-        self.is_incompatible = False
-        """Whether the aggregator has refused this torchrun agent or pod supervisor, because the aggregator's
-        protocol version is too old to serve one."""
+        self.version_conflict = ""
+        """The error with which the aggregator has refused this process's protocol version; else empty."""
         self.reports_outages = True
         self._credentials: Credentials | None = None
         self._heartbeat_due = 0.0
@@ -138,7 +123,6 @@ class Connection:
         self._progress: int | None = None
         """The counter in the rank's last heartbeat that changes when it communicates or finishes a backward
         pass. If it still changes without an aggregator, the rank is training, and the outage is reported."""
-        self._protocol = wire.DDP_PROTOCOL
         self._lock = threading.RLock()
         self._link: Link[wire.ToRank] | None = None
         self._decisions: dict[tuple[int, int], bool] = {}
@@ -176,15 +160,13 @@ class Connection:
         return self._link is not None
 
     def send(self, message: wire.FromRank) -> None:
-        """Send a message to the aggregator; drop it if there is no connection, or its protocol is too old."""
+        """Send a message to the aggregator; drop it if there is no connection."""
         if self._is_inherited():
             return
         with self._lock:
-            if isinstance(message, wire.Heartbeat) and self._protocol < _HEARTBEATS_VERSION:
-                return
             if self._link is None:
                 return
-            was_sent = self._link.try_send(wire.for_protocol(message, self._protocol))
+            was_sent = self._link.try_send(message)
             if not was_sent:
                 self._disconnect()
 
@@ -237,8 +219,6 @@ class Connection:
             if self._link is None and prints:
                 for notice in self._notices.values():
                     say(f"warning: {notice.fact}; {notice.remedy}")
-            if self._protocol < _HEARTBEATS_AT_EXIT_VERSION:
-                self._disconnect(linger=_LINGER_SECONDS)
 
     def close(self) -> None:
         """Deliver the queued messages, and end the background thread."""
@@ -258,8 +238,8 @@ class Connection:
                 match received[0]:
                     case wire.Decision(iteration, index, skip):
                         self._decisions[iteration, index] = skip
-                    case wire.PaceV1() as pace:
-                        self.pace = wire.convert(pace, wire.Pace)
+                    case wire.Pace() as pace:
+                        self.pace = pace
                         self.has_backups |= self.pace.slow or self.pace.asks_if_late
                     case wire.Stack(rank):
                         self.send(wire.Stack(rank, self.read_stack(rank)))
@@ -314,10 +294,9 @@ class Connection:
         try:
             self._connect(connector, credentials)
         except (ConnectionLost, Refused, zmq.ZMQError) as error:
+            if isinstance(error, Refused) and error.code == RefusalCode.PROTOCOL:
+                self.version_conflict = error.detail
             if credentials.proof is not wire.RankProof:  # the ranks report the problem
-                if isinstance(error, Refused) and error.code == RefusalCode.PROTOCOL:
-                    self.is_incompatible = True
-                    self._closing.wait()
                 return
             affects_training = outage.check_training(self._progress, time.monotonic())
             if affects_training and self.reports_outages and not outage.is_reported and not self._leaving:
@@ -344,25 +323,15 @@ class Connection:
             self.send(beat)
 
     def _connect(self, connector: Connector[wire.ToRank], credentials: Credentials) -> None:
-        proof = credentials.proof
+        nonce = secrets.token_bytes(32)
+        hello = wire.RankHello(credentials.job, credentials.rank, credentials.attempt, PROTOCOL, nonce)
         check = partial(self._check_wanted, credentials)
-        protocols = [number for number in wire.SUPPORTED_DDP_PROTOCOLS if number >= _FIRST_PROTOCOLS[proof]]
-        for protocol in reversed(protocols):
-            hello = wire.RankHello(
-                credentials.job, credentials.rank, credentials.attempt, protocol, secrets.token_bytes(32)
-            )
-            try:
-                link, _ = connector.connect(hello, proof, wire.RankWelcome, 0, check)
-                break
-            except Refused as error:
-                if error.code != RefusalCode.PROTOCOL or protocol == protocols[0]:
-                    raise
+        link, _ = connector.connect(hello, credentials.proof, wire.RankWelcome, 0, check)
         with self._lock:
             if credentials is not self._credentials or self._leaving:
                 link.close()
                 return
             self._link = link
-            self._protocol = protocol
             for notice in self._notices.values():
                 self.send(notice)
             self._connected.set()

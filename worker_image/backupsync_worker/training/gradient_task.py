@@ -135,6 +135,7 @@ class GradientTask:
         self._injected = injected
         self._training = spec.training
         self._is_program = spec.program.entrypoint is not None
+        self._packs = spec.aggregation.wire.packs
         self._steps = spec.aggregation.steps
         self._batch_share = size_in_mini_batches(spec, assign)
         self._micro_batches_per_step = spec.training.accumulate
@@ -307,7 +308,7 @@ class GradientTask:
         flat.changes.on_schema_change = self._report_roles
         flat.changes.notice = self._member.notice
         flat.gradient.write_into(self._member.gradient_memory)
-        flat.gradient.encode = self._quantize if self._member.quantizes(self.assign) else None
+        flat.gradient.encode = self._quantize if self._packs else None
         self._accumulation = self._create_accumulation(flat)
         self._member.enter("compute")
 
@@ -567,8 +568,6 @@ class GradientTask:
         timing = self.watch.timing()
         logs = self._logs()
         metrics = self._logged.means(logs, previous_accepted=not inbox.last_commit_failed)
-        metric_weights = self._logged.late_weights
-        threads = SCRIPT_THREADS.loads()
         commit = Commit(
             epoch=self.assign.epoch,
             attempt=self._attempt,
@@ -586,9 +585,9 @@ class GradientTask:
             returns=done_with_parameters,
             ready=done_with_parameters or not self._flat.gradient.shared,
             weight=self._weight(),
-            metric_weights=metric_weights or UNSET,
-            threads=threads or UNSET,
-            keyed=(self.source is not None and self.source.is_keyed) or UNSET,
+            metric_weights=self._logged.late_weights,
+            threads=SCRIPT_THREADS.loads(),
+            keyed=self.source is not None and self.source.is_keyed,
             example_size=self._example_size() or UNSET,
         )
         inbox.committed(self.assign)
@@ -670,7 +669,7 @@ class GradientTask:
             self._member.lose(error)
 
     def _abandon_message(self) -> Abandoned | Exhausted:
-        repeat = True if self.phase is TaskPhase.REPEAT_REQUESTED else UNSET
+        repeat = self.phase is TaskPhase.REPEAT_REQUESTED
         return Abandoned(self.assign.iteration, self.assign.ticket, self.watch.timing(), repeat=repeat)
 
     def _discard(self) -> None:

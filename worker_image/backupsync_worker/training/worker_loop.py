@@ -292,7 +292,7 @@ class WorkerLoop:
             self._note_unapplied(self._batches, task.assign.ticket)
             if self._batches.stream is not None:
                 self._batches.stream.continue_from(task.assign)
-        self._batches.set_order(task.assign.order or "list", task.assign.grouping or None)
+        self._batches.set_order(task.assign.order, task.assign.grouping or None)
         self._batches.set_ranges(task.assign.ranges or {})
         first = None if task.is_first_batch else task.assign.ticket
         with task.watch.measure("data"), shared_loader_seed():

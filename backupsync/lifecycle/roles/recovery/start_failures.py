@@ -37,7 +37,8 @@ def is_start_failure(
         return False
     history = draft.history(member.rank)
     if replica.exit is ExitKind.PERMANENT:
-        return Fact.BREAKPOINT not in replica.facts and (is_restarting or not history.commits_seen)
+        fails_job = Fact.BREAKPOINT in replica.facts or Fact.OTHER_VERSION in replica.facts
+        return not fails_job and (is_restarting or not history.commits_seen)
     if replica.exit in (ExitKind.ASKED, ExitKind.DISRUPTED) or replica.exit_code == Exit.UNAVAILABLE:
         return False
     # After a crash in training, its successors usually fail on the same mini-batch.

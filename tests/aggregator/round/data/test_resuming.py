@@ -227,8 +227,3 @@ def test_a_stream_refuses_another_batch_size_because_its_order_could_change(end,
 def test_a_script_that_reads_its_own_data_keeps_its_tickets():
     job = resume({"batchSize": 64}, length=UNSET, program={"script": "train.py"})
     assert job.assignments[member(0)].ticket == 8
-
-
-@pytest.mark.parametrize(("size", "finish"), [(32, None), (64, ("Failed", "BatchSizeChanged"))])
-def test_an_older_worker_continues_only_with_the_same_size(size, finish):
-    assert resume({"batchSize": size}, per_epoch=50, length=UNSET).emitted.finish == finish

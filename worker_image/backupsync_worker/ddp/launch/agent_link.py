@@ -48,7 +48,7 @@ def worker_credentials(launch: WorkerLaunch, spec: JobSpec, proof: type[RankProo
 
 
 @contextmanager
-def agent_connected(launch: WorkerLaunch, spec: JobSpec, directory: Path) -> Iterator[None]:
+def agent_connected(launch: WorkerLaunch, spec: JobSpec, directory: Path) -> Iterator[Connection]:
     """Connect a worker's torchrun agent to the aggregator during the block.
 
     It sends heartbeats, and on request the stack of a rank that is blocked.
@@ -58,7 +58,7 @@ def agent_connected(launch: WorkerLaunch, spec: JobSpec, directory: Path) -> Ite
     connection.read_stack = partial(_read_stack, directory)
     connection.start(worker_credentials(launch, spec, AgentProof))
     try:
-        yield
+        yield connection
     finally:
         connection.say_goodbye(finished=True, prints=False)
         connection.close()

@@ -23,6 +23,7 @@ from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
 from backupsync.runtime.termination_message import write_termination_message
 from backupsync.spec import BackupSyncJob, JobSpec, ProgramSpec
+from backupsync_worker.ddp.connection import Connection
 from backupsync_worker.ddp.launch.agent import POLL_SECONDS, Agent
 from backupsync_worker.ddp.launch.agent_link import agent_connected
 from backupsync_worker.ddp.launch.rank_files import RankFiles, temporary_rank_files
@@ -74,9 +75,9 @@ def _run_attempt(spec: JobSpec, launch: WorkerLaunch, files: RankFiles) -> int:
     if problem := _gpu_problem(spec, launch):
         return _fail(Exit.NO_GPU, problem)
     files.launch.write_bytes(msgspec.json.encode(launch))
-    with agent_connected(launch, spec, files.directory):
+    with agent_connected(launch, spec, files.directory) as connection:
         interrupts = bool(launch.standalone) and not spec.program.saves_on_sigterm
-        return _run_agent(Agent(launch, spec, files), launch, interrupts=interrupts)
+        return _run_agent(Agent(launch, spec, files), launch, connection, interrupts=interrupts)
 
 
 def _gpu_problem(spec: JobSpec, launch: WorkerLaunch) -> str:
@@ -122,7 +123,7 @@ def threads_for(spec: JobSpec, cpus: int, environment: Mapping[str, str], standa
     return str(spec.training.threads or environment.get("OMP_NUM_THREADS") or default)
 
 
-def _run_agent(agent: Agent, launch: WorkerLaunch, *, interrupts: bool) -> int:
+def _run_agent(agent: Agent, launch: WorkerLaunch, connection: Connection, *, interrupts: bool) -> int:
     """Run torchrun's elastic agent until the ranks have ended, and return the worker's exit code.
 
     The agent runs in a thread so that it installs no signal handlers, which would give a script only 30 s to
@@ -141,6 +142,9 @@ def _run_agent(agent: Agent, launch: WorkerLaunch, *, interrupts: bool) -> int:
     signal.signal(signal.SIGTERM, lambda *_: agent.request_stop())
     threading.Thread(target=run, name="elastic-agent", daemon=True).start()
     while not (done.done() or agent.has_stopped()):
+        if connection.version_conflict:
+            agent.request_stop()  # it starts no more ranks, and this exit kills those that run
+            return _fail(Exit.CONFIGURATION, connection.version_conflict)
         wait([done], POLL_SECONDS)
     if (code := agent.exit_code()) is not None:
         return code

@@ -43,7 +43,7 @@ rank on a node that was cut off may still be running, and must not find the stor
 _POLL_SECONDS: Final = 0.05
 _REPORT_SECONDS: Final = 1.0
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
-_FINAL_CODES: Final = (Exit.SUCCESS, Exit.NO_GPU, Exit.BAD_INPUT)
+_FINAL_CODES: Final = (Exit.SUCCESS, Exit.NO_GPU, Exit.BAD_INPUT, Exit.CONFIGURATION)
 """The exit codes of a worker after which its pod ends, because restarting the ranks in it would be of no
 use."""
 
@@ -256,7 +256,11 @@ class Supervisor:
         Return None if the pod has to end instead.
         """
         link.silence.reset()
-        while not (self._is_terminated or link.connection.is_incompatible):
+        while not self._is_terminated:
+            if conflict := link.connection.version_conflict:
+                _log.error("%s", conflict)
+                self._state = structs.replace(self._state, exit_code=Exit.CONFIGURATION, message=conflict)
+                break
             link.report(self._state)
             command = link.command
             if isinstance(command, wire.StartRanks) and command.attempt > self._state.attempt:
