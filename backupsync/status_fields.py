@@ -2,7 +2,7 @@
 
 The operator writes these structs, the client reads them, and `charts/crd.py` derives their CRD schema, with
 the docstrings as descriptions. A field of `TrainingMetrics` or `WorkerMetrics` is also part of the
-aggregator's status, from which the operator copies it. Give a new field a default: older versions omit it.
+aggregator's status, from which the operator copies it. Give a new field a default: stored statuses lack it.
 """
 
 from datetime import datetime
@@ -312,9 +312,9 @@ class Progress(TrainingMetrics, frozen=True, kw_only=True):
     """Recent number of iterations per second."""
     window_iterations: int | None = None
     """The value of stragglers.window.iterations that the aggregator uses, for the period over which step
-    times are compared. Older aggregators omit it."""
+    times are compared."""
     window_seconds: float | None = None
     """The value of stragglers.window.seconds that the aggregator uses, for the period over which step times
-    are compared. Older aggregators omit it."""
+    are compared."""
     last_update_time: datetime | None = None
     """When these values were recorded."""

@@ -1,5 +1,6 @@
 """Refuses a job with a chief, an extra copy of the script that ran its optimizer, and says what to do."""
 
+import re
 from typing import Any, Final
 
 from backupsync.spec.pods import value_at
@@ -15,6 +16,12 @@ UPGRADE_STEP: Final = (
 def is_retired(document: Any) -> bool:
     """Whether a job, given as the plain data of its manifest or its Kubernetes object, has a chief."""
     return value_at(document, "spec", "program", "chief") is True
+
+
+def job_of_retired_pod(pod: str) -> str:
+    """Return the job whose chief has a pod of this name, or an empty string for any other pod."""
+    match = re.fullmatch(r"(.+)-chief-[0-9]+", pod)
+    return "" if match is None else match[1]
 
 
 def retired_field(document: Any) -> Problem | None:

@@ -104,7 +104,7 @@ def _download(address: str, key: bytes, file: IO[bytes]) -> str:
             if response.status == HTTPStatus.NOT_FOUND:
                 raise BackupSyncError(
                     "the aggregator does not have the uploaded project, because it was removed from the "
-                    f"volume or the aggregator's image is older than the operator; {_REMEDY}"
+                    f"volume; {_REMEDY}"
                 )
             if response.status != HTTPStatus.OK:  # the address may still be that of an earlier job
                 return f"{response.status} {response.reason}"

@@ -196,13 +196,8 @@ def _with_window_in_use(rule: StragglerSpec, progress: Progress | None) -> tuple
     The window is the period over which step times are compared. A note says if an edit of `stragglers.window`
     may not have taken effect yet.
     """
-    if progress is None:
+    if progress is None or progress.window_seconds is None:
         return rule, []
-    if progress.window_seconds is None:
-        return rule, [
-            "stragglers: the aggregator or the operator is of an older version, so an edit of "
-            "stragglers.window takes effect only when the job is suspended and resumed"
-        ]
     used = {"iterations": progress.window_iterations, "seconds": progress.window_seconds}
     window = rule.window.model_copy(update=used)
     pending = (window.iterations, window.seconds) != (rule.window.iterations, rule.window.seconds)

@@ -111,7 +111,7 @@ class Job(CamelCase, frozen=True, kw_only=True):
     """The time spent training, waiting for slow workers and in restarts. None before the job has trained."""
     straggler_rule: AppliedRule | None = None
     """The rule that decides when a slow worker is replaced, why it applies, and what a replacement costs.
-    None from an older operator."""
+    None until the operator has written the status."""
 
     @property
     def finished(self) -> bool:

@@ -4,7 +4,6 @@ The chief was an extra copy of the script that ran its optimizer. Like worker 0 
 script's files to its working directory.
 """
 
-import re
 from collections.abc import Mapping
 from typing import Any, Final, cast
 
@@ -31,11 +30,6 @@ def retired_replica(labels: Mapping[str, str]) -> ReplicaId | None:
     if labels.get(names.ROLE_LABEL) != RETIRED_ROLE or not attempt.isdecimal():
         return None
     return ReplicaId(RETIRED_ROLE, 0, int(attempt))
-
-
-def is_retired_pod(job: str, pod: str) -> bool:
-    """Whether `pod` is the name of a chief of this job."""
-    return re.fullmatch(f"{re.escape(job)}-{RETIRED_ROLE}-[0-9]+", pod) is not None
 
 
 def as_ddp_job(job: BackupSyncJob, document: Mapping[str, Any]) -> BackupSyncJob:

@@ -23,7 +23,7 @@ def observe_key(draft: PlanBuilder) -> None:
     accepted = draft.observed.key_accepted
     if accepted is None or _operator_key_changed(draft):
         return
-    # An accepted request identifies the key of a job that an earlier version has started.
+    # An accepted request identifies the key of a restored job, which has no ID stored.
     key_id = draft.observed.key_id if accepted else draft.status.key.id
     draft.update(key=structs.replace(draft.status.key, id=key_id, refused=not accepted))
 

@@ -33,14 +33,11 @@ _RESULTS_KEPT: Final = "training is complete, and the model and the checkpoint a
 
 
 def ends_with_scripts(draft: PlanBuilder) -> bool:
-    """Whether training has succeeded, and the job's outcome now depends on how its scripts exit.
-
-    It is false with an old aggregator, which does not report which workers have left their training loop.
-    """
+    """Whether training has succeeded, and the job's outcome now depends on how its scripts exit."""
     if draft.finished or draft.spec.program.target is None:
         return False
     agg = draft.last_aggregator_status
-    reported = agg is not None and agg.phase == "Succeeded" and agg.after_loop is not None
+    reported = agg is not None and agg.phase == "Succeeded"
     return reported or draft.status.scripts is not None
 
 

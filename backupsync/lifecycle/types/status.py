@@ -108,8 +108,7 @@ class ShardIntent(Struct, frozen=True, kw_only=True):
     """The reasons of the events that were emitted since the shard became slow, so that none is repeated.
     Empty while the shard is not slow."""
     follows_workers: bool = False
-    """Whether the shard is deliberately placed on a node that runs one of the job's workers. It is False for
-    a pod that an earlier version of the operator has created, so that an upgrade leaves that pod as it is."""
+    """Whether the shard is deliberately placed on a node that runs one of the job's workers."""
     target: str = ""
     """The node, chosen among those of the job's workers, that the shard's pod prefers; empty for none."""
     requires_target: bool = False
@@ -484,8 +483,8 @@ class JobKey(Struct, frozen=True, kw_only=True):
 
     id: str = ""
     """The ID of the authentication key that the job's pods hold, to compare with that of the operator's key,
-    `Observed.key_id`. For a job that an earlier version of the operator has started, it is empty until the
-    aggregator has accepted a request."""
+    `Observed.key_id`. After a restore from a backup, it can be empty until the aggregator has accepted a
+    request."""
     renewed: bool = False
     """Whether the job has been given a new authentication key since it started. The name of that key's Secret
     ends with `id`, unlike that of the job's first Secret."""

@@ -363,7 +363,6 @@ def edit_spec(directory: JobDirectory, section: str, values: dict[str, Any]) -> 
         remedy = ended if finished else "edit its manifest and resume it with `backupsync run`"
         raise BackupSyncError(f"job {name}: is not running; {remedy}")
     with directory.editing():
-        # Add no fields: the job may be run by an older version, which rejects unknown ones.
         before = directory.read_job()
         document = before.model_dump(mode="json", by_alias=True, exclude_unset=True)
         document["spec"].setdefault(section, {}).update(values)

@@ -5,11 +5,11 @@ from typing import Any, Final
 
 from backupsync.kube import names
 from backupsync.spec.job import KIND
+from backupsync.spec.retired import job_of_retired_pod
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection
 from backupsync_client.cluster.types import event_of
 from backupsync_client.job_types import Event, Job
-from backupsync_client.retired_jobs import is_retired_pod
 
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _TERMINATION_TIME: Final = timedelta(minutes=5)
@@ -88,7 +88,7 @@ def belongs_to_job(event: dict[str, object], job: Job) -> bool:
         return name == job.name and involved.get("uid") in (job.uid, None, "")
     if kind == "PersistentVolumeClaim":
         return name == names.claim_name(job.name)
-    if kind == "Pod" and job.retired and is_retired_pod(job.name, name):
+    if kind == "Pod" and job.retired and job_of_retired_pod(name) == job.name:
         return True
     replica = names.replica_named(name)
     return kind == "Pod" and replica is not None and names.pod_name(job.name, replica) == name

@@ -13,7 +13,6 @@ from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import checkpoint_location, resume_problem, sharing_problem
 from backupsync.kube.template_validation import (
     check_fields,
-    container_of,
     gpu_warnings,
     template_problems,
     template_warnings,
@@ -23,7 +22,7 @@ from backupsync.spec.manifest import NO_OVERRIDES, parse_manifest_file
 from backupsync.spec.overrides import Overrides
 from backupsync.spec.validation import read_text
 from backupsync_client.cluster import paths
-from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job
+from backupsync_client.cluster.checkpoint_volume import owned_by
 from backupsync_client.cluster.connection import (
     APPLY_PATCH,
     FIELD_MANAGER,
@@ -57,11 +56,6 @@ _DRY_RUN: Final = (*_CREATE, ("dryRun", "All"))
 OPTIONAL_UPLOAD_SECONDS: Final = 120.0
 """How long `submit` waits for the pod that receives a large project, if it can fall back to uploading only
 the files that fit into a ConfigMap."""
-_NEWER_FIELDS: Final = {
-    "spec.program.archive": "this project",
-    "spec.checkpoint.runDirectory": "--replace",
-    "spec.checkpoint.resumeFrom": "--resume",
-}
 
 
 class Submission(Struct, frozen=True, kw_only=True):
@@ -190,10 +184,6 @@ def _where_expected(job: BackupSyncJob, pack: bool) -> str:
     )
 
 
-class OlderOperator(Invalid):
-    """The cluster's operator is too old: its CRD lacks a field that `submit` has added to the job."""
-
-
 def with_fallback(
     read: Callable[[bool], Submission], submit: Callable[[Submission], Job], warn: Callable[[str], object]
 ) -> Job:
@@ -210,16 +200,10 @@ def with_fallback(
             plain = read(False)
     if plain is None:
         return submit(whole)
-    if whole.archive and container_of(parse_job(whole.job), "aggregator").get("image"):
-        reason = (
-            "the aggregator's own image may be too old to serve a large project; if it is not, pass --project"
-        )
-    else:
-        try:
-            return submit(structs.replace(whole, upload_timeout=OPTIONAL_UPLOAD_SECONDS))
-        except (OlderOperator, UploadFailed) as error:
-            reason = str(error)
-    warn(f"{reason}\nsubmitting job {whole.name} with only the files that fit into a ConfigMap")
+    try:
+        return submit(structs.replace(whole, upload_timeout=OPTIONAL_UPLOAD_SECONDS))
+    except UploadFailed as error:
+        warn(f"{error}\nsubmitting job {whole.name} with only the files that fit into a ConfigMap")
     return submit(plain)
 
 
@@ -236,13 +220,6 @@ def check_on_server(connection: Connection, submission: Submission) -> bool:
         connection.request("POST", paths.jobs(namespace), what, query=_DRY_RUN, body=submission.job)
     except Conflict:
         return False
-    except Invalid as error:
-        for field, feature in _NEWER_FIELDS.items():
-            if f'unknown field "{field}"' in str(error):
-                raise OlderOperator(
-                    f"{what}: {feature} needs {field}, which this cluster does not know; upgrade the operator"
-                ) from error
-        raise
     return True
 
 

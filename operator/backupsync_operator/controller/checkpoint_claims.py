@@ -21,7 +21,6 @@ from backupsync_operator.status.writer import JobRecord
 
 ENDING: Final = reasons.CLAIM_ENDING
 DIFFERS: Final = reasons.CLAIM_DIFFERS
-_TRACKING_ID: Final = "argocd.argoproj.io/tracking-id"
 Object = Mapping[str, Any]
 
 
@@ -75,23 +74,6 @@ def needs_expansion(existing: Object, wanted: Object, uid: str) -> bool:
     differences = dict(_differences(existing, wanted))
     is_own = (existing["metadata"].get("labels") or {}).get(names.UID_LABEL) == uid
     return "storage" in differences and (is_own or len(differences) == 1)
-
-
-def tracking_labels(existing: Object) -> list[str]:
-    """Return the labels that would make Argo CD prune a checkpoint PVC that should outlive its job.
-
-    Earlier operator versions set them. The result is empty if the PVC has an owner, if another tool set its
-    instance label, or if Argo CD tracks it because it is in Git.
-    """
-    meta = existing["metadata"]
-    labels = meta.get("labels") or {}
-    tracked = (meta.get("annotations") or {}).get(_TRACKING_ID, "")
-    job = labels.get(names.JOB_LABEL, "")
-    if meta.get("ownerReferences") or meta["name"] != names.claim_name(job):
-        return []
-    if labels.get(names.INSTANCE_LABEL) != job or tracked.endswith(f"/{meta['name']}"):
-        return []
-    return [key for key in names.TRACKING_LABELS if key in labels]
 
 
 def _differences(existing: Object, wanted: Object) -> Iterator[tuple[str, str]]:

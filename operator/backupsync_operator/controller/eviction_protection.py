@@ -32,6 +32,6 @@ async def protect_workers(api: Api, store: InformerCache, record: JobRecord, con
             store.put_patched(PODS, await api.patch(PODS, record.key.namespace, name, patch))
         except NotFound:
             continue
-        except Invalid as error:  # the Role of an earlier version does not allow it
+        except Invalid as error:  # a Role that the user maintains may not allow it
             _log.info("job %s: cannot annotate %s: %s", record.key, name, error)
             return

@@ -153,7 +153,7 @@ class Executor:
         body = {"spec": {"activeDeadlineSeconds": 1}}
         try:
             self._store.put_patched(PODS, await self._api.patch(PODS, record.key.namespace, name, body))
-        except (Invalid, NotFound) as error:  # the Role of an earlier version does not allow it
+        except (Invalid, NotFound) as error:  # a Role that the user maintains may not allow it
             _log.info("job %s: cannot keep %s for its log: %s", record.key, name, error)
             return False
         return True

@@ -13,13 +13,12 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from backupsync.kube import names
-from backupsync.spec.retired import is_retired
-from backupsync_operator.controller import checkpoint_claims, retired_jobs
+from backupsync.spec.retired import job_of_retired_pod
 from backupsync_operator.controller.child_objects import ChildObjects
 from backupsync_operator.controller.workqueue import MAX_DOUBLINGS, WorkQueue
-from backupsync_operator.k8s.api import Api, ApiError, Invalid, NotFound
+from backupsync_operator.k8s.api import Api, ApiError, Invalid
 from backupsync_operator.k8s.informer_cache import InformerCache, Object, key_of
-from backupsync_operator.k8s.kinds import CHILDREN, CLAIMS, JOBS, NODES, PODS, WORKLOADS, Key, Kind
+from backupsync_operator.k8s.kinds import CHILDREN, JOBS, NODES, PODS, WORKLOADS, Key, Kind
 from backupsync_operator.k8s.nodes import node_state
 
 SELECTOR: Final = f"{names.MANAGED_BY_LABEL}={names.MANAGED_BY}"
@@ -62,7 +61,6 @@ class GarbageCollector:
         self._resync_requested = asyncio.Event()
         self._failures: dict[str | None, int] = {}
         """By namespace (None: the whole cluster), how many relists in a row have failed."""
-        self._patched_claims: set[str] = set()
         """The uids of the PVCs from which Argo CD's tracking labels were already removed. Each is patched
         only once, so as not to fight a tool that sets the labels again."""
 
@@ -90,7 +88,6 @@ class GarbageCollector:
                         due[namespace] = loop.time() + await self.prune(namespace)
                 await self.force_delete_stuck_pods()
                 await self.delete_orphaned_pods()
-                await self.remove_tracking_labels()
             except ApiError as error:
                 _log.warning("garbage collection failed: %s", error)
             except Exception:  # one bad object must not stop the operator
@@ -154,24 +151,6 @@ class GarbageCollector:
                     )
                     await self._children.delete(PODS, pod)
 
-    async def remove_tracking_labels(self) -> None:
-        """Remove Argo CD's tracking labels from the checkpoint PVCs that earlier operator versions created.
-
-        Argo CD would otherwise prune them. Raises ApiError.
-        """
-        for claim in list(self._store.objects(CLAIMS)):
-            meta = claim["metadata"]
-            labels = checkpoint_claims.tracking_labels(claim)
-            if (
-                labels
-                and meta["uid"] not in self._patched_claims
-                and not is_retired(self._job_of(CLAIMS, claim))
-            ):
-                patch = {"metadata": {"labels": dict.fromkeys(labels)}}
-                with _ignore_rejection(), contextlib.suppress(NotFound):
-                    await self._api.patch(CLAIMS, meta["namespace"], meta["name"], patch)
-                self._patched_claims.add(meta["uid"])
-
     async def _uid(self, key: Key) -> str:
         """Read a job's uid from the API server, as the cache may lag; empty if the job does not exist."""
         job = await self._api.find(JOBS, key.namespace, key.name)
@@ -213,7 +192,7 @@ def _ignore_rejection() -> Iterator[None]:
 
 def _is_replica(pod: Object) -> bool:
     name = pod["metadata"]["name"]
-    return names.replica_named(name) is not None or retired_jobs.is_retired_pod(name)
+    return names.replica_named(name) is not None or bool(job_of_retired_pod(name))
 
 
 def _is_deleting(cached: Object) -> bool:

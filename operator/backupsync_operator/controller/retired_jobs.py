@@ -5,7 +5,6 @@ fields that it does not know. It only sets one condition, and helps to remove th
 """
 
 import logging
-import re
 from typing import Any, Final
 
 from backupsync import reasons
@@ -22,7 +21,6 @@ _MESSAGE: Final = (
     "training unattended, and the rest of its status is not updated. Fetch its files with "
     f"`backupsync get-files`, and then delete it. The reason is that {UPGRADE_STEP}"
 )
-_CHIEF_POD: Final = re.compile(r".+-chief-[0-9]+")
 
 _log = logging.getLogger(__name__)
 
@@ -52,11 +50,6 @@ async def mark_unsupported(api: Api, cache: InformerCache, key: Key, resource: O
     except (Conflict, NotFound) as error:
         raise StatusConflict(str(error)) from error
     _log.warning("job %s: %s", key, _MESSAGE)
-
-
-def is_retired_pod(name: str) -> bool:
-    """Whether a pod has the name of a chief, which `names.replica_named` does not recognize."""
-    return _CHIEF_POD.fullmatch(name) is not None
 
 
 def without_unused_fields(spec: Any) -> Any:

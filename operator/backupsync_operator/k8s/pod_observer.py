@@ -325,7 +325,7 @@ async def list_events(api: Api, subject: Object) -> list[Object] | None:
     meta = subject["metadata"]
     try:  # by uid: an object of an earlier job may have had the same name
         return await api.select(EVENTS, meta["namespace"], f"involvedObject.uid={meta['uid']}")
-    except ApiError as error:  # the Role of an earlier version may not allow listing events
+    except ApiError as error:  # a Role that the user maintains may not allow listing events
         _log.info("cannot read the events of %s: %s", meta["name"], error)
         return None
 

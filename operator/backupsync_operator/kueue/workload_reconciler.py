@@ -360,7 +360,7 @@ class WorkloadReconciler:
         if not read_at <= now < read_at + CACHE_SECONDS:
             try:
                 priority = default_priority(await self._api.read_all(POD_PRIORITIES, None))
-            except Invalid as error:  # the role of an earlier version may not allow listing them
+            except Invalid as error:  # a Role that the user maintains may not allow listing them
                 _log.warning(
                     "cannot read the default PriorityClass, so jobs are queued without it: %s", error
                 )

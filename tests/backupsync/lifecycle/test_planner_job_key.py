@@ -68,11 +68,11 @@ def new_job(kind="plain", *, resumes=True, **policy):
     return world
 
 
-def training(kind="plain", *, earlier_version=False, **options):
+def training(kind="plain", *, lacks_key_id=False, **options):
     world = new_job(kind, **options)
     world.run(4)
     assert world.status.begun
-    if earlier_version:
+    if lacks_key_id:
         world.status = structs.replace(world.status, key=JobKey())
     world.log.clear()
     return world
@@ -89,13 +89,13 @@ def assert_repaired(world, key="new"):
 
 
 KINDS = pytest.mark.parametrize("kind", ["plain", "shards", "ddp"])
-VERSIONS = pytest.mark.parametrize("earlier_version", [False, True])
+KEY_IDS = pytest.mark.parametrize("lacks_key_id", [False, True])
 
 
 @KINDS
-@VERSIONS
-def test_a_job_that_resumes_restarts_once_without_a_failure(kind, earlier_version):
-    world = training(kind, earlier_version=earlier_version)
+@KEY_IDS
+def test_a_job_that_resumes_restarts_once_without_a_failure(kind, lacks_key_id):
+    world = training(kind, lacks_key_id=lacks_key_id)
     reached = world.aggregator.iteration
     world.restart_operator("new")
     world.run()
@@ -141,9 +141,9 @@ def test_the_restart_completes_whenever_the_operator_dies_and_whatever_key_it_fi
 
 
 @pytest.mark.parametrize("kind", ["plain", "shards"])
-@VERSIONS
-def test_another_job_trains_on_without_new_pods_until_the_key_is_restored(kind, earlier_version):
-    world = training(kind, resumes=False, earlier_version=earlier_version)
+@KEY_IDS
+def test_another_job_trains_on_without_new_pods_until_the_key_is_restored(kind, lacks_key_id):
+    world = training(kind, resumes=False, lacks_key_id=lacks_key_id)
     world.restart_operator("new")
     world.run(2)
     world.vanish(world.worker(0))
@@ -202,12 +202,12 @@ def test_a_new_aggregator_of_a_job_that_trains_on_gets_the_old_secret():
 
 
 @KINDS
-@VERSIONS
-def test_a_suspended_job_resumes_with_the_new_key(kind, earlier_version):
+@KEY_IDS
+def test_a_suspended_job_resumes_with_the_new_key(kind, lacks_key_id):
     world = training(kind)
     world.policy["suspend"] = True
     world.run()
-    if earlier_version:
+    if lacks_key_id:
         world.status = structs.replace(world.status, key=JobKey())
     world.restart_operator("new")
     world.policy["suspend"] = False
@@ -218,7 +218,7 @@ def test_a_suspended_job_resumes_with_the_new_key(kind, earlier_version):
 
 @KINDS
 def test_an_upgrade_of_the_operator_changes_no_pod_and_no_secret(kind):
-    world = training(kind, earlier_version=True)
+    world = training(kind, lacks_key_id=True)
     world.restart_operator("old")
     world.run()
     assert (world.log[1:], world.status.key) == ([], JobKey(id="old"))

@@ -84,7 +84,7 @@ def test_a_need_that_grows_is_reported_again():
 @pytest.mark.parametrize(
     ("needs", "pods"), [(structs.replace(NEEDS, is_tiny=True), True), (None, True), (NEEDS, False)]
 )
-def test_a_tiny_model_an_older_aggregator_and_a_local_run_get_no_warning(needs, pods):
+def test_a_tiny_model_an_unknown_one_and_a_local_run_get_no_warning(needs, pods):
     world = SizedWorld(needs)
     world.pods = pods
     assert not world.up().events("MemoryTooLow")

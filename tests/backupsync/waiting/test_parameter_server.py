@@ -442,11 +442,11 @@ def test_a_link_is_blamed_for_its_time_beyond_the_usual_until_one_transfer_is_fa
     [
         ({0: "b", 1: "a", 2: "c"}, ("a", "b"), "workers 0, 1 on nodes a, b"),
         ({0: "a", 1: "a"}, ("a",), "workers 0, 1 on node a"),
-        ({0: "a", 1: ""}, (), "ranks 0, 1"),
+        ({0: "a", 1: ""}, (), "workers 0, 1"),
     ],
 )
 def test_a_finding_gets_its_nodes_only_if_all_are_known(nodes, names, who):
-    breakdown = TimeBreakdown(findings=(Finding(ranks=(0, 1), message="waiting for ranks 0, 1: slow"),))
+    breakdown = TimeBreakdown(findings=(Finding(ranks=(0, 1), message="waiting for workers 0, 1: slow"),))
     (finding,) = with_nodes(breakdown, nodes).findings
     assert (finding.nodes, finding.message) == (names, f"waiting for {who}: slow")
 

@@ -119,11 +119,6 @@ def test_the_window_in_use_is_shown_until_an_edit_is_applied(client, fake):
     assert mentions(lines, "not confirmed", "stragglers.window")
 
 
-def test_an_older_aggregator_is_said_to_keep_its_window(client, fake):
-    fake.put(JOB, straggling(progress={"iterationsPerSecond": 2.0}))
-    assert mentions(client.explain("digits"), "older version", "stragglers.window", "suspended")
-
-
 def test_paused_remediation_is_reported(client, fake):
     reported = straggling()
     reported["metadata"]["annotations"] = {"backupsync.dev/pause-stragglers": "true"}

@@ -31,13 +31,6 @@ def submit(*options):
     return CliRunner().invoke(app, ["submit", *options, "train.py"])
 
 
-def older_operator(fake):
-    fake.refusals.append(
-        ("POST", JOBS, 400, status(400, "BadRequest", 'unknown field "spec.program.archive"'))
-    )
-    return "upgrade"
-
-
 def no_exec(fake):
     path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
     fake.refusals.extend(("POST", path, 201, {"status": {"allowed": index < 3}}) for index in range(5))
@@ -56,13 +49,13 @@ def assert_only_the_script_was_sent(fake, result, cause):
     assert "archive" not in fake.objects[JOB]["spec"]["program"]
 
 
-@pytest.mark.parametrize("obstacle", [older_operator, no_exec, no_storage_class])
+@pytest.mark.parametrize("obstacle", [no_exec, no_storage_class])
 def test_the_script_is_submitted_without_its_work_tree(fake, obstacle):
     cause = obstacle(fake)
     assert_only_the_script_was_sent(fake, submit(), cause)
 
 
-@pytest.mark.parametrize("obstacle", [older_operator, no_exec, no_storage_class])
+@pytest.mark.parametrize("obstacle", [no_exec, no_storage_class])
 @pytest.mark.parametrize("option", ["--project=.", "--include=rows.bin", "--program=."])
 def test_files_that_were_asked_for_are_never_left_out(fake, obstacle, option):
     cause, result = obstacle(fake), submit(option)
@@ -75,25 +68,16 @@ def test_the_wait_for_an_optional_upload_ends(fake, monkeypatch):
     assert_only_the_script_was_sent(fake, submit(), "waiting for the operator")
 
 
-def test_a_pinned_aggregator_image_need_not_serve_the_project(fake):
-    pinned = "aggregator.template.spec.containers=[{name: aggregator, image: old}]"
-    assert_only_the_script_was_sent(fake, submit("--set", pinned), "--project")
+def test_a_job_with_its_own_aggregator_image_gets_the_whole_project(fake):
+    own_image = "aggregator.template.spec.containers=[{name: aggregator, image: own}]"
+    fake.refusals.append(("GET", JOB, 404, status(404, "NotFound", "gone")))  # ends the wait for the upload
+    assert "left out" not in submit("--set", own_image).stderr
+    assert "archive" in fake.objects[JOB]["spec"]["program"]
 
 
 def test_a_job_that_is_deleted_during_its_upload_is_not_submitted_again(fake):
     fake.refusals.append(("GET", JOB, 404, status(404, "NotFound", "gone")))
     assert submit().exit_code != 0 and PROGRAM not in fake.objects
-
-
-@pytest.mark.parametrize(("count", "lines"), [(1, 100_000), (250, 1)])
-def test_an_older_operator_gets_any_program_that_fits_into_a_config_map(fake, count, lines):
-    Path("train.py").write_text("import lab")
-    Path("lab").mkdir()
-    for index in range(count):
-        Path(f"lab/m{index}.py").write_text("# a\n" * lines)
-    older_operator(fake)
-    assert submit().exit_code == 0
-    assert len(fake.objects[PROGRAM]["data"]) == count + 1
 
 
 def test_the_python_client_leaves_out_the_file_of_an_argument_with_a_warning(fake, client):

@@ -287,34 +287,6 @@ def test_quantities_are_compared_as_numbers() -> None:
     assert parse_quantity("much") == 0
 
 
-def test_claims_of_earlier_versions_lose_the_label_by_which_argo_cd_prunes(run: Callable[..., Any]) -> None:
-    in_git = {"argocd.argoproj.io/tracking-id": "git:/PersistentVolumeClaim:default/git-checkpoint"}
-    marks: dict[str, Object] = {
-        "adopted": {"labels": names.job_labels("adopted", "old") | {names.INSTANCE_LABEL: "my-app"}},
-        "git": {"labels": names.job_labels("git", "old"), "annotations": in_git},
-        "gone": {"labels": names.job_labels("gone", "old")},
-    }
-
-    async def body(cluster: Cluster) -> None:
-        def instance(name: str) -> str | None:
-            held = cluster.api.get("persistentvolumeclaims", names.claim_name(name)) or {}
-            return held["metadata"]["labels"].get(names.INSTANCE_LABEL)
-
-        for name, meta in marks.items():
-            made = left_claim() | {"metadata": {"name": names.claim_name(name), **meta}}
-            await cluster.api.put("persistentvolumeclaims", made)
-        async with cluster.operator() as operator:
-            await cluster.api.put("backupsyncjobs", job(**claim_spec()))
-            await cluster.until("training", lambda: cluster.state() == "Running")
-            assert instance("digits") is None
-            operator.request_resync()
-            await cluster.until("the label is gone", lambda: instance("gone") is None)
-            await cluster.quiet()
-            assert (instance("adopted"), instance("git")) == ("my-app", "git")
-
-    run(body)
-
-
 OWN_VOLUME = {
     "containers": [{"name": "aggregator", "volumeMounts": [{"name": "own", "mountPath": "/data"}]}],
     "volumes": [{"name": "own", "hostPath": {"path": "/data"}}],
