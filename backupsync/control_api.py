@@ -310,8 +310,9 @@ class AggregatorTiming(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The time per iteration that goes to transfers and to the aggregator's own work. In it, not even the
     slowest worker whose gradient was accepted was working."""
     usual_exchange_seconds: float
-    cause: SlowdownCause | None = None
-    """Why the aggregator is slow; None if it is not, or its slowdown is not confirmed yet."""
+    cause: str | None = None
+    """Why the aggregator is slow, usually a `SlowdownCause`; None if it is not, or its slowdown is not
+    confirmed yet."""
     slow_seconds: float = 0.0
     """For how long the aggregator's current slowdown has lasted, even if it is not confirmed yet; 0 without
     one."""
@@ -335,7 +336,11 @@ class VirtualStatus(Struct, frozen=True, kw_only=True):
 
 
 class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
-    """A job's progress, workers and warnings, as its aggregator reports them in response to `GET /status`."""
+    """A job's progress, workers and warnings, as its aggregator reports them in response to `GET /status`.
+
+    The aggregator may be of another commit than the reader. So unknown fields are ignored, a new field needs
+    a default, and only the states on which decisions depend have a closed set of values.
+    """
 
     job: str
     uid: str

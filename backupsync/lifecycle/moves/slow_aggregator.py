@@ -7,7 +7,7 @@ the move. The aggregator of a local run or of a DDP job reports no timing, and i
 from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorTiming, SlowdownCause
+from backupsync.control_api import AggregatorTiming
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.aggregator_move import why_aggregator_stays
 from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION, is_paused
@@ -37,7 +37,7 @@ new ones. Each update is an API write."""
 _SUSPICION_WEIGHT: Final = 1.0
 """How much the move of a slow aggregator adds to the old node's suspicion score, by which new pods avoid slow
 nodes. It is subtracted again if the move did not help."""
-_EVIDENCE: Final[dict[SlowdownCause, str]] = {
+_EVIDENCE: Final[dict[str, str]] = {
     "throttling": "it is throttled by its CPU limit",
     "contention": "it waits for a CPU",
     "compute": "the same work takes it more CPU time",
@@ -155,7 +155,8 @@ def _differs(reported: AggregatorTiming, latest: AggregatorTiming) -> bool:
 def _describe_delay(timing: AggregatorTiming) -> str:
     usual = timing.iteration_seconds - timing.delay_seconds
     delay = f"iterations take {duration(timing.iteration_seconds)} instead of {duration(usual)}"
-    return delay if timing.cause is None else f"{delay}, because {_EVIDENCE[timing.cause]}"
+    evidence = _EVIDENCE.get(timing.cause or "")
+    return delay if evidence is None else f"{delay}, because {evidence}"
 
 
 def _decide(draft: PlanBuilder, replica: Replica, timing: AggregatorTiming) -> _Decision:
