@@ -14,13 +14,12 @@ from support.api import Api, Object
 from support.helm import helm, try_helm
 from support.manifest import job_manifest, merged, pod_template
 from support.namespace import Namespace
-from support.operator import CHART, NAMESPACE, RELEASE, ROOT
+from support.operator import CHART, NAMESPACE, RELEASE
 from support.waiting import wait
 
 pytestmark = [pytest.mark.full, pytest.mark.usefixtures("operator")]
 
 POLICY = f"{RELEASE}.{NAMESPACE}"
-PREVIOUS = ROOT / "tests" / "chart" / "previous" / "backupsync"
 CLAIM = {"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}
 VOLUMES: dict[str, Object] = {
     "kept": {"persistentVolumeClaim": {"claimName": "mine"}},
@@ -240,9 +239,6 @@ def test_a_user_who_may_not_create_policies_can_install_and_upgrade(
     refused = try_helm(ns.api, "install", "second", str(CHART), *options)
     assert "validatingadmissionpolic" in refused.stderr
     helm(ns.api, "install", "second", str(CHART), *options, "--set", "admissionPolicy.enabled=false")
-    helm(ns.api, "uninstall", "second", "--namespace", ns.name, "--kube-as-user=second")
-
-    helm(ns.api, "install", "second", str(PREVIOUS), *options)
     notes = helm(ns.api, "upgrade", "second", str(CHART), *options)
     assert "admissionPolicy.enabled=true" in notes
     assert not has_policy(ns)

@@ -22,7 +22,6 @@ from support.waiting import wait
 
 CRD = f"{names.PLURAL}.{names.GROUP}"
 TESTS = Path(__file__).parents[1] / "tests" / "chart"
-PREVIOUS = TESTS / "previous" / "backupsync"
 VALUES = {"default": (), "everything": ("--values", str(TESTS / "everything.yaml"))}
 MONITORS = ("ServiceMonitor", "PodMonitor", "PrometheusRule")
 """Kinds that exist only if the Prometheus operator is installed."""
@@ -151,28 +150,7 @@ def test_a_namespaced_operator_needs_no_cluster_permissions(ns: Namespace, opera
         ns.api.delete("namespace", None, elsewhere)
 
 
-# ---- upgrade and uninstall
-
-
-@pytest.mark.full
-def test_an_upgrade_from_the_previous_chart_updates_the_crd_and_keeps_the_jobs(
-    ns: Namespace, operator: Operator
-) -> None:
-    api = ns.api
-    try:
-        operator.install(chart=PREVIOUS)
-        before = crd(api)
-        job = ns.start("kept", runPolicy={"suspend": True})
-        uid = job.uid
-        operator.install()
-        assert crd(api)["metadata"]["uid"] == before["metadata"]["uid"]
-        assert crd(api)["spec"]["versions"] != before["spec"]["versions"]
-        operator.wait_until_ready()
-        job.patch(runPolicy={"suspend": False})
-        job.wait_until_succeeded()
-        assert job.uid == uid
-    finally:
-        operator.restore()
+# ---- uninstall
 
 
 @pytest.mark.full

@@ -36,10 +36,7 @@ class Operator:
             *(os.environ.get("HELM", "helm"), "--kubeconfig", str(self.api.kubeconfig)),
             *("upgrade", "--install", RELEASE, str(chart), "--namespace", NAMESPACE, "--create-namespace"),
         ]
-        defaults = list(self._values)
-        if chart != CHART:  # an earlier chart's schema refuses this value
-            defaults = [value for value in defaults if not value.startswith("admissionPolicy.")]
-        for value in (*defaults, *values):
+        for value in (*self._values, *values):
             command += ["--set", value]
         if wait_for_it:
             command += ["--wait", "--timeout", "180s"]
