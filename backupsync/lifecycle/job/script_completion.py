@@ -33,11 +33,14 @@ _RESULTS_KEPT: Final = "training is complete, and the model and the checkpoint a
 
 
 def ends_with_scripts(draft: PlanBuilder) -> bool:
-    """Whether training has succeeded, and the job's outcome now depends on how its scripts exit."""
+    """Whether training has succeeded, and the job's outcome now depends on how its scripts exit.
+
+    It is false if the aggregator's last status was shortened, and omits who has left the training loop.
+    """
     if draft.finished or draft.spec.program.target is None:
         return False
     agg = draft.last_aggregator_status
-    reported = agg is not None and agg.phase == "Succeeded"
+    reported = agg is not None and agg.phase == "Succeeded" and agg.after_loop is not None
     return reported or draft.status.scripts is not None
 
 

@@ -12,9 +12,9 @@ from backupsync.spec import ProgramSpec
 
 
 class ScriptWorld(World):
-    """Its aggregator reports the ranks in `after_loop`."""
+    """Its aggregator reports the ranks in `after_loop`; None stands for a shortened status."""
 
-    after_loop: tuple[int, ...] = ()
+    after_loop: tuple[int, ...] | None = ()
 
     @property
     def job(self):
@@ -24,7 +24,7 @@ class ScriptWorld(World):
 
     def observe(self):
         seen = super().observe()
-        if seen.aggregator is None:
+        if seen.aggregator is None or self.after_loop is None:
             return seen
         pairs = tuple((rank, 1) for rank in self.after_loop)
         return structs.replace(seen, aggregator=structs.replace(seen.aggregator, after_loop=pairs))
@@ -191,6 +191,13 @@ def test_a_job_that_stopped_early_is_never_resumed_into_more_training(running, h
 
 def test_a_resumed_job_waits_for_no_earlier_script(running):
     assert reopen(running().trained(0).status).scripts is None
+
+
+def test_a_job_ends_with_its_training_if_the_status_omits_who_has_left_the_loop(running):
+    world = running()
+    world.after_loop = None
+    world.finish()
+    assert world.later(0).outcome == ("Succeeded", "Completed")
 
 
 @pytest.mark.parametrize(("code", "cause"), [(1, "exit code 1"), (139, "SIGSEGV")])

@@ -71,7 +71,7 @@ def test_the_wait_for_an_optional_upload_ends(fake, monkeypatch):
 def test_a_job_with_its_own_aggregator_image_gets_the_whole_project(fake):
     own_image = "aggregator.template.spec.containers=[{name: aggregator, image: own}]"
     fake.refusals.append(("GET", JOB, 404, status(404, "NotFound", "gone")))  # ends the wait for the upload
-    assert "left out" not in submit("--set", own_image).stderr
+    assert "rows.bin" not in submit("--set", own_image).stderr
     assert "archive" in fake.objects[JOB]["spec"]["program"]
 
 

@@ -530,9 +530,9 @@ def test_bare_keeps_only_the_identity_and_state_of_workers():
     )
 
 
-@pytest.mark.parametrize(("attempt", "who"), [(1, "worker 1 on node a"), (2, "rank 1")])
+@pytest.mark.parametrize(("attempt", "who"), [(1, "worker 1 on node a"), (2, "worker 1")])
 def test_the_time_breakdown_and_a_hang_are_written_with_the_progress(attempt, who):
-    finding = Finding(ranks=(1,), message="waiting for rank 1: slow machine")
+    finding = Finding(ranks=(1,), message="waiting for worker 1: slow machine")
     time, hang = TimeBreakdown(waiting_ratio=0.3, findings=(finding,)), Hang(seconds=70, ranks=(1,))
     memory = JobStatus(
         progress=AggregatorStatus(job="a", uid="u", epoch=1, phase="Training", time_breakdown=time, hang=hang)
