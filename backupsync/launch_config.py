@@ -2,13 +2,17 @@
 
 import os
 from collections.abc import Mapping
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType, structs
+from pydantic import ValidationError
 
+from backupsync import __version__
 from backupsync.errors import BackupSyncError
+from backupsync.spec import BackupSyncJob
 from backupsync.wire.auth import derive_key
 
 WORKER_VARIABLE = "BACKUPSYNC_WORKER"
@@ -40,7 +44,7 @@ _PART_LENGTH: Final = _MAX_VARIABLE_BYTES // 4
 character takes up to four bytes."""
 
 
-class _Launch(Struct, frozen=True, kw_only=True):
+class _Launch(Struct, frozen=True, kw_only=True, dict=True):
     """The start-up settings that the processes of all roles get: workers, the aggregator and shards."""
 
     job: str
@@ -56,6 +60,17 @@ class _Launch(Struct, frozen=True, kw_only=True):
     log_format: str = "text"
     standalone: bool | UnsetType = UNSET
     """In a local DDP job, whether the script sees one torchrun node instead of one for each worker."""
+
+    @cached_property
+    def parsed_job(self) -> BackupSyncJob:
+        """The job of `manifest`. Raises BackupSyncError if this version of BackupSync refuses it."""
+        try:
+            return BackupSyncJob.model_validate(self.manifest)
+        except ValidationError as error:
+            raise BackupSyncError(
+                f"this image of BackupSync {__version__} received an invalid manifest; check that it has the "
+                f"same version as the operator. The manifest has {error}"
+            ) from error
 
     def key(self) -> bytes:
         """Read the job's secret key, with which its processes authenticate. Raises BackupSyncError."""

@@ -113,15 +113,14 @@ spec:
                 checkpoint.everyIterations and a larger checkpoint.storage. $NEW_JOB
               fieldPath: .spec.checkpoint
             - rule: >-
-                (has(self.spec.checkpoint.storage) ?
-                !quantity(self.spec.checkpoint.storage).isLessThan(quantity($OLD_STORAGE)) :
-                !has(oldSelf.spec.checkpoint.storage)) || $NEVER_ACCEPTED
+                !has(oldSelf.spec.checkpoint.storage) || (has(self.spec.checkpoint.storage) &&
+                !quantity(self.spec.checkpoint.storage).isLessThan(quantity(oldSelf.spec.checkpoint.storage)))
+                || $NEVER_ACCEPTED
               message: >-
-                checkpoint.storage can only grow, because Kubernetes cannot shrink a volume: keep at least the
-                size in spec.checkpoint.storage or status.defaults
+                checkpoint.storage can only grow, because Kubernetes cannot shrink a volume
               fieldPath: .spec.checkpoint.storage
             - rule: >-
-                !has(self.spec.checkpoint.storage) || $OLD_STORAGE != '0' || !has(self.status) ||
+                !has(self.spec.checkpoint.storage) || $OLD_STORAGE != '' || !has(self.status) ||
                 !has(self.status.startTime) || $FULLY_SUSPENDED || $NEVER_ACCEPTED
               message: >-
                 checkpoint.storage can be added to a job without a volume only while the job is suspended: set

@@ -30,9 +30,9 @@ _CLAUSES: Final = {
 }
 """The clauses that the rules in crd-frame.yaml use as `$NAME`."""
 _WITHOUT_DEFAULT: Final = {
-    "checkpoint.storage": "'0'",
+    "checkpoint.storage": "''",
     "aggregation.droppedBatches": "''",  # it then depends on the data, so any value may be a change
-    "aggregation.shards": "dyn(1)",
+    "aggregation.shards": "1",
     "aggregation.overlapForward": "false",
     "aggregation.belowQuorum.policy": "'Wait'",
 }

@@ -28,8 +28,7 @@ FIXED: dict[str, Object] = {
     "checkpoint": {"checkpoint": {"volumeClaimTemplate": {"spec": {"storageClassName": "fast"}}}},
     "security": {"security": {"encryption": "Curve"}},
     "aggregation.mode": {"aggregation": {"mode": "Sync", "backupWorkers": 0}},
-    "aggregation.belowQuorum": {"aggregation": {"belowQuorum": {"policy": "Fail"}}},
-    "aggregation.droppedBatches": {"aggregation": {"droppedBatches": "Requeue"}},
+    "aggregation.belowQuorum": {"aggregation": {"belowQuorum": {"deadlineSeconds": 7}}},
     "aggregation.choose": {"aggregation": {"choose": "Adapt"}},
     "aggregation.skipPolicy": WITH_DDP | {"aggregation": {"skipPolicy": "IterationTime"}},
     "aggregation.localSteps": {"aggregation": {"localSteps": 2}},
@@ -133,6 +132,7 @@ def test_every_immutable_field_is_covered(api: Api) -> None:
         f"aggregation.{name}"
         for name in ("shards", "mirrorShards", "adaptiveWait", "overlapForward", "workers")
     }
+    while_suspended |= {"aggregation.droppedBatches", "aggregation.belowQuorum.policy"}
     assert paths == FIXED.keys() | while_suspended | {
         "stragglers",
         "checkpoint.storage",
@@ -172,7 +172,7 @@ def test_the_checkpoint_volume_can_only_grow(api: Api, namespace: str) -> None:
             patched(api, namespace, "sized", {"checkpoint": {"storage": size}})
         refusals: list[tuple[Object, str]] = [
             ({"storage": "1G"}, "checkpoint.storage can only grow"),
-            ({"storage": None}, "checkpoint.resumeFrom"),
+            ({"storage": None}, "checkpoint.storage can only grow"),
             ({"storage": "2Gi", "keep": 1}, "and a larger checkpoint.storage"),
             ({"storage": "2Gi", "resumeFrom": "other"}, "and a larger checkpoint.storage"),
         ]
@@ -238,6 +238,60 @@ def test_a_running_job_keeps_auto_shards_and_their_mirrors(api: Api, namespace: 
     for field, value in (("shards", 6), ("shards", None), ("mirrorShards", False)):
         with pytest.raises(ApiError, match=f"{field} can be changed only while"):
             patched(api, namespace, "auto", {"aggregation": {field: value}})
+
+
+@pytest.mark.parametrize(
+    ("path", "default", "other"),
+    [
+        ("droppedBatches", "Requeue", "Discard"),
+        ("shards", "Auto", 1),
+        ("overlapForward", True, False),
+        ("belowQuorum.policy", "Redistribute", "Wait"),
+    ],
+)
+def test_a_running_job_may_write_out_its_default_but_not_change_it(
+    api: Api, namespace: str, job: str, path: str, default: object, other: object
+) -> None:
+    def setting(value: Any) -> Object:
+        for name in reversed(path.split(".")):
+            value = {name: value}
+        return {"aggregation": value}
+
+    recorded = {f"aggregation.{path}": default}
+    running = {"state": "Running", "startTime": "2026-01-01T00:00:00Z", "defaults": recorded}
+    api.patch("job", namespace, job, {"status": running}, "status")
+    patched(api, namespace, job, setting(default))
+    with pytest.raises(ApiError, match=f"{path} can be changed only while"):
+        patched(api, namespace, job, setting(other))
+    api.patch("job", namespace, job, {"spec": {"runPolicy": {"suspend": True}}})
+    api.patch("job", namespace, job, {"status": {"state": "Suspended"}}, "status")
+    patched(api, namespace, job, setting(other))
+
+
+def test_a_running_job_may_add_storage_only_if_it_has_a_volume(api: Api, namespace: str, job: str) -> None:
+    larger = {"checkpoint": {"storage": "50Gi"}}
+    running = {"state": "Running", "startTime": "2026-01-01T00:00:00Z"}
+    api.patch("job", namespace, job, {"status": running}, "status")
+    with pytest.raises(ApiError, match="can be added to a job without a volume only while"):
+        patched(api, namespace, job, larger)
+    api.patch("job", namespace, job, {"status": {"defaults": {"checkpoint.storage": "25Gi"}}}, "status")
+    patched(api, namespace, job, larger)
+
+
+def test_a_stored_ddp_job_may_keep_or_drop_the_values_that_the_crd_once_filled_in(
+    api: Api, namespace: str
+) -> None:
+    def filled(policy: str | None, mode: str | None) -> Object:
+        return {"aggregation": {"belowQuorum": {"policy": policy}}, "stragglers": {"mode": mode}}
+
+    spec = merged(WITH_DDP, filled("Wait", "Observe"))
+    api.create("job", namespace, merged(SMALL, {"metadata": {"name": "filled"}, "spec": spec}))
+    try:
+        running = {"state": "Running", "startTime": "2026-01-01T00:00:00Z"}
+        api.patch("job", namespace, "filled", {"status": running}, "status")
+        assert "mode" not in patched(api, namespace, "filled", filled(None, None))["spec"]["stragglers"]
+    finally:
+        api.delete("job", namespace, "filled")
 
 
 def test_shards_change_only_once_the_job_is_suspended(api: Api, namespace: str, job: str) -> None:

@@ -8,19 +8,17 @@ from pathlib import Path
 
 import torch
 from msgspec import structs
-from pydantic import ValidationError
 from setproctitle import setproctitle
 
-from backupsync import __version__
 from backupsync.checkpoints.layout import ClaimOwner, trace_file
 from backupsync.checkpoints.object_store import StoreError
 from backupsync.errors import BackupSyncError, CheckpointError, Fenced
-from backupsync.launch_config import AggregatorLaunch, Launch
+from backupsync.launch_config import AggregatorLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.process import TooFewFiles, raise_open_file_limit, require_open_files
 from backupsync.runtime.termination_message import write_termination_message
-from backupsync.spec import BackupSyncJob, JobSpec
+from backupsync.spec import JobSpec
 from backupsync.spec.store_urls import is_store_url
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
@@ -69,7 +67,7 @@ def run_with_exit_code(role: str, serve: Callable[[], int], *, begun: bool = Fal
 
 
 def _serve(launch: AggregatorLaunch) -> int:
-    job = job_of(launch)
+    job = launch.parsed_job
     if job.spec.is_ddp:
         return serve_ddp_job(launch, job.spec)
     if not launch.virtual:
@@ -81,17 +79,6 @@ def _serve(launch: AggregatorLaunch) -> int:
         return service.run()
     finally:
         service.close()
-
-
-def job_of(launch: Launch) -> BackupSyncJob:
-    """Return the job that a process was launched for. Raises BackupSyncError."""
-    try:
-        return BackupSyncJob.model_validate(launch.manifest)
-    except ValidationError as error:
-        raise BackupSyncError(
-            f"this image of BackupSync {__version__} received an invalid manifest; check that it has the "
-            f"same version as the operator. The manifest has {error}"
-        ) from error
 
 
 def _claim(launch: AggregatorLaunch, spec: JobSpec) -> Claim:

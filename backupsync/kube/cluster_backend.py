@@ -6,8 +6,10 @@ from backupsync.kube.checkpoint_storage import (
     sharing_problem,
     warm_start_problem,
 )
+from backupsync.kube.names import QUEUE_LABEL
+from backupsync.kube.template_validation import template_problems
 from backupsync.spec import BackupSyncJob
-from backupsync.spec.defaults import Backend
+from backupsync.spec.defaults import Backend, resolved_job
 
 
 def cluster_backend(job: BackupSyncJob, *, has_prometheus: bool = True, is_queued: bool = False) -> Backend:  # noqa: ARG001
@@ -18,6 +20,13 @@ def cluster_backend(job: BackupSyncJob, *, has_prometheus: bool = True, is_queue
         is_queued=is_queued,
         problems=storage_problems,
     )
+
+
+def expected_job(job: BackupSyncJob) -> BackupSyncJob:
+    """Return a new job with the defaults that it gets on a cluster with Prometheus and the chart's values."""
+    if any(template_problems(job)):
+        return job
+    return resolved_job(job, cluster_backend(job, is_queued=QUEUE_LABEL in job.metadata.labels))
 
 
 def storage_problems(job: BackupSyncJob) -> list[str]:

@@ -10,6 +10,7 @@ GROUP: Final = "backupsync.dev"
 VERSION: Final = "v1alpha1"
 PLURAL: Final = "backupsyncjobs"
 
+QUEUE_LABEL = "kueue.x-k8s.io/queue-name"
 JOB_LABEL: Final = f"{GROUP}/job"
 """The label with the name of the job that an object belongs to. The operator indexes objects by it."""
 UID_LABEL: Final = f"{GROUP}/job-uid"

@@ -128,7 +128,19 @@ def resolved_job(job: BackupSyncJob, backend: Backend) -> BackupSyncJob:
 
 def defaults_of(job: BackupSyncJob) -> dict[str, Any]:
     """Return the values that `with_defaults` has given a job."""
-    return {rule.path: features.value_of(job.spec, rule.path) for rule in RULES if job.is_default(rule.path)}
+    spec = job.spec.model_dump(mode="json", by_alias=True)
+    return {rule.path: features.value_of(spec, rule.path) for rule in RULES if job.is_default(rule.path)}
+
+
+def fill_in(spec: dict[str, Any], recorded: Defaults) -> dict[str, Value]:
+    """Add the `recorded` values that still apply to the plain data of a `spec`, and return them."""
+    applied = {}
+    for rule in RULES:
+        is_open = all(features.value_of(spec, path) is None for path in (rule.path, *rule.yields_to))
+        if is_open and rule.path in recorded:
+            applied[rule.path] = recorded[rule.path]
+            _put(spec, rule.path, recorded[rule.path])
+    return applied
 
 
 def is_set(spec: JobSpec, path: str) -> bool:
@@ -147,15 +159,18 @@ def _is_open(spec: JobSpec, rule: Rule) -> bool:
 def _with_value(job: BackupSyncJob, path: str, value: Value) -> BackupSyncJob | None:
     """Return the job with one more field, or None if it would be invalid."""
     document = job.model_dump(mode="json", by_alias=True, exclude_unset=True)
-    *sections, name = path.split(".")
-    section = document["spec"]
-    for key in sections:
-        section = section.setdefault(key, {})
-    section[name] = value
+    _put(document["spec"], path, value)
     try:
         return BackupSyncJob.model_validate(document)
     except ValidationError:
         return None
+
+
+def _put(spec: dict[str, Any], path: str, value: Value) -> None:
+    *sections, name = path.split(".")
+    for key in sections:
+        spec = spec.setdefault(key, {})
+    spec[name] = value
 
 
 def _is_refused(job: BackupSyncJob, backend: Backend) -> bool:

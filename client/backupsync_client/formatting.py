@@ -239,3 +239,14 @@ def without_repeated_ending(message: str, earlier: str, reference: str = "the re
         if len(ending) >= _MIN_REPEATED_LENGTH and earlier.endswith(ending):
             return "; ".join([*clauses[:kept], reference])
     return message
+
+
+def defaults_text(values: Mapping[str, object]) -> str:
+    """Format the values of unset fields as `--set` takes them."""
+    return ", ".join(f"{path}={_yaml_scalar(value)}" for path, value in values.items())
+
+
+def _yaml_scalar(value: object) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    return f"{value:g}" if isinstance(value, float) else str(value)

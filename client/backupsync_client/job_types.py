@@ -3,6 +3,7 @@
 Parsing is lenient: unknown fields from a newer operator are ignored, and missing fields get defaults.
 """
 
+from copy import deepcopy
 from datetime import datetime
 from typing import Any, Literal
 
@@ -10,6 +11,8 @@ import msgspec
 from msgspec import Struct, field
 
 from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
+from backupsync.spec.defaults import fill_in
+from backupsync.spec.pods import value_at
 from backupsync.spec.retired import is_retired
 from backupsync.status_fields import Aggregator, AppliedRule, JobTime, Member, Progress, Shard, Workers
 
@@ -92,7 +95,10 @@ class Job(CamelCase, frozen=True, kw_only=True):
     start_time: datetime | None = None
     completion_time: datetime | None = None
     images: dict[str, str] = field(default_factory=dict)
-    """The container images that the job runs, by role, pinned when it was accepted."""
+    """The container images that the job runs, by role, fixed when it started or resumed."""
+    defaults: dict[str, Any] = field(default_factory=dict)
+    """The values that the job has for unset fields, by their path below `spec`. `aggregation` and
+    `stragglers` include them."""
     operator_version: str = ""
     decisions: tuple[Decision, ...] = ()
     """The operator's most recent decisions, oldest first."""
@@ -152,8 +158,10 @@ class Event(CamelCase, frozen=True, kw_only=True):
 def parse_job(document: dict[str, Any]) -> Job:
     """Parse a BackupSyncJob with its status. Raises msgspec.ValidationError if it is malformed."""
     meta = document.get("metadata") or {}
-    spec = document.get("spec") or {}
+    spec = deepcopy(document.get("spec") or {})
+    defaults = fill_in(spec, value_at(document, "status", "defaults") or {})
     fields = {
+        "defaults": defaults,
         "name": str(meta.get("name", "")),
         "namespace": str(meta.get("namespace", "")),
         "uid": str(meta.get("uid", "")),

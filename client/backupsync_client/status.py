@@ -13,7 +13,7 @@ from backupsync.kube.job_status import is_aggregator_silent, live_workers_if_kno
 from backupsync.spec import Mode
 from backupsync.spec.retired import UPGRADE_STEP
 from backupsync.status_fields import Member, Shard
-from backupsync_client.formatting import age, clock, count
+from backupsync_client.formatting import age, clock, count, defaults_text
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Job
 from backupsync_client.largest_loss import recovery_remedy
@@ -50,6 +50,8 @@ def render_status(details: JobDetails, rows: int = MAX_ROWS) -> RenderableType:
     parts = [render_progress(details, rows), *device_line(workers)]
     if local is None and job.aggregator.epoch:
         parts.append(_aggregator(job))
+    if job.defaults:
+        parts.append(Text(f"defaults  {defaults_text(job.defaults)}", style="dim"))
     parts.append(Text())
     parts += render_job_time(job.job_time, details.breakdown, job.straggler_rule, recovery_remedy(details))
     parts += [Text(f"{remark.reason}: {remark.message}", style="yellow") for remark in job.remarks]

@@ -13,7 +13,6 @@ import torch
 from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch, to_environment
 from backupsync.runtime import logs
-from backupsync.spec import BackupSyncJob
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.main import run_user_code
 from backupsync_worker.runtime.debugging import DEBUGGING
@@ -40,7 +39,7 @@ def train(launch: WorkerLaunch, between_steps: Callable[[], None]) -> int | Exce
         logging.getLogger(name).setLevel(logging.WARNING)
     os.environ.update(to_environment(launch))
     torch.set_num_threads(launch.threads)
-    spec = BackupSyncJob.model_validate(launch.manifest).spec
+    spec = launch.parsed_job.spec
     logs.add_program_packages(user_packages(spec.program.entrypoint))
     command_line = sys.argv
     try:

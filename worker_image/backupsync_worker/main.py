@@ -18,7 +18,7 @@ from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.import_path import resolve_links
 from backupsync.runtime.termination_message import OUT_OF_MEMORY, PROGRAM_EXITED, write_termination_message
-from backupsync.spec import BackupSyncJob, JobSpec, ProgramSpec
+from backupsync.spec import JobSpec, ProgramSpec
 from backupsync_worker.background_threads import finish_background_work, report_thread_errors
 from backupsync_worker.checks import ignored_training_code
 from backupsync_worker.checks.dataloader_seeding_and_checks import (
@@ -80,7 +80,7 @@ def main(launch: WorkerLaunch) -> int:
 
 def _run_worker(launch: WorkerLaunch) -> int:
     try:
-        spec = BackupSyncJob.model_validate(launch.manifest).spec
+        spec = launch.parsed_job.spec
         program = spec.program
         logs.add_program_packages(user_packages(program.entrypoint))
         local_rank = SINGLE_PROCESS

@@ -18,7 +18,6 @@ from backupsync.errors import ProgramError
 from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environment
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, release_freed_memory
-from backupsync.spec import BackupSyncJob
 from backupsync.wire.messages import exception_reason
 from backupsync_worker.checks.dataloader_seeding_and_checks import LoaderSource
 from backupsync_worker.checks.program_checks import ProgramChecks
@@ -73,7 +72,7 @@ class Session:
 
     def __init__(self, launch: WorkerLaunch, stop: StopRequest = STOP) -> None:
         self._launch = launch
-        self._spec = BackupSyncJob.model_validate(launch.manifest).spec
+        self._spec = launch.parsed_job.spec
         group = SUPERVISOR.group
         self._group = group
         if group is None and self.processes > 1:

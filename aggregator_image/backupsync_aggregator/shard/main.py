@@ -27,7 +27,7 @@ from backupsync.wire.auth import derive_key
 from backupsync.wire.messages import PROTOCOL, RefusalCode
 from backupsync.zmq_client import Address, ConnectionLost
 from backupsync.zmq_client import Link as ClientLink
-from backupsync_aggregator.main import exit_with, job_of, run_with_exit_code
+from backupsync_aggregator.main import exit_with, run_with_exit_code
 from backupsync_aggregator.network.shard_links import last_copy_seconds
 from backupsync_aggregator.network.transport import Link
 from backupsync_aggregator.shard.part import ShardContext
@@ -69,7 +69,7 @@ class Shard:
         self._launch = launch
         self._stop = stop
         self._context = context
-        self._spec = job_of(launch).spec
+        self._spec = launch.parsed_job.spec
         self._key = launch.key()
         self._wire = self._spec.aggregation.wire
         encryption = self._spec.security.encryption

@@ -151,19 +151,16 @@ spec:
             its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.checkpoint
         - rule: >-
-            (has(self.spec.checkpoint.storage) ? !quantity(self.spec.checkpoint.storage).isLessThan(quantity((has(oldSelf.spec.checkpoint.storage)
-            ? oldSelf.spec.checkpoint.storage : has(self.status) && has(self.status.defaults) && has(self.status.defaults.checkpoint__dot__storage)
-            ? self.status.defaults.checkpoint__dot__storage : '0'))) : !has(oldSelf.spec.checkpoint.storage))
+            !has(oldSelf.spec.checkpoint.storage) || (has(self.spec.checkpoint.storage) && !quantity(self.spec.checkpoint.storage).isLessThan(quantity(oldSelf.spec.checkpoint.storage)))
             || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            checkpoint.storage can only grow, because Kubernetes cannot shrink a volume: keep at least
-            the size in spec.checkpoint.storage or status.defaults
+            checkpoint.storage can only grow, because Kubernetes cannot shrink a volume
           fieldPath: .spec.checkpoint.storage
         - rule: >-
             !has(self.spec.checkpoint.storage) || (has(oldSelf.spec.checkpoint.storage) ? oldSelf.spec.checkpoint.storage
             : has(self.status) && has(self.status.defaults) && has(self.status.defaults.checkpoint__dot__storage)
-            ? self.status.defaults.checkpoint__dot__storage : '0') != '0' || !has(self.status) || !has(self.status.startTime)
+            ? self.status.defaults.checkpoint__dot__storage : '') != '' || !has(self.status) || !has(self.status.startTime)
             || (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime) ||
             (has(self.status.state) && self.status.state == 'Suspended'))) || (has(self.status) && !has(self.status.startTime)
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
@@ -377,9 +374,9 @@ spec:
         - rule: >-
             (has(self.spec.aggregation.shards) ? self.spec.aggregation.shards : has(self.status) && has(self.status.defaults)
             && has(self.status.defaults.aggregation__dot__shards) ? self.status.defaults.aggregation__dot__shards
-            : dyn(1)) == (has(oldSelf.spec.aggregation.shards) ? oldSelf.spec.aggregation.shards : has(self.status)
+            : 1) == (has(oldSelf.spec.aggregation.shards) ? oldSelf.spec.aggregation.shards : has(self.status)
             && has(self.status.defaults) && has(self.status.defaults.aggregation__dot__shards) ? self.status.defaults.aggregation__dot__shards
-            : dyn(1)) || (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime)
+            : 1) || (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime)
             || (has(self.status.state) && self.status.state == 'Suspended'))) || (has(self.status) &&
             !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
@@ -390,10 +387,10 @@ spec:
         - rule: >-
             (has(self.spec.aggregation.mirrorShards) ? self.spec.aggregation.mirrorShards : (has(self.spec.aggregation.shards)
             ? self.spec.aggregation.shards : has(self.status) && has(self.status.defaults) && has(self.status.defaults.aggregation__dot__shards)
-            ? self.status.defaults.aggregation__dot__shards : dyn(1)) == 'Auto') == (has(oldSelf.spec.aggregation.mirrorShards)
+            ? self.status.defaults.aggregation__dot__shards : 1) == 'Auto') == (has(oldSelf.spec.aggregation.mirrorShards)
             ? oldSelf.spec.aggregation.mirrorShards : (has(oldSelf.spec.aggregation.shards) ? oldSelf.spec.aggregation.shards
             : has(self.status) && has(self.status.defaults) && has(self.status.defaults.aggregation__dot__shards)
-            ? self.status.defaults.aggregation__dot__shards : dyn(1)) == 'Auto') || (oldSelf.spec.runPolicy.suspend
+            ? self.status.defaults.aggregation__dot__shards : 1) == 'Auto') || (oldSelf.spec.runPolicy.suspend
             && (!has(self.status) || !has(self.status.startTime) || (has(self.status.state) && self.status.state
             == 'Suspended'))) || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions)
             && self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason

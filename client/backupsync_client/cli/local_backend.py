@@ -18,6 +18,7 @@ from backupsync.lifecycle.state.straggler_status import applied_rule
 from backupsync.lifecycle.types import ReplicaId, Role
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats
 from backupsync.spec import BackupSyncJob
+from backupsync.spec.defaults import defaults_of
 from backupsync.spec.store_urls import is_store_url
 from backupsync.spec.validation import remedy_of
 from backupsync.trace import read_trace
@@ -215,7 +216,9 @@ class LocalBackend(Struct, frozen=True):
         facts = directory.read_settings()
         head = {"job": job, "uid": facts.uid, "pid": pid, "state": current.phase}
         rule = applied_rule(current, manifest.spec.stragglers.mode)
-        derived = to_builtins({"job_time": job_time(current), "applied_rule": rule})
+        derived = to_builtins(
+            {"job_time": job_time(current), "applied_rule": rule, "defaults": defaults_of(manifest)}
+        )
         return CommandResult(
             text=render_status(manifest, current, pid, facts.manifest_source),
             data=head | status_document(current) | derived,

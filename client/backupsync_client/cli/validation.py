@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from backupsync.errors import BackupSyncError
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.kube.shared_claims import permission_warnings
 from backupsync.kube.template_validation import (
     check_fields,
@@ -164,7 +165,7 @@ def check_job(manifest: Path, job: BackupSyncJob) -> tuple[list[Problem], list[s
     invalid, warnings = check_fields(job)
     warnings += [*gpu_warnings(job), *(warning.message for warning in template_warnings(job))]
     if not any(template_problems(job)):
-        warnings += [warning.message for warning in permission_warnings(job)]
+        warnings += [warning.message for warning in permission_warnings(expected_job(job))]
     mode = job.spec.stragglers.mode
     if job.spec.aggregation.total == 1 and mode is not StragglerMode.OBSERVE:
         warnings.append(

@@ -12,6 +12,7 @@ import msgspec
 from backupsync.checkpoints.layout import ABANDONED, MODEL, PATTERN
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import CheckpointLocation, checkpoint_location, run_directory, run_uid
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.kube.names import CHECKPOINT_DIRECTORY, claim_name
 from backupsync.kube.security_context import container_security, pod_security
 from backupsync.kube.template_validation import container_of, pod_spec_of, user_of
@@ -191,6 +192,11 @@ def parse_job(job: Object) -> BackupSyncJob:
     document = {"apiVersion": job["apiVersion"], "kind": job["kind"], "metadata": meta, "spec": job["spec"]}
     parsed = stored_job(document | {"status": job.get("status")})
     return as_ddp_job(parsed, job) if is_retired(job) else parsed
+
+
+def submitted_job(job: Object) -> BackupSyncJob:
+    """Parse a job that is about to be created, with the defaults that it is expected to get."""
+    return expected_job(parse_job(job | {"status": None}))
 
 
 def _container(image: str, mount: Object, security: Object) -> Object:

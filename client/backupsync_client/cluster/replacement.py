@@ -16,7 +16,7 @@ from backupsync.kube.checkpoint_storage import (
 )
 from backupsync.spec.quantities import parse_quantity
 from backupsync_client.cluster import paths
-from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job
+from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job, submitted_job
 from backupsync_client.cluster.connection import MERGE_PATCH, Connection, Object, with_retries
 from backupsync_client.cluster.deletion import delete_job
 from backupsync_client.cluster.errors import Conflict, Ended, Forbidden, Invalid, NotFound, TimedOut
@@ -65,7 +65,7 @@ def replace_job(
     )
     if resume:
         submission = resuming(submission, earlier, claim)
-    resumed_uid = parse_job(submission.job).spec.checkpoint.resume_from
+    resumed_uid = submitted_job(submission.job).spec.checkpoint.resume_from
     if earlier is not None and resumed_uid is None:
         _require_own_checkpoints(earlier, submission.job)
     run = _earlier_directory(earlier, claim) if claim else None
@@ -86,7 +86,7 @@ def replace_job(
         delete_job(connection, job_of(earlier), checkpoints=False, wait=True, timeout=_DELETION_SECONDS)
     job = send(connection, submission, progress)
     if claim is not None:
-        owns = parse_job(submission.job).spec.checkpoint.retention == "Delete"
+        owns = submitted_job(submission.job).spec.checkpoint.retention == "Delete"
         owner = owned_by(submission.job | {"metadata": {"name": job.name, "uid": job.uid}}) if owns else {}
         _patch(connection, claim, {"metadata": {"annotations": {_REPLACED_RUN: None}} | owner})
     if resumed_uid is not None:
@@ -188,7 +188,7 @@ def _require_own_checkpoints(earlier: Object, new: Object) -> None:
     before = checkpoint_location(parse_job(earlier), run_uid(earlier))
     progress = job_of(earlier).progress
     has_checkpoints = before.role == "aggregator" and before.durable and progress and progress.iteration
-    if has_checkpoints and before == checkpoint_location(parse_job(new), ""):
+    if has_checkpoints and before == checkpoint_location(submitted_job(new), ""):
         raise Conflict(
             f"--replace: {before.directory} holds the earlier job's checkpoints, which are kept; continue "
             "from them with --resume, or give the new job its own directory with --set checkpoint.path=PATH"
@@ -213,7 +213,7 @@ def _require_usable_claim(connection: Connection, submission: Submission, claim:
     It may lack an access mode, or be too small and not expandable. The operator would then not start the job.
     `option` is `--replace` or `--resume`, for the message.
     """
-    job = parse_job(submission.job)
+    job = submitted_job(submission.job)
     if checkpoint_location(job, "").kind != "Claim":
         return
     wanted = job.spec.claim_template or {}
@@ -242,7 +242,7 @@ def _in_directory(submission: Submission, run: str) -> Submission:
 
     It is unchanged unless it is a DDP job whose working directory is on its PersistentVolumeClaim.
     """
-    job = parse_job(submission.job)
+    job = submitted_job(submission.job)
     if checkpoint_location(job, "").kind != "Claim" or not job.spec.is_ddp:
         return submission
     return with_checkpoint_fields(submission, {"runDirectory": run})
@@ -252,7 +252,7 @@ def _where_files_stay(earlier: Object, new: Object) -> str:
     before = checkpoint_location(parse_job(earlier), run_uid(earlier))
     if not before.durable:
         return "it kept no files"
-    if before.directory == checkpoint_location(parse_job(new), "").directory:
+    if before.directory == checkpoint_location(submitted_job(new), "").directory:
         return "the new job keeps its files"
     starts_over = "the new job starts at iteration 0, whereas --resume continues"
     if before.kind == "Claim":

@@ -10,7 +10,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import checkpoint_location, resume_problem, resume_uid, run_uid
 from backupsync.spec.resume import FixedSettings, check_fixed_settings, check_same_kind
-from backupsync_client.cluster.checkpoint_volume import parse_job
+from backupsync_client.cluster.checkpoint_volume import parse_job, submitted_job
 from backupsync_client.cluster.connection import Object
 from backupsync_client.cluster.errors import Conflict, NotFound
 from backupsync_client.cluster.submission import Submission
@@ -23,12 +23,12 @@ def resuming(submission: Submission, earlier: Object | None, claim: Object | Non
     `earlier` is that job, or None if it was deleted, and `claim` is its checkpoint PersistentVolumeClaim, if
     any. If that job has not trained, nothing is changed. Raises BackupSyncError if it cannot be resumed.
     """
-    named_uid = parse_job(submission.job).spec.checkpoint.resume_from
+    named_uid = submitted_job(submission.job).spec.checkpoint.resume_from
     if earlier is not None and named_uid in (None, resume_uid(earlier)):
         submission = _after_existing_job(submission, earlier)
     elif named_uid is None:
         submission = with_checkpoint_fields(submission, _fields_of_deleted_job(submission, claim))
-    if problem := resume_problem(parse_job(submission.job)):
+    if problem := resume_problem(submitted_job(submission.job)):
         raise Conflict(f"--resume: {problem}")
     return submission
 
@@ -58,7 +58,7 @@ def _after_existing_job(submission: Submission, earlier: Object) -> Submission:
         return submission
     fields = {"resumeFrom": resume_uid(earlier), "runDirectory": before.spec.checkpoint.run_directory}
     submission = with_checkpoint_fields(submission, fields)
-    job = parse_job(submission.job)
+    job = submitted_job(submission.job)
     check_same_kind(submission.name, job.spec, before.spec)
     place_before = checkpoint_location(before, run_uid(earlier))
     if not place_before.durable:
@@ -83,7 +83,7 @@ def _fields_of_deleted_job(submission: Submission, claim: Object | None) -> dict
     They are read from its object store, or from the annotations of `claim`, its PersistentVolumeClaim. A DDP
     job on a volume of its pod template needs none. Raises NotFound if the deleted job's UID cannot be found.
     """
-    job = parse_job(submission.job)
+    job = submitted_job(submission.job)
     place = checkpoint_location(job, "")
     missing = f"--resume: job {submission.name} does not exist"
     if place.kind == "Store":

@@ -11,6 +11,7 @@ from msgspec import Struct, structs
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import checkpoint_location, resume_problem, sharing_problem
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.kube.template_validation import (
     check_fields,
     gpu_warnings,
@@ -122,9 +123,10 @@ def read_submission(
     warnings += [*gpu_warnings(checked), *(warning.message for warning in template_warnings(checked))]
     if problems := [*template_problems(checked), *invalid]:
         raise ManifestError(str(manifest), problems)
-    if problem := sharing_problem(checked) or resume_problem(checked):
+    expected = expected_job(checked)
+    if problem := sharing_problem(expected) or resume_problem(expected):
         raise BackupSyncError(f"{manifest}: {problem}")
-    place = checkpoint_location(checked, "UID")
+    place = checkpoint_location(expected, "UID")
     if not place.durable:
         warnings.append(place.message)
     note = "; ".join(warnings)

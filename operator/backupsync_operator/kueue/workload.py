@@ -5,13 +5,13 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
+from backupsync.kube.names import QUEUE_LABEL
 from backupsync.lifecycle.types import ReplicaId, Role
 from backupsync_operator import render
 from backupsync_operator.k8s.kinds import POD_PRIORITIES, WORKLOADS
 from backupsync_operator.render import JobContext
 from backupsync_operator.render.scheduling import Placement
 
-QUEUE_LABEL: Final = "kueue.x-k8s.io/queue-name"
 PRIORITY_LABEL: Final = "kueue.x-k8s.io/priority-class"
 JOB_LABEL: Final = "kueue.x-k8s.io/job-uid"
 """The label of a Workload that holds its job's uid. Kueue uses it to name a preempting job in its

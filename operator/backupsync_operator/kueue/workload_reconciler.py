@@ -15,6 +15,7 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.kube import names
+from backupsync.kube.names import QUEUE_LABEL
 from backupsync.lifecycle.types import JobStatus, Plan, Rejection, Start
 from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import (
@@ -37,7 +38,6 @@ from backupsync_operator.kueue.workload import (
     DIGEST_ANNOTATION,
     KEPT_ANNOTATION,
     PRIORITY_LABEL,
-    QUEUE_LABEL,
     Priority,
     default_priority,
     flavors_of,

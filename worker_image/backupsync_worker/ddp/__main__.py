@@ -13,7 +13,6 @@ import backupsync
 from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.termination_message import LOST_PEER
-from backupsync.spec import BackupSyncJob
 from backupsync_worker.ddp.launch.agent_link import offer_stack
 from backupsync_worker.ddp.launch.one_machine import explain_missing_gpu, present_one_node
 from backupsync_worker.ddp.launch.rank_files import RankFiles
@@ -72,7 +71,7 @@ def _refusing_unknown_names() -> Iterator[None]:
 
 
 def _run(launch: WorkerLaunch) -> None:
-    program = BackupSyncJob.model_validate(launch.manifest).spec.program
+    program = launch.parsed_job.spec.program
     directory = Path(launch.program_directory)
     argv = program.argv or ()
     if program.script is not None:

@@ -29,7 +29,6 @@ from backupsync.launch_config import NODE_VARIABLE, WorkerLaunch
 from backupsync.reasons import Remark
 from backupsync.runtime.import_path import prepend_import_path, resolve_links
 from backupsync.runtime.tested_torch import untested_torch_warning
-from backupsync.spec import BackupSyncJob
 from backupsync.wire.ddp_messages import Done, Heartbeat, Position
 from backupsync.wire.messages import Outcome, Timing
 from backupsync_worker.ddp.connection import Connection, Credentials, say
@@ -290,7 +289,7 @@ def in_job(launch: WorkerLaunch, stop: RankStop, refuse: Callable[[str], NoRetur
     `stop` handles requests to stop this rank, and is told of the end of each step. `refuse` fails the job
     with a message. Raises BackupSyncError.
     """
-    spec = BackupSyncJob.model_validate(launch.manifest).spec
+    spec = launch.parsed_job.spec
     aggregation = spec.aggregation
     must_check_handler = bool(spec.program.saves_on_sigterm)
     edits = ProgramEdits(launch.program_directory)

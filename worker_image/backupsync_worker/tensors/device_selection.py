@@ -11,7 +11,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environment
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import UNUSABLE_GPU
-from backupsync.spec import BackupSyncJob, JobSpec
+from backupsync.spec import JobSpec
 from backupsync.spec.pods import gpus_in
 from backupsync_worker.runtime.device_access import DeviceProblem
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
@@ -44,8 +44,7 @@ def device() -> torch.device:
         return resolve_device(_selected[0])
     if WORKER_VARIABLE not in os.environ:
         return resolve_device("auto")
-    manifest = from_environment(WorkerLaunch).manifest
-    return resolve_device(BackupSyncJob.model_validate(manifest).spec.training.device)
+    return resolve_device(from_environment(WorkerLaunch).parsed_job.spec.training.device)
 
 
 def set_up_device(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> Remark | None:

@@ -13,6 +13,7 @@ import typer
 
 from backupsync.errors import BackupSyncError
 from backupsync.gradient_noise import MAX_NOISE_SCALE
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats, require_synchronous
 from backupsync.spec.overrides import Overrides
 from backupsync.trace import read_trace
@@ -185,7 +186,7 @@ def _measure_trial(manifest: Path, changes: Overrides, virtual: Path | None) -> 
         lines = run_trial(
             job, manifest, Path(scratch), RunOptions(injection=profile, virtual=virtual is not None)
         )
-        return read_trace_stats(lines, str(manifest), job)
+        return read_trace_stats(lines, str(manifest), expected_job(job))
 
 
 def _advise(run: TraceStats, network: "Network", noise_scale: float | None) -> "Advice":

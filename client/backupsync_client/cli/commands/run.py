@@ -14,9 +14,11 @@ from backupsync.checkpoints.resume_iteration import already_used
 from backupsync.errors import BackupSyncError
 from backupsync.formatting import format_count
 from backupsync.inject import Profile, load_profile
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.runtime.operating_system import require_linux
 from backupsync.spec import BackupSyncJob, suggestions
+from backupsync.spec.defaults import Backend, defaults_of, resolved_job
 from backupsync.spec.manifest import manifest_warnings, parse_manifest_file
 from backupsync_client.cli.commands.run_debug import check_debug_options, run_debug
 from backupsync_client.cli.job_source import DryRunOption, JobOptions, JobSource, is_script, to_yaml
@@ -25,7 +27,7 @@ from backupsync_client.cli.output import INTERRUPTED, print_message, print_warni
 from backupsync_client.cli.script_rerun import reason_to_replace
 from backupsync_client.cli.validation import check_job, raise_problems, read_job
 from backupsync_client.cli.worker_template import parse_variables
-from backupsync_client.formatting import with_option
+from backupsync_client.formatting import defaults_text, with_option
 from backupsync_client.local.events import NullObserver, Observer
 from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.job_setup import (
@@ -247,6 +249,9 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
     if processes > 1:
         facts.append(f"{processes} processes per worker")
     typer.echo(f"{manifest}: valid: {', '.join(facts)}")
+    for place, resolved in (("locally", resolved_job(job, Backend())), ("on a cluster", expected_job(job))):
+        if values := defaults_of(resolved):
+            typer.echo(f"  defaults {place}: {defaults_text(values)}")
     for remark in (*warnings, *manifest_warnings(manifest), *torch_warnings(job)):
         print_message(f"{manifest}: {remark}")
     if note := suggestions.speed_note(job.spec):

@@ -9,6 +9,7 @@ import typer
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.lifecycle.roles.ddp.saving import why_stop_loses
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import JobSpec, Mode, StragglerRule, StragglerSpec
@@ -391,7 +392,7 @@ def _sweep(request: SimulationRequest, max_backups: int, output: Output) -> None
 
 
 def _read_spec(manifest: Path) -> JobSpec:
-    spec = read_job(manifest).spec
+    spec = expected_job(read_job(manifest)).spec
     if spec.aggregation.mode is Mode.ASYNC:
         raise BackupSyncError(
             f"{manifest}: spec.aggregation.mode Async cannot be simulated, because it never waits for "

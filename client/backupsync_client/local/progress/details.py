@@ -12,6 +12,7 @@ from backupsync.kube.job_status import JobObservation, observed_status
 from backupsync.lifecycle.state.straggler_status import straggler_ranks
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
+from backupsync.spec.defaults import defaults_of
 from backupsync.spec.job import KIND
 from backupsync.stragglers import WorkerHealth
 from backupsync_client import job_types
@@ -106,6 +107,7 @@ def _as_job(manifest: BackupSyncJob, status: JobStatus, verdicts: tuple[WorkerHe
     stragglers = straggler_ranks(status)
     return structs.replace(
         job,
+        defaults=defaults_of(manifest),
         # A process has no pod. It is known to be slow before its verdict is stored.
         ranks=tuple(
             structs.replace(worker, phase="", slow=worker.rank in stragglers) for worker in job.ranks

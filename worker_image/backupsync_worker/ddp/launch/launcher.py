@@ -22,7 +22,7 @@ from backupsync.launch_config import OBSERVE_VARIABLE, WORKER_VARIABLE, WorkerLa
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
 from backupsync.runtime.termination_message import write_termination_message
-from backupsync.spec import BackupSyncJob, JobSpec, ProgramSpec
+from backupsync.spec import JobSpec, ProgramSpec
 from backupsync_worker.ddp.connection import Connection
 from backupsync_worker.ddp.launch.agent import POLL_SECONDS, Agent
 from backupsync_worker.ddp.launch.agent_link import agent_connected
@@ -53,7 +53,7 @@ def main(launch: WorkerLaunch) -> int:
 def _run_worker(launch: WorkerLaunch, output: SavedOutput) -> int:
     logs.configure(launch.log_format, "worker", job=launch.job, rank=launch.rank, attempt=launch.attempt)
     setproctitle(f"backupsync worker {launch.job} {launch.rank}")
-    spec = BackupSyncJob.model_validate(launch.manifest).spec
+    spec = launch.parsed_job.spec
     if missing := _missing_program(spec.program, Path(launch.program_directory).absolute()):
         return _fail(Exit.BAD_INPUT, missing)
     if launch.standby and (problem := _gpu_problem_in_child(spec, launch)):
