@@ -10,8 +10,9 @@ limit existed is first copied to a file with the prefix `whole-`.
 
 Version 2 added logged metrics, loss weights, clipping of the mean, the schedule's `pace`, and the lines
 `left-out`, `unsaved` and `noticed`. Version 3 added the line `summary`; a trace without one is still version
-2. All versions can be read, and an aggregator that resumes an older job appends to its trace. Older traces
-have no lines `traffic`, `waiting` and `regrouped`.
+2. All versions can be read, and a resumed job appends to its trace. A replay that diverges says if the
+version that wrote the trace is the cause. Older traces have no lines `traffic`, `waiting` and
+`regrouped`.
 
 In a DDP job, an iteration is one gradient all-reduce or, without a DDP model, one step of the optimizer. Its
 number keeps rising when the workers restart. Iterations that ran without an aggregator have no lines. `plan`

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 from backupsync.report.trace_history import History
 from backupsync.spec import load_manifest
 from backupsync.trace import Resumed, read_trace
-from backupsync_client.local.replay import replay
+from backupsync_client.local.replay import ReplayError, replay
 
 from .programs import data_cases
 from .programs.data_cases import LENGTH
@@ -21,7 +21,7 @@ STORED = Path(__file__).parents[1] / "versions" / "data" / "seeded-stream"
 """Commit 388f4247 wrote this checkpoint after 10 iterations of the case "shuffle buffer", and this trace."""
 ABOUT_DATA = {
     *("DataDiffers", "SameMiniBatches", "SameAugmentation", "DataSetUnseen", "ShareTakenOver"),
-    *("MiniBatchesSkipped", "DataEndedEarly", "DataNeverApplied", "ScheduleDiffers"),
+    *("MiniBatchesSkipped", "DataEndedEarly", "DataNeverApplied", "ScheduleDiffers", "DataLoadingChanged"),
 }
 COSINE = {"name": "CosineAnnealingLR"}
 
@@ -150,7 +150,7 @@ def test_the_documented_schedule_spans_several_epochs_of_a_stream(job):
     assert remarks(job) == {}
 
 
-def test_a_job_of_an_earlier_version_resumes_with_each_example_once(job):
+def test_a_job_of_an_earlier_version_resumes_with_todays_examples_and_says_so(job):
     write(job, "shuffle buffer", epochs=None, iterations=1)
     assert job.run() == 0, job.explain()  # only to have a job that can be resumed
     (checkpoint,) = STORED.glob("checkpoint-*")
@@ -159,11 +159,14 @@ def test_a_job_of_an_earlier_version_resumes_with_each_example_once(job):
     assert job.run(resume=True) == 0, job.explain()
     assert job.lines(Resumed)[-1].iteration == 10
     before = list(map(int, (STORED / "trained.txt").read_text().split()))
-    assert sorted(before + trained(job, since=10)) == list(range(LENGTH))
-    assert mentions(remarks(job)["DataDiffers"], "earlier version", "seed")
+    loader = DataLoader(data_cases.Train("shuffle buffer").dataset(), BATCH)
+    todays = [number for batch in loader for number in batch.long().tolist()]
+    assert trained(job, since=10) == sorted(todays[len(before) :])
+    assert sorted(before) != sorted(todays[: len(before)])
+    assert list(remarks(job)) == ["DataLoadingChanged"]
 
 
-def test_a_trace_of_an_earlier_version_replays(job, monkeypatch):
+def test_the_replay_of_a_stream_that_was_read_differently_is_refused(job, monkeypatch):
     # A replay refuses other libraries or another CPU, but this program's arithmetic is the same on all.
     recorded = next(read_trace(STORED / "trace.jsonl")).versions
     monkeypatch.setattr("backupsync_client.local.replay.versions", lambda: recorded)
@@ -171,4 +174,6 @@ def test_a_trace_of_an_earlier_version_replays(job, monkeypatch):
         program={"entrypoint": "data_cases:Train", "args": {"case": "shuffle buffer"}},
         training={"batchSize": BATCH, "iterations": 10, "optimizer": {"name": "SGD", "lr": 0.0625}},
     )
-    assert replay(load_manifest(job.manifest), job.manifest, STORED / "trace.jsonl", STORED) == 0
+    with pytest.raises(ReplayError) as refused:
+        replay(load_manifest(job.manifest), job.manifest, STORED / "trace.jsonl", STORED)
+    assert mentions(str(refused.value), "the loss", "read some datasets", "replay it with that version")
