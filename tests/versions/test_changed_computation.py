@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 
 from backupsync.report import from_trace
 from backupsync.report.trace_history import History
+from backupsync.runtime.library_versions import versions
 from backupsync.spec import load_manifest
 from backupsync.trace import Noticed, read_trace
 from backupsync.trace.migration import changed_computation
@@ -99,4 +100,13 @@ def test_the_replay_of_linear_int8_is_refused_with_the_cause_and_a_remedy(replay
 @pytest.mark.integration
 def test_redistributed_updates_of_f588b6e8_replay_bit_for_bit(replay_of, capsys):
     assert replay_of(REDISTRIBUTED / "plain.yaml", REDISTRIBUTED / "plain.jsonl") == 0
+    assert "bit for bit" in capsys.readouterr().err
+
+
+@pytest.mark.integration
+def test_an_int8_trace_of_f588b6e8_replays_bit_for_bit(replay_of, capsys):
+    trace = DATA / "f588b6e8" / "traces" / "trace-2.jsonl"
+    if not versions().items() <= next(read_trace(trace)).versions.items():
+        pytest.skip("the trace was recorded with other libraries or another kind of CPU")
+    assert replay_of(INT8_JOB, trace) == 0
     assert "bit for bit" in capsys.readouterr().err
