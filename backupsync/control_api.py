@@ -381,6 +381,8 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     shard_silence: ShardSilence | None = None
     """The current or latest period in which the aggregator waited for shards that had stopped answering. None
     if there was none."""
+    position_loss: str = ""
+    """Why a new worker could not continue exactly where its predecessor is in the data; empty if it could."""
     refusals: tuple[Refusal, ...] = ()
     version_conflict: str = ""
     """The error about one of the job's workers that speaks another protocol version; else empty."""

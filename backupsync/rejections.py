@@ -62,6 +62,14 @@ def summarize_quota_refusal(message: str) -> str:
     return EXCEEDED_QUOTA + quota_name
 
 
+def is_held_by_any_pod(message: str) -> bool:
+    """Whether the API server's error is about quota that any pod uses, such as pods or CPU, and not GPUs."""
+    amounts = _AMOUNTS.search(message)
+    if amounts is None:
+        return False
+    return all("/" not in name.removeprefix("count/") for name in _by_resource(amounts["limited"]))
+
+
 def needs_an_edit(message: str) -> bool:
     """Whether a Forbidden error of the API server is permanent, so that retrying without edits is futile."""
     if (quota := parse_quota_refusal(message)) is not None:

@@ -1,7 +1,7 @@
 """Builds and publishes the aggregator's status: progress, workers, checkpoints and warnings."""
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Any, Final
@@ -351,6 +351,7 @@ class StatusPublisher:
             shard_silence=self._sources.shards.links.silence if self._sources.shards else None,
             standstill_note=standstill_note(recorder.pause_seconds(now)) if should_advance else None,
             catching_up=catching_up,
+            position_loss=_position_loss(round_, remarks),
             refusals=self._sources.refusals.all(),
             version_conflict=self._sources.version_conflict(),
             left_out=recorder.counters.left_out,
@@ -397,6 +398,12 @@ class StatusPublisher:
                 )
             )
         return tuple(statuses)
+
+
+def _position_loss(round_: AnyRound, remarks: Iterable[reasons.Remark]) -> str:
+    if any(remark.reason == reasons.STREAM_READ_AGAIN for remark in remarks):
+        return "the stream's state cannot be used"
+    return round_.position_loss
 
 
 def standstill_note(pause_seconds: float) -> str | None:

@@ -1,23 +1,39 @@
 """The facts about a cluster on which a job's defaults depend, for the operator and the client."""
 
+from typing import Final
+
 from backupsync.kube.checkpoint_storage import (
+    checkpoint_location,
     path_problem,
     resume_problem,
     sharing_problem,
     warm_start_problem,
 )
-from backupsync.kube.names import QUEUE_LABEL
-from backupsync.kube.template_validation import template_problems
+from backupsync.kube.names import QUEUE_LABEL, SHARD_CONTROL_PORT
+from backupsync.kube.template_validation import container_of, pod_spec_of, template_problems
+from backupsync.lifecycle.types import Role
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.defaults import Backend, resolved_job
 
+_PLACEMENT_FIELDS: Final = (
+    "affinity",
+    "nodeName",
+    "nodeSelector",
+    "runtimeClassName",
+    "schedulerName",
+    "tolerations",
+    "topologySpreadConstraints",
+)
 
-def cluster_backend(job: BackupSyncJob, *, has_prometheus: bool = True, is_queued: bool = False) -> Backend:  # noqa: ARG001
+
+def cluster_backend(job: BackupSyncJob, *, has_prometheus: bool = True, is_queued: bool = False) -> Backend:
     """Return the backend of a job whose templates are well-formed; by default, as the chart installs it."""
     return Backend(
         is_cluster=True,
         has_prometheus=has_prometheus,
         is_queued=is_queued,
+        suits_shards=_suits_shards(job),
+        keeps_checkpoints=lambda resolved: checkpoint_location(resolved, "").durable,
         problems=storage_problems,
     )
 
@@ -33,3 +49,20 @@ def storage_problems(job: BackupSyncJob) -> list[str]:
     """Return why a cluster cannot store the job's checkpoints, or read those that it starts from."""
     problems = (path_problem(job) or sharing_problem(job), warm_start_problem(job), resume_problem(job))
     return [problem for problem in problems if problem]
+
+
+def _suits_shards(job: BackupSyncJob) -> bool:
+    """Whether shards can have their port, and the job has not sized or placed only the aggregator's pod."""
+    if job.spec.aggregation.wire.port == SHARD_CONTROL_PORT:
+        return False
+    return all(
+        sets(job, "shard") or not sets(job, "aggregator") for sets in (_sets_resources, _sets_placement)
+    )
+
+
+def _sets_resources(job: BackupSyncJob, role: Role) -> bool:
+    return bool(container_of(job, role).get("resources") or pod_spec_of(job, role).get("resources"))
+
+
+def _sets_placement(job: BackupSyncJob, role: Role) -> bool:
+    return any(pod_spec_of(job, role).get(field) for field in _PLACEMENT_FIELDS)

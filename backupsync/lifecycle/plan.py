@@ -31,6 +31,7 @@ from backupsync.lifecycle.moves.straggler_remediation import durable_history
 from backupsync.lifecycle.moves.straggler_rule import choose_rule, time_pod_start
 from backupsync.lifecycle.roles.aggregator import silence_reported_at
 from backupsync.lifecycle.roles.server_memory import check_server_memory
+from backupsync.lifecycle.roles.sharding.default_shard_restart import apply_given_up_shards
 from backupsync.lifecycle.roles.sharding.shard_nodes import shards_created_at
 from backupsync.lifecycle.roles.sharding.shard_redundancy import report_takeovers
 from backupsync.lifecycle.roles.sharding.shard_silence import report_silence
@@ -56,6 +57,8 @@ def plan(job: BackupSyncJob, observed: Observed, status: JobStatus, now: float) 
     draft = PlanBuilder(job, observed, status, now, job_kind(job.spec))
     if job.spec.run_policy.managed_by not in (None, MANAGER):
         return _ignore(draft)
+
+    apply_given_up_shards(draft)
 
     # 1. Record what was observed.
     _record_active_time(draft)

@@ -230,6 +230,18 @@ SHARD_REPLACED = groups.EVENTS.declare(
     "`AggregatorReplaced` follows.",
     remedy="After a crash, read its log: `backupsync logs NAME --shard I -p`.",
 )
+SHARDS_GIVEN_UP = groups.EVENTS.declare(
+    "ShardsGivenUp",
+    "The job has [shards only by default](../advanced/shards.md#default-shards), and they could not start, "
+    "failed, or held quota or room that a worker needs. All pods restart without shards, and no failure is "
+    "counted. The job tries the shards again when it resumes.",
+    remedy="None is needed. For faster exchanges, remove the cause, and suspend and resume the job.",
+)
+SHARDS_RESIZED = groups.EVENTS.declare(
+    "ShardsResized",
+    "The default shards request less memory than the model needs. The aggregator and the shards restart "
+    "with [the right request](../advanced/memory.md), and no iteration is lost.",
+)
 SHARD_TAKEN_OVER = groups.EVENTS.declare(
     "ShardTakenOver",
     "Another shard serves the part of a shard that is lost, has missed two heartbeats, is slow or is being "

@@ -166,7 +166,10 @@ class AggregationSpec(SpecModel):
     """Number of parameter server shards (S), from 1 to 128. Each holds an equal part of the parameters and of
     the optimizer state, and workers exchange tensors with all shards directly. On a cluster, Auto starts one
     mirrored shard per worker (N + b), counted when the job starts or resumes. It starts none in a local run,
-    with a single worker, with program.ddp or in mode Async. Defaults to 1: the aggregator holds all."""
+    with a single worker, with program.ddp or in mode Async. With 1, the aggregator holds all. Defaults to
+    Auto on a cluster, and the job gives those shards up if they would hold it up. It gets none by default in
+    a Kueue queue, without durable checkpoints, or if the aggregator's template sets resources or placement
+    and the shards' does not."""
     mirror_shards: bool | None = None
     """Whether each shard's parameters and optimizer state are also kept on a second shard, on another node,
     which takes over if the first is lost or slow. The job then loses no iteration. Each shard holds twice the

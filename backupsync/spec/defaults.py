@@ -13,6 +13,8 @@ from pydantic.alias_generators import to_snake
 
 from backupsync.spec import features
 from backupsync.spec.job import DEFAULT_LABEL_PREFIX, BackupSyncJob, JobSpec, NewJob
+from backupsync.spec.short_forms import auto_shard_count
+from backupsync.spec.worker_minimum import threshold_cause
 
 Value = str | int | float | bool
 Defaults = Mapping[str, Value]
@@ -29,6 +31,10 @@ class Backend(NamedTuple):
     """Whether Kueue admits the job."""
     is_virtual: bool = False
     """Whether the job runs on a simulated clock."""
+    suits_shards: bool = False
+    """Whether shards would be pods that get what the job's templates give the aggregator."""
+    keeps_checkpoints: Callable[[BackupSyncJob], bool] = lambda _: True
+    """Returns whether the job's checkpoints outlive the process that writes them."""
     problems: Callable[[BackupSyncJob], Sequence[str]] = lambda _: ()
     """Returns why the backend refuses a valid manifest."""
 
@@ -58,8 +64,11 @@ def _dropped_batches(job: BackupSyncJob, backend: Backend) -> Value | None:  # n
     return None
 
 
-def _shards(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
-    return None
+def _shards(job: BackupSyncJob, backend: Backend) -> Value | None:
+    # Shards share the workers' nodes, and without checkpoints, losing two of those could fail the job.
+    if backend.is_queued or not backend.keeps_checkpoints(job) or not backend.suits_shards:
+        return None
+    return "Auto" if auto_shard_count(job.spec) > 1 else None
 
 
 def _overlap_forward(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
@@ -70,8 +79,13 @@ def _below_quorum_policy(job: BackupSyncJob, backend: Backend) -> Value | None: 
     return None
 
 
-def _straggler_mode(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
-    return None
+def _straggler_mode(job: BackupSyncJob, backend: Backend) -> Value | None:
+    spec = job.spec
+    if not backend.has_prometheus or backend.is_queued:
+        return None
+    if spec.is_ddp and not (spec.program.saves_on_sigterm and backend.keeps_checkpoints(job)):
+        return None  # a replacement restarts all ranks
+    return None if threshold_cause(spec.stragglers, spec.program, spec.aggregation) else "Enforce"
 
 
 RULES: Final = (

@@ -24,7 +24,7 @@ def with_shards(job: BackupSyncJob, count: int) -> BackupSyncJob:
     that the user did not choose the number.
     """
     if count <= 1:
-        return _with_fields(job, "aggregation", shards=None)
+        return _with_fields(job, "aggregation", shards=None, mirror_shards=None)
     has_mirrors = job.spec.aggregation.mirror_shards is not False
     job = _with_fields(job, "aggregation", shards=count, mirror_shards=has_mirrors)
     labels = job.metadata.labels | {AUTO_SHARDS_LABEL: "true"}

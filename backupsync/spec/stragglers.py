@@ -203,7 +203,10 @@ class StragglerSpec(SpecModel):
     # A factory is no default in the CRD.
     mode: StragglerMode = Field(default_factory=lambda: StragglerMode.OBSERVE)
     """Observe only reports stragglers. DryRun also reports the planned action. Enforce restarts or replaces
-    them. A job with only one worker accepts any mode, and warns that it cannot act.
+    them. Defaults to Enforce on a cluster with Prometheus, outside Kueue and under the rule BreakEven, and
+    otherwise to Observe. That default replaces no worker that would lose its position in the data, and
+    restarts a DDP job only if its script saves on SIGTERM. A job with only one worker accepts any mode, and
+    warns if the one that you set cannot act.
     """
     rule: StragglerRule | None = None
     """BreakEven replaces a slow worker once it has cost the job twice as much time as a replacement costs.

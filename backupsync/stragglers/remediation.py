@@ -116,9 +116,8 @@ def _job_guards(ctx: Context, history: StragglerHistory) -> Iterator[GuardRefusa
             "Observe", "no action is taken because stragglers.mode is Observe rather than Enforce"
         )
     if job.no_restart:
-        yield GuardRefusal(
-            "NoRestart", f"no action is taken because all workers would have to restart, and {job.no_restart}"
-        )
+        extent = "all workers would have to restart, and " if job.restarts_all else ""
+        yield GuardRefusal("NoRestart", f"no action is taken because {extent}{job.no_restart}")
     if job.paused:
         yield GuardRefusal(
             "Paused", "no action is taken because an annotation on the job pauses restarts and replacements"

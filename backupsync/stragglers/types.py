@@ -87,8 +87,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     """Whether replacing one worker restarts all of them, as in a DDP job. A single worker can then neither
     restart in its pod nor hand over to a replacement that runs beside it."""
     no_restart: str = ""
-    """For a job in which replacing one worker restarts all of them, why such a restart is not allowed; empty
-    if nothing forbids it."""
+    """Why no worker may be restarted or replaced; empty if nothing forbids it."""
     rule: StragglerRule = StragglerRule.THRESHOLD
     start_seconds: float = 0.0
     """How long the job's pods take to start; 0 if unknown."""

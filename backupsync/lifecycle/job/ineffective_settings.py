@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from backupsync import reasons
+from backupsync.lifecycle.moves.straggler_rule import MODE_PATH
 from backupsync.lifecycle.roles.ddp.workers import replacement_counts, why_no_restart
 from backupsync.lifecycle.state.descriptions import can_detect
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
@@ -18,7 +19,7 @@ def ineffective_settings(draft: PlanBuilder) -> Iterator[str]:
     if not draft.status.active:
         return
     mode = draft.spec.stragglers.mode
-    if mode is not StragglerMode.OBSERVE:
+    if mode is not StragglerMode.OBSERVE and not draft.job.is_default(MODE_PATH):
         for obstacle in _obstacles_to_remediation(draft):
             yield f"stragglers.mode {mode} cannot act on a slow worker, because {obstacle}"
     choice = draft.status.straggler_rule

@@ -13,7 +13,7 @@ from backupsync.lifecycle.roles.aggregator import allocate_epoch, can_restart, c
 from backupsync.lifecycle.roles.aggregator_desired_state import request_shutdown, send_desired
 from backupsync.lifecycle.state.backoff import map_histories, reset_backoff
 from backupsync.lifecycle.state.plan_builder import PlanBuilder, SuspensionSteps
-from backupsync.lifecycle.types import JobStatus
+from backupsync.lifecycle.types import DefaultShards, JobStatus
 from backupsync.lifecycle.types.status import Halt
 
 SUSPEND_REFUSED: Final = (
@@ -111,7 +111,8 @@ def end_suspension(draft: PlanBuilder) -> None:
     if draft.status.aggregator.attempt:
         allocate_epoch(draft)
     draft.status = map_histories(draft.status, reset_backoff)
-    draft.update(phase="Pending", halt="", halted_at=None)
+    default_shards = DefaultShards(mebibytes=draft.status.default_shards.mebibytes)
+    draft.update(phase="Pending", halt="", halted_at=None, default_shards=default_shards)
 
 
 def reopen(status: JobStatus) -> JobStatus:

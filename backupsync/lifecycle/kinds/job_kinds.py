@@ -36,6 +36,8 @@ from backupsync.lifecycle.roles.recovery import crash_accounting
 from backupsync.lifecycle.roles.recovery.crash_nodes import judge_crash_nodes
 from backupsync.lifecycle.roles.recovery.start_failures import forget_resolved_failures
 from backupsync.lifecycle.roles.recovery.worker_failures import check_workers, record_start_times
+from backupsync.lifecycle.roles.sharding.default_shard_restart import check_default_shards
+from backupsync.lifecycle.roles.sharding.default_shards import awaits_old_pods
 from backupsync.lifecycle.roles.sharding.shard_failures import check_shards
 from backupsync.lifecycle.roles.sharding.shard_room import make_room_for_aggregator, make_room_for_shards
 from backupsync.lifecycle.roles.sharding.shards import assign_shards, start_shards, stop_unwanted_shards
@@ -104,7 +106,7 @@ def _run(draft: PlanBuilder, steps: Iterable[_Step]) -> None:
     for step in steps:
         if step in _MEMBERSHIP_STEPS and membership_is_frozen(draft):
             continue
-        if step in _START_STEPS and draft.status.awaits_turn:
+        if step in _START_STEPS and (draft.status.awaits_turn or awaits_old_pods(draft.status)):
             continue
         step(draft)
         if draft.finished:
@@ -150,6 +152,7 @@ _STEPS: Final = (
     check_shards,  # while the aggregator that reports a loss is still the current one
     aggregator.check_aggregator,
     check_shards,  # again, because no shard holds state once the aggregator is replaced
+    check_default_shards,
     assign_shards,
     # Update membership and progress before handling failures.
     membership.drop_surplus,
@@ -205,6 +208,7 @@ _MEMBERSHIP_STEPS: Final = frozenset(
         follow_workers,
         make_room_for_aggregator,
         make_room_for_shards,
+        check_default_shards,
         _report_scaling,
         start_shards,
         membership.start_missing,
@@ -249,7 +253,7 @@ _START_STEPS: Final = frozenset(
     )
 )
 """The steps of a reconcile that create pods. They are skipped while a job waits for its next try to fit a
-ResourceQuota."""
+ResourceQuota, or for its old pods to release theirs."""
 
 _AGGREGATOR: Final = JobKind(
     reconcile=_reconcile_with_aggregator,

@@ -13,7 +13,7 @@ from backupsync.lifecycle.moves.replacement_room import (
     describe_wait,
     free_quota_for_replacements,
 )
-from backupsync.lifecycle.moves.straggler_rule import measured_start
+from backupsync.lifecycle.moves.straggler_rule import measured_start, why_default_only_observes
 from backupsync.lifecycle.roles.aggregator import briefly_silent
 from backupsync.lifecycle.roles.membership import with_candidate, with_restart
 from backupsync.lifecycle.roles.recovery.start_failures import has_start_failures
@@ -58,7 +58,7 @@ def handle_stragglers(draft: PlanBuilder) -> None:
     """
     if is_enforcing(draft):
         free_quota_for_replacements(draft)
-    if (remedy := assess_stragglers(draft)) is not None:
+    if (remedy := assess_stragglers(draft, no_restart=why_default_only_observes(draft))) is not None:
         _apply(draft, remedy)
     _requeue_for_timeout(draft)
 

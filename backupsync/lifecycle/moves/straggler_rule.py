@@ -2,13 +2,15 @@
 
 from typing import Final
 
+from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.ddp.saving import why_stop_loses
 from backupsync.lifecycle.roles.pending_pods import SLOW_REASONS
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, RuleChoice, StartTimer
-from backupsync.spec import Mode, StragglerRule
+from backupsync.spec import Mode, StragglerMode, StragglerRule
 
+MODE_PATH: Final = "stragglers.mode"
 CHECK_SECONDS: Final = 2.0
 """While the start of new workers is being timed, the shortest pause between two checks for their first
 iteration. The checks need a timer, because an iteration triggers no reconcile."""
@@ -42,6 +44,28 @@ def _rule_and_reason(draft: PlanBuilder) -> tuple[StragglerRule, str]:
     if why:
         return StragglerRule.THRESHOLD, f"a replacement would repeat steps, as {why}"
     return StragglerRule.BREAK_EVEN, "it is the default"
+
+
+def why_default_only_observes(draft: PlanBuilder) -> str:
+    """Return why a job that enforces only by default must leave a slow worker alone, or an empty string."""
+    if not draft.job.is_default(MODE_PATH) or draft.spec.stragglers.mode is not StragglerMode.ENFORCE:
+        return ""
+    risk = _replacement_risk(draft)
+    return risk and f"{risk}; set stragglers.mode to Enforce to replace it anyway"
+
+
+def _replacement_risk(draft: PlanBuilder) -> str:
+    choice = draft.status.straggler_rule
+    if draft.spec.is_ddp:
+        if why := why_stop_loses(draft.spec, draft.status):
+            return why
+        if any(remark.reason == reasons.SAVE_FAILED for remark in draft.status.remarks):
+            return "the script has failed to save when it was stopped"
+    elif draft.aggregator is not None and draft.aggregator.position_loss:
+        return f"a new worker would lose the position in its data, as {draft.aggregator.position_loss}"
+    if choice.rule is StragglerRule.THRESHOLD:
+        return f"the job uses the rule Threshold, as {choice.reason}"
+    return ""
 
 
 def time_pod_start(draft: PlanBuilder) -> None:

@@ -11,6 +11,7 @@ from backupsync.lifecycle.roles.aggregator_desired_state import is_asked_to_leav
 from backupsync.lifecycle.roles.membership import wait_for_backoff
 from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.server_memory import describe_server_exit
+from backupsync.lifecycle.roles.sharding.default_shards import give_up_shards, has_default_shards
 from backupsync.lifecycle.state.backoff import FailureKind
 from backupsync.lifecycle.state.descriptions import name_of, on_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
@@ -167,6 +168,8 @@ def check_aggregator(draft: PlanBuilder) -> None:
             _replace(draft, *failures.DISAPPEARED)
     elif handover is not None and _has_handed_over(draft, replica):
         _complete_move(draft, handover.cause)
+    elif draft.status.default_shards.restart_from == replica.id.attempt and _has_handed_over(draft, replica):
+        allocate_epoch(draft)
     elif replica.phase == "Exited":
         _handle_exit(draft, replica)
     elif replica.node_lost:
@@ -177,6 +180,8 @@ def check_aggregator(draft: PlanBuilder) -> None:
     elif draft.aggregator is not None and draft.aggregator.reason == SHARD_LOST:
         # Wait until the lost shard has a new attempt, or the next aggregator would wait for the old one.
         if all(draft.shard_states.get(shard.id) != "Lost" for shard in draft.status.shards):
+            if has_default_shards(draft.job) and draft.status.aggregator.history.losses:
+                give_up_shards(draft, "they were lost again before the job had got any further")
             _replace(draft, "had to stop because a shard was lost", draft.aggregator.message, "loss")
     else:
         _handle_unresponsive(draft, replica)

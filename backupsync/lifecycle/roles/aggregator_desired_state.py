@@ -41,11 +41,16 @@ def update_desired(draft: PlanBuilder) -> None:
         restart=tuple((r.rank, r.attempt) for r in draft.status.restarts),
         waiting=_check_pending_pods(draft),
         notice=_termination_notice(draft),
-        hand_over=draft.status.handover is not None or is_asked_to_leave(draft),
+        hand_over=draft.status.handover is not None or is_asked_to_leave(draft) or _shards_must_change(draft),
         settings=_edited_settings(draft),
         group=desired_group(draft),
     )
     _set_desired(draft, wanted)
+
+
+def _shards_must_change(draft: PlanBuilder) -> bool:
+    is_due = draft.status.default_shards.restart_from == draft.status.aggregator.attempt
+    return is_due and bool(draft.status.shards) and not draft.observed.checkpoint_loss_cause
 
 
 def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:

@@ -6,6 +6,7 @@ An attempt is recorded in the status before its replica starts, and is never reu
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
+from backupsync.lifecycle.roles.sharding.default_shards import has_default_shards
 from backupsync.lifecycle.state.backoff import delay_after, history_of, with_history
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
@@ -201,8 +202,11 @@ def shards_without_room(draft: PlanBuilder) -> list[ReplicaId]:
     """Return the shards that training needs, but that exceed a ResourceQuota or fit on no node.
 
     A backup worker may have taken their room. The list is empty unless the operator puts the shards on the
-    workers' nodes, which it does not if a pod template, a queue or a gang scheduler places them.
+    workers' nodes, which it does not if a pod template, a queue or a gang scheduler places them. No worker
+    gives way to default shards.
     """
+    if has_default_shards(draft.job):
+        return []
     if not draft.observed.shards_follow_workers or (draft.aggregator is None and draft.has_responded):
         return []  # a silent aggregator may be training with the mirrors
     refused = {r.replica for r in draft.observed.rejections if r.quota is not None}

@@ -12,6 +12,7 @@ from backupsync.lifecycle.roles.checkpoint_volume import (
 )
 from backupsync.lifecycle.roles.gpus import describe_missing_gpus
 from backupsync.lifecycle.roles.membership import give_way
+from backupsync.lifecycle.roles.sharding.default_shards import has_default_shards, is_default_shard
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Rejection, Replica, ReplicaId
@@ -93,9 +94,14 @@ def _not_started(draft: PlanBuilder) -> list[PendingPod]:
             continue
         replica = draft.replicas.get(id_)
         if replica is not None and replica.phase == "Pending":
-            pending.append(_pending_pod(draft, replica))
+            pod = _pending_pod(draft, replica)
         elif replica is None and id_ in rejected:
-            pending.append(PendingPod(name_of(id_), rejected[id_].reason, rejected[id_].message))
+            pod = PendingPod(name_of(id_), rejected[id_].reason, rejected[id_].message)
+        else:
+            continue
+        # The job gives up a default shard that it would have to wait for, which needs no warning either.
+        is_quiet = is_default_shard(draft, id_) and not draft.fails_over
+        pending.append(pod._replace(reason=reasons.NONE, message="") if is_quiet else pod)
     if None in rejected:
         pending.append(PendingPod("one of the job's objects", rejected[None].reason, rejected[None].message))
     return pending
@@ -311,7 +317,7 @@ def free_quota_for_aggregator(draft: PlanBuilder) -> None:
     since = draft.status.pending_since
     refused = {rejection.replica for rejection in filter(aggregator_over_quota, draft.observed.rejections)}
     needed = [id_ for id_ in draft.needed() if id_ in refused and id_ not in draft.replicas]
-    if not needed or since is None:
+    if not needed or since is None or has_default_shards(draft.job):
         return
     if any(r.stopping and not r.node_lost for r in draft.replicas.values()):
         return  # quota is about to become free

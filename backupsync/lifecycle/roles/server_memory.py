@@ -3,6 +3,7 @@
 from typing import Final
 
 from backupsync import reasons
+from backupsync.lifecycle.roles.sharding.default_shards import requests_estimated_memory
 from backupsync.lifecycle.state.descriptions import describe_exit
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica
@@ -29,6 +30,8 @@ def check_server_memory(draft: PlanBuilder) -> None:
         return
     pods = [draft.replicas[id_] for id_ in draft.intended() if id_ in draft.replicas]
     if needs.by_role.keys() <= {pod.id.role for pod in pods}:  # a role may be between two attempts
+        if requests_estimated_memory(draft.job):
+            pods = [pod for pod in pods if pod.id.role != "shard"]
         _set_warning(draft, _shortage_warning(needs, pods))
 
 

@@ -124,6 +124,20 @@ class ShardIntent(Struct, frozen=True, kw_only=True):
         return ReplicaId("shard", self.index, self.attempt)
 
 
+class DefaultShards(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What is stored about shards that the job has only by default, and may therefore give up."""
+
+    mebibytes: int = 0
+    """The memory that each new shard requests, by the aggregator's highest estimate; 0 if there is none."""
+    blocked_since: Timestamp | None = None
+    """Since when the shards have been holding up this job or another one; None while they are not."""
+    restart_from: int = 0
+    """The attempt of the aggregator that must exit so that the shards can change; 0 for none."""
+    cause: str = ""
+    """Why the job is giving up its shards, or has done so; empty while it keeps them."""
+    is_given_up: bool = False
+
+
 class RestartIntent(Struct, frozen=True, kw_only=True):
     """A request that a worker's process restart in place, inside its current pod.
 
@@ -595,6 +609,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     slow_shard_moves: tuple[tuple[int, Timestamp], ...] = ()
     """The shard's index and the time of each move of a slow shard to another node, within the last
     `stragglers.budget.periodSeconds`."""
+    default_shards: DefaultShards = DefaultShards()
     group: WorkerGroup = WorkerGroup()
     """The stored state of a DDP job's workers as a whole, such as their count of restarts. Other jobs do not
     use it."""

@@ -39,7 +39,9 @@ from backupsync_client.retired_jobs import refusal
 T = TypeVar("T")
 
 FINISHED = ("Succeeded", "Failed")
-_OPTIONAL_FIELDS = frozenset(("shards", "shard_histories", "shard_silence", "slow_shard_moves", "parts"))
+_OPTIONAL_FIELDS = frozenset(
+    ("shards", "default_shards", "shard_histories", "shard_silence", "slow_shard_moves", "parts")
+)
 
 
 class RunSettings(Struct, frozen=True, kw_only=True):

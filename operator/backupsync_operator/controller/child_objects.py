@@ -10,6 +10,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.kube import names
+from backupsync.lifecycle.roles.sharding.default_shards import has_default_shards
 from backupsync.lifecycle.types import JobStatus, Rejection, ReplicaId
 from backupsync.spec.job import KIND
 from backupsync_operator import render
@@ -249,9 +250,12 @@ def _workers_before_shards(context: render.JobContext) -> int:
     """Return how many worker pods are created before a job's shard pods.
 
     That is N, the number that an update needs. It is 0 once the cluster lacks room for the pods of a job that
-    can train with fewer workers, because that job still needs all of its shards.
+    can train with fewer workers, because that job still needs all of its shards. Default shards come after
+    all workers.
     """
     aggregation = context.job.spec.aggregation
+    if has_default_shards(context.job):
+        return aggregation.total
     lacks_room = context.status.pending_since is not None
     return 0 if aggregation.redistributes and lacks_room else aggregation.workers
 

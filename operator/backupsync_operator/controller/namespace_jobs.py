@@ -60,6 +60,10 @@ def _is_restarting(memory: JobStatus) -> bool:
     return memory.begun and memory.active and lacks_pods and not _is_interrupted(memory)
 
 
+def _lacks_quota(job: NamespaceJob) -> bool:
+    return job.interrupted or (job.wait is not None and job.wait.failed_tries > 0)
+
+
 class NamespaceTracker:
     """Tracks the pods of each namespace's jobs, which may compete for a ResourceQuota.
 
@@ -100,8 +104,10 @@ class NamespaceTracker:
         if freed or waiting_job_lost_pods:
             namespace.pod_ended_at = self._clock()
         if freed or new != old:
+            begins_to_wait = _lacks_quota(new) and not (old is not None and _lacks_quota(old))
             for job in namespace.jobs.values():
-                if job.wait is not None and job is not new:
+                may_give_up_shards = begins_to_wait and job.pods > 0
+                if (job.wait is not None or may_give_up_shards) and job is not new:
                     self._wake(Key(key.namespace, job.name))
         if self._store.job(key) is None and not new.pods:
             del namespace.jobs[key.name], namespace.shares[key.name]

@@ -31,6 +31,7 @@ from backupsync.kube.checkpoint_storage import run_uid
 from backupsync.kube.template_validation import template_warnings
 from backupsync.lifecycle import is_idle, plan
 from backupsync.lifecycle.plan import MANAGER
+from backupsync.lifecycle.roles.sharding.default_shards import without_given_up_shards
 from backupsync.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, Start
 from backupsync.spec import BackupSyncJob, suggestions
 from backupsync.spec.retired import is_retired
@@ -53,7 +54,7 @@ from backupsync_operator.controller.namespace_jobs import NamespaceTracker
 from backupsync_operator.controller.observer import JobObserver, Observation
 from backupsync_operator.controller.placeholders import Placeholders
 from backupsync_operator.controller.project_upload import ProjectUploads
-from backupsync_operator.controller.start_record import start_record
+from backupsync_operator.controller.start_record import start_record, without_given_up_default
 from backupsync_operator.controller.suspicion_store import SuspicionStore
 from backupsync_operator.k8s import event_recorder, pod_observer
 from backupsync_operator.k8s.api import Api, NotFound
@@ -252,6 +253,7 @@ class Reconciler:
         job = observation.job
         planned = plan(job, observation.observed, record.memory, self._clock())
         planned = observation.grant.limit(planned)
+        record.start = without_given_up_default(record.start, planned.status)
         # This comes first, so that a replacement avoids a node that this very plan suspects.
         annotates_nodes = job.spec.stragglers.annotate_nodes
         self._suspicions.update(record.key, record.uid, planned.status, annotates_nodes=annotates_nodes)
@@ -265,7 +267,7 @@ class Reconciler:
         await self._write_status(record, observed, decision)
         self._track_progress(record, planned.status, observed)
         self._metrics.each_job.planned(
-            record.key, record.uid, observation.job, planned, self._clock(), observed
+            record.key, record.uid, decision.context.job, planned, self._clock(), observed
         )
         self._report_refusals(record, observed.aggregator)
 
@@ -367,8 +369,9 @@ class Reconciler:
         Only pods are told to avoid the nodes that are suspected of being slow or faulty. A Kueue Workload
         must not change with those.
         """
+        job = without_given_up_shards(observation.job, planned.status)
         context = replace(
-            job_context(self._settings, record, observation.job, planned.status),
+            job_context(self._settings, record, job, planned.status),
             placements=observation.grant.placements,
             suspected=self._observer.suspected_nodes(),
             pod_nodes={

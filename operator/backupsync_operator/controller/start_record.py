@@ -9,7 +9,8 @@ from backupsync.kube import names
 from backupsync.kube.cluster_backend import cluster_backend
 from backupsync.kube.template_validation import container_of
 from backupsync.launch_config import AggregatorLaunch, from_environment
-from backupsync.lifecycle.types import ReplicaId, Role
+from backupsync.lifecycle.roles.sharding.default_shards import has_given_up_shards
+from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync.spec import BackupSyncJob, defaults, features
 from backupsync.spec.pods import list_at
 from backupsync_operator.controller.job_spec import pinned_images
@@ -57,6 +58,14 @@ async def start_record(
     if stored.defaults is None and (memory.active or resumes):
         return StartRecord(images, await _migrated_defaults(api, record, job))
     return StartRecord(images, stored.defaults)
+
+
+def without_given_up_default(start: StartRecord, memory: JobStatus) -> StartRecord:
+    """Return the record without the default for shards, if the job has given those up."""
+    if start.defaults is None or not has_given_up_shards(memory):
+        return start
+    kept = {path: value for path, value in start.defaults.items() if path != features.SHARDS.path}
+    return start._replace(defaults=kept)
 
 
 def _keeps_own_image(job: BackupSyncJob, recorded: Images) -> bool:

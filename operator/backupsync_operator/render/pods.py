@@ -13,7 +13,10 @@ from backupsync.kube import names
 from backupsync.kube.security_context import pod_security, without_fs_group
 from backupsync.kube.shared_claims import attach_read_only, omits_fs_group
 from backupsync.kube.template_validation import container_of, pod_spec_of, template_of, user_of
+from backupsync.lifecycle.roles.sharding.default_shards import requests_estimated_memory
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
+from backupsync.memory_needs import MEBIBYTE
+from backupsync.spec.quantities import parse_quantity
 from backupsync_operator.k8s.nodes import tolerated_nodes
 from backupsync_operator.render import project, shard_placement, shards
 from backupsync_operator.render.containers import (
@@ -303,7 +306,13 @@ def _resources(context: JobContext, role: Role) -> dict[str, Any]:
     """
     given = container_of(context.job, role).get("resources")
     pod_wide = pod_spec_of(context.job, role).get("resources")
-    return dict(given or {}) if pod_wide else resources_with_defaults(given, context.defaults[role])
+    resources = dict(given or {}) if pod_wide else resources_with_defaults(given, context.defaults[role])
+    mebibytes = context.status.default_shards.mebibytes
+    if role == "shard" and mebibytes and requests_estimated_memory(context.job):
+        requests = resources.get("requests") or {}
+        if parse_quantity(requests.get("memory", 0)) < mebibytes * MEBIBYTE:
+            resources["requests"] = {**requests, "memory": f"{mebibytes}Mi"}
+    return resources
 
 
 def _metadata(context: JobContext, replica: ReplicaId, given: dict[str, Any]) -> dict[str, Any]:

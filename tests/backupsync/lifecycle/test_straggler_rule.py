@@ -8,6 +8,7 @@ from simulations.simulated_supervisors import SupervisedWorld
 from simulations.slow_workers import members, message
 
 from backupsync import reasons
+from backupsync.spec.defaults import with_defaults
 from backupsync.stragglers import Samples
 from backupsync.waiting.slow_workers import SlowWorker
 
@@ -176,3 +177,57 @@ def test_a_ddp_job_restarts_once_for_all_slow_workers(program, counted):
     assert world.status.group.restarts == counted
     assert sum("no restarts left" in event.message for event in world.events("SettingHasNoEffect")) == counted
     assert mentions(message(world, "WorkersRestarted"), "worker 1", "130 s", "2 slow workers", "260 s")
+
+
+class EnforcesByDefault(World):
+    position_loss = ""
+
+    @property
+    def job(self):
+        return with_defaults(super().job, {"stragglers.mode": "Enforce"})
+
+    def observe(self):
+        observed = super().observe()
+        answer = observed.aggregator
+        return structs.replace(
+            observed, aggregator=answer and structs.replace(answer, position_loss=self.position_loss)
+        )
+
+
+class DdpEnforcesByDefault(EnforcesByDefault, SupervisedWorld):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("settings", "position_loss", "is_replaced"),
+    [({}, "", True), ({}, "it has no state", False), ({"mode": "Enforce"}, "it has no state", True)],
+)
+def test_by_default_a_worker_that_would_lose_its_position_stays(settings, position_loss, is_replaced):
+    world = EnforcesByDefault(3, 0)
+    world.pods = True
+    world.stragglers = settings
+    world.position_loss = position_loss
+    scrape(world.up(), 30, costly(2))
+    assert ((2, 2, True) in members(world)) is is_replaced
+    if not is_replaced:
+        (verdict,) = (verdict for verdict in world.reconcile().assessment.verdicts if verdict.guard)
+        assert mentions(verdict.decision, position_loss, "stragglers.mode", "Enforce")
+
+
+def test_the_default_mode_causes_no_warning_where_it_cannot_act():
+    world = EnforcesByDefault(1, 0)
+    world.pods = True
+    world.up().reconcile()
+    assert not world.events("SettingHasNoEffect")
+
+
+@pytest.mark.parametrize("remarked", [(), (reasons.NO_SIGTERM_HANDLER,)])
+def test_by_default_a_ddp_job_restarts_only_if_its_script_really_saves(remarked):
+    world = DdpEnforcesByDefault(4, nodes=6, program=SAVES)
+    world.stragglers = {"rule": "BreakEven"}
+    world.up()
+    world.status = structs.replace(world.status, remarked=remarked)
+    scrape(world, 30, costly(1))
+    scrape(world, 31, costly(1))
+    world.run_for(8, step=1)
+    assert world.running_attempts() == [1 if remarked else 2] * 4

@@ -18,6 +18,7 @@ from backupsync.lifecycle.moves.replacement_room import (
     retry_later,
 )
 from backupsync.lifecycle.moves.straggler_remediation import assess_stragglers, is_enforcing
+from backupsync.lifecycle.moves.straggler_rule import why_default_only_observes
 from backupsync.lifecycle.roles.ddp.pods import can_stay, has_room
 from backupsync.lifecycle.roles.ddp.supervisors import reports
 from backupsync.lifecycle.roles.ddp.workers import (
@@ -44,7 +45,7 @@ _ROOM_ON_THIS_NODE: Final = "room for one more worker; free some, or add a node"
 
 def replace_straggler(draft: PlanBuilder) -> None:
     """Run straggler detection for a DDP job, and begin, continue or cancel a slow worker's replacement."""
-    blocked = _why_not_now(draft)
+    blocked = why_default_only_observes(draft) or _why_not_now(draft)
     remedy = assess_stragglers(draft, restarts_all=True, no_restart=blocked)
     if remedy is not None:
         _begin(draft, remedy)

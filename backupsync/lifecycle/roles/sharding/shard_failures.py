@@ -10,10 +10,11 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.server_memory import describe_server_exit, was_killed_for_memory
+from backupsync.lifecycle.roles.sharding.default_shards import give_up_shards, has_default_shards
 from backupsync.lifecycle.roles.sharding.shard_silence import is_aggregator_cut_off
 from backupsync.lifecycle.roles.sharding.shards import candidate_for, replace_shard
 from backupsync.lifecycle.state.backoff import FailureKind
-from backupsync.lifecycle.state.descriptions import name_of, on_node
+from backupsync.lifecycle.state.descriptions import describe_exit, name_of, on_node, summarize_cause
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, ShardIntent
 from backupsync.runtime.exit_codes import Exit, ExitKind
@@ -79,7 +80,11 @@ def _check_shard(draft: PlanBuilder, shard: ShardIntent) -> None:
 
 def _handle_exit(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:
     detail = describe_server_exit(draft, replica)
-    if replica.exit is ExitKind.PERMANENT and not shard.candidate:
+    is_fatal = replica.exit is ExitKind.PERMANENT and not shard.candidate
+    if has_default_shards(draft.job) and (is_fatal or was_killed_for_memory(replica)):
+        give_up_shards(draft, summarize_cause(f"{name_of(shard.id)} has failed: {describe_exit(replica)}"))
+        _replace(draft, shard, "has failed", describe_exit(replica), "loss")
+    elif is_fatal:
         failures.fail_permanently(draft, replica)
     elif replica.exit is ExitKind.DISRUPTED and was_killed_for_memory(replica):
         _replace(draft, shard, "was terminated externally", detail, "eviction")
@@ -181,13 +186,23 @@ def _replace(
     if shard.candidate:
         where = on_node(failures.node_of(draft, shard.id)) if kind == "crash" else ""
         cancel_move(draft, shard, f"it {what}{where}: {detail}")
-    elif failures.record(draft, shard.id, what, detail, kind):
+        return
+    if kind == "crash" and has_default_shards(draft.job) and _crash_stops_job(draft, shard):
+        give_up_shards(draft, summarize_cause(f"{name_of(shard.id)} {what}: {detail}"))
+        kind = "loss"
+    if failures.record(draft, shard.id, what, detail, kind):
         successor = replace_shard(draft, shard, suspect=suspect)
         pause_seconds = max(0.0, draft.history(shard.index, "shard").retry_at - draft.now)
         when = "replaces it" if successor.seen else f"starts in {pause_seconds:g} s"
         failure = failures.describe(draft, shard.id, what, kind)
         message = f"{failure}; attempt {successor.attempt} {when}; cause: {detail}"
         draft.emit_event("Warning" if kind == "crash" else "Normal", reasons.SHARD_REPLACED, message)
+
+
+def _crash_stops_job(draft: PlanBuilder, shard: ShardIntent) -> bool:
+    """Whether training cannot continue on a mirror, or one more crash would exceed `backoffLimit`."""
+    is_last = draft.history(shard.index, "shard").crashes >= draft.spec.run_policy.backoff_limit
+    return is_last or (draft.aggregator is not None and not draft.fails_over)
 
 
 def cancel_move(draft: PlanBuilder, candidate: ShardIntent, why: str) -> None:

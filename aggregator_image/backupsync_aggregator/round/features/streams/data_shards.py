@@ -9,6 +9,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.formatting import format_count
+from backupsync.spec import StragglerMode
 from backupsync.wire.messages import Mobility
 from backupsync_aggregator.round.effects import tickets_in
 from backupsync_aggregator.round.features.states import DataShardsState
@@ -128,6 +129,8 @@ def before_iteration(state: State) -> None:
         shards.readers.exchange(exchange, state.now)
     elif _why_unbalanced(state, shards) is not None:
         _warn_if_far_behind(state, shards, shards.readers.slow_shard(trained))
+    elif policy.is_exact is None and state.spec.stragglers.mode is StragglerMode.ENFORCE:
+        shards.trial_index = next(iter(trained), None)  # by default, a replacement needs an exact state
 
 
 def check(state: State) -> None:

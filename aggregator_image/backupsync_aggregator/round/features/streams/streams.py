@@ -1,6 +1,7 @@
 """Handles what workers report about a stream: its states, its end, and that they are catching up with it."""
 
 from itertools import chain
+from typing import Final
 
 from backupsync import reasons
 from backupsync_aggregator.round import events
@@ -11,6 +12,8 @@ from backupsync_aggregator.round.features.streams.stream_states import SavedStat
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.trace_lines import warn_once
 from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
+
+_NO_STATE: Final = "the stream has no saved state"
 
 
 def on_state(state: State, event: events.StreamStateTaken) -> None:
@@ -39,6 +42,23 @@ def saved(state: State, given_up: GivenUp) -> SavedStream:
         return SavedStream(state.streams.shared.before(_first_unfinished(state)))
     unfinished = {*state.unfinished_tickets(), *chain.from_iterable(given_up)}
     return SavedStream(None, shards.positions.saved(unfinished), shards.positions.total, shards.is_exact)
+
+
+def position_loss(state: State) -> str:
+    """Return why a new worker could not continue exactly where its predecessor is in the data, or ""."""
+    if not state.dataset_reported:
+        is_script = state.spec.program.entrypoint is None
+        return "the script reads its own data" if is_script and state.iteration else ""
+    if not state.batching.streamed:
+        return ""
+    shards = state.streams.shards
+    if shards is None:
+        return "" if state.streams.shared.before(_first_unfinished(state)) else _NO_STATE
+    positions = shards.positions
+    unfinished = (positions.shards[index] for index in positions.unfinished())
+    if any(shard.position and not shard.states.before(shard.position) for shard in unfinished):
+        return _NO_STATE
+    return "" if shards.is_exact else "the state of a data shard is not known to restore its examples exactly"
 
 
 def start_for(state: State, worker: WorkerState, assignment: Assignment) -> bytes | None:

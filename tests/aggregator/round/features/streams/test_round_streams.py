@@ -174,3 +174,18 @@ def test_a_stream_that_ends_at_the_same_mini_batch_in_all_workers_gets_no_warnin
     job.push(0)
     assert job.round.iteration == 2
     assert warnings_of(job) == []
+
+
+def test_a_new_worker_loses_its_position_in_a_stream_until_that_has_a_state():
+    job = stream_job()
+    job.push(0, 1)
+    assert "no saved state" in job.round.position_loss
+    send_state(job, 0, 1)
+    assert not job.round.position_loss
+
+
+@pytest.mark.parametrize(("dataset", "loses"), [({}, True), ({"dataset_length": 1000}, False)])
+def test_a_new_worker_loses_its_position_in_a_scripts_own_loader(dataset, loses):
+    job = Job(2, 0, program={"script": "train.py"}, **dataset).start()
+    job.push(0, 1)
+    assert bool(job.round.position_loss) is loses

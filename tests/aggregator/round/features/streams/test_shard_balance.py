@@ -110,3 +110,11 @@ def test_a_lag_is_far_only_if_it_is_both_large_and_beyond_chance():
     assert is_far_behind({0: 0, 1: 10}, 0)
     assert is_far_behind({0: 7400, 1: 12600}, 0)
     assert not is_far_behind({0: 7600, 1: 12400}, 0)
+
+
+@pytest.mark.parametrize(("buffer_size", "loses"), [(0, False), (100, True)])
+def test_a_job_that_enforces_finds_out_whether_a_new_worker_would_lose_examples(buffer_size, loses):
+    job = Job(2, 0, mobility="movable", training=ENDLESS, stragglers={"mode": "Enforce"})
+    simulation = Simulation(job, lambda _: STEP_SECONDS, buffer_size=buffer_size).run(60)
+    assert bool(job.round.position_loss) is loses
+    assert simulation.handovers == simulation.lost_or_repeated() == 0
