@@ -1334,7 +1334,10 @@ spec:
                       the parameters and of the optimizer state, and workers exchange tensors with all
                       shards directly. On a cluster, Auto starts one mirrored shard per worker (N + b),
                       counted when the job starts or resumes. It starts none in a local run, with a single
-                      worker, with program.ddp or in mode Async. Defaults to 1: the aggregator holds all.
+                      worker, with program.ddp or in mode Async. With 1, the aggregator holds all. Defaults
+                      to Auto on a cluster, and the job gives those shards up if they would hold it up.
+                      It gets none by default in a Kueue queue, without durable checkpoints, or if the
+                      aggregator's template sets resources or placement and the shards' does not.
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
                     - rule: >-
@@ -2148,8 +2151,11 @@ spec:
                   mode:
                     description: >-
                       Observe only reports stragglers. DryRun also reports the planned action. Enforce
-                      restarts or replaces them. A job with only one worker accepts any mode, and warns
-                      that it cannot act.
+                      restarts or replaces them. Defaults to Enforce on a cluster with Prometheus, outside
+                      Kueue and under the rule BreakEven, and otherwise to Observe. That default replaces
+                      no worker that would lose its position in the data, and restarts a DDP job only
+                      if its script saves on SIGTERM. A job with only one worker accepts any mode, and
+                      warns if the one that you set cannot act.
                     type: string
                     enum:
                     - Observe
@@ -3387,13 +3393,13 @@ spec:
                   windowIterations:
                     description: >-
                       The value of stragglers.window.iterations that the aggregator uses, for the period
-                      over which step times are compared. Older aggregators omit it.
+                      over which step times are compared.
                     type: integer
                     format: int64
                   windowSeconds:
                     description: >-
                       The value of stragglers.window.seconds that the aggregator uses, for the period
-                      over which step times are compared. Older aggregators omit it.
+                      over which step times are compared.
                     type: number
                   lastUpdateTime:
                     description: When these values were recorded.
