@@ -283,9 +283,9 @@ STARTING_WEIGHTS_CHOSEN = groups.TRAINING_WARNINGS.declare(
 )
 STARTING_WEIGHTS_MISSING = groups.TRAINING_WARNINGS.declare(
     "StartingWeightsMissing",
-    "`attach()` could not load the starting weights: an older version started the job, or "
-    "`backupsync-initial.safetensors` was deleted. Training is not affected, but a copy of the model that "
-    "the script makes before its loop lacks them.",
+    "`attach()` could not load the starting weights, because the job has no "
+    "`backupsync-initial.safetensors`. Training is not affected, but a copy of the model that the script "
+    "makes before its loop lacks them.",
     remedy="If that copy needs them, load them into it in the script.",
 )
 CHECKPOINT_SKIPPED = groups.TRAINING_WARNINGS.declare(

@@ -232,8 +232,6 @@ class InitialDone(Message, tag="initial-done", frozen=True):
     tensors."""
     batches_per_epoch: Index | None
     """Mini-batches per epoch; None if the dataset has no length."""
-    loaded: bool = False
-    """Whether the worker has loaded the job's starting weights into the initial model that it sent."""
 
 
 class Ready(Message, tag="ready", frozen=True):

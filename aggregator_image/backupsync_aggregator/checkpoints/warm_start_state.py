@@ -25,14 +25,11 @@ from backupsync_aggregator.tensors.model_state import ModelState
 _log = logging.getLogger(__name__)
 
 
-def warm_start(
-    source: WarmStartSource, model: ModelState, at: float, *, loaded: bool = False
-) -> tuple[ModelState, Noticed | None]:
+def warm_start(source: WarmStartSource, model: ModelState, at: float) -> tuple[ModelState, Noticed | None]:
     """Return a new job's `model` with the weights and, if it fits, the optimizer state of `source`.
 
     `source` is the checkpoint or model file to start from. The second result is a warning with the timestamp
-    `at` if the source has optimizer state that is not reused, and otherwise None. `loaded` means that the
-    first worker has already loaded the source's weights.
+    `at` if the source has optimizer state that is not reused, and otherwise None.
     """
     dtypes = {state_key(entry): state_dtype(entry) for entry in model.schema.entries}
     restored = [model]
@@ -41,7 +38,7 @@ def warm_start(
         tensors = {key: tensor.to(dtypes.get(key, tensor.dtype)) for key, tensor in saved.tensors.items()}
         restored[0] = restore(saved.spec, saved.document, tensors)
 
-    warning = load_with_warm_start(source, saved_from(model), load, at, loaded=loaded)
+    warning = load_with_warm_start(source, saved_from(model), load, at)
     return restored[0], warning
 
 
@@ -53,15 +50,14 @@ def initial_digest(model: ModelState) -> str:
 
 
 def load_with_warm_start(
-    source: WarmStartSource, model: SavedState, load: Callable[[SavedState], None], at: float, *, loaded: bool
+    source: WarmStartSource, model: SavedState, load: Callable[[SavedState], None], at: float
 ) -> Noticed | None:
     """Pass `model` to `load`, with the parameters and, if it fits, the optimizer state of `source`.
 
     `source` is the checkpoint or model file that a new job starts from. Returns a warning with the timestamp
-    `at` if it has optimizer state that is not reused, and otherwise None. `loaded` means that the first
-    worker has already loaded the source's weights.
+    `at` if it has optimizer state that is not reused, and otherwise None.
     """
-    why = apply_warm_start(model, source, load, loaded=loaded)
+    why = apply_warm_start(model, source, load)
     _log.info("the job is starting from the parameters of %s", source.path)
     if source.foreign_optimizer:
         why = "optimizer state can only be loaded from a BackupSync checkpoint"
@@ -78,21 +74,16 @@ def load_with_warm_start(
     )
 
 
-def apply_warm_start(
-    model: SavedState, source: WarmStartSource, load: Callable[[SavedState], None], *, loaded: bool
-) -> str:
+def apply_warm_start(model: SavedState, source: WarmStartSource, load: Callable[[SavedState], None]) -> str:
     """Put the weights and any fitting optimizer state of `source` into a copy of `model`, and `load` it.
 
     `source` is the checkpoint or model file that a new job starts from. Returns why its optimizer state was
     not reused, or "" if it was. The tensors keep the dtypes of their files. If `load` raises CheckpointError
     for the optimizer state, it is called again without it.
 
-    `loaded` means that the first worker already called `load_state_dict`. Workers of older versions do not,
-    so the tensors are matched by name here, which raises CheckpointError for a different model.
+    The first worker has already called `load_state_dict`, whose hooks may have changed the values.
     """
     source = _translated(source, model)
-    if not loaded:
-        _require_same_model(model, source)
     dtypes = {entry.name: getattr(torch, entry.dtype) for entry in model.schema.entries}
     tensors: dict[str, torch.Tensor] = {}
     for key, current in model.tensors.items():
@@ -100,7 +91,7 @@ def apply_warm_start(
         if role in ROLES:
             saved = source.tensors.get(name, current)
             # The master copy of a 16-bit parameter keeps the file's precision.
-            same = not loaded or torch.equal(saved.to(dtypes[name]).to(current.dtype), current)
+            same = torch.equal(saved.to(dtypes[name]).to(current.dtype), current)
             tensors[key] = saved if same else current
     why = _optimizer_mismatch(model, source)
     if not why:
@@ -122,26 +113,6 @@ def apply_warm_start(
             return ""
     load(model._replace(tensors=tensors))
     return why
-
-
-def _require_same_model(model: SavedState, source: WarmStartSource) -> None:
-    entries = {entry.name: entry for entry in model.schema.entries}
-    aliases = {alias for entry in entries.values() for alias in entry.aliases}
-    missing = [name for name in entries if name not in source.tensors]
-    unexpected = [name for name in source.tensors if name not in entries and name not in aliases]
-    mismatched = [
-        f"{name} has shape {tuple(source.tensors[name].shape)}, expected {entry.shape}"
-        for name, entry in entries.items()
-        if name in source.tensors and tuple(source.tensors[name].shape) != tuple(entry.shape)
-    ]
-    unmatched = [f"{name} is missing" for name in missing] + [f"{name} is unexpected" for name in unexpected]
-    if problems := mismatched + unmatched:
-        more = f", and {len(problems) - 3} more" if len(problems) > 3 else ""
-        raise CheckpointError(
-            f"{source.field}: {source.path} belongs to a different model: "
-            f"{'; '.join(problems[:3])}{more}; start from a job that trained the same model, or load the "
-            "matching tensors in the program's `model`"
-        )
 
 
 def _translated(source: WarmStartSource, model: SavedState) -> WarmStartSource:

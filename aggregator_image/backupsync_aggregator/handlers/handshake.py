@@ -45,9 +45,6 @@ class ReceivedState:
     state: InitialState
     digest: str
     batches_per_epoch: int | None
-    loaded: bool = False
-    """Whether the worker had already loaded the job's starting weights (a warm start) into the model that it
-    sent."""
 
 
 class HandshakeCallbacks(NamedTuple):
@@ -175,9 +172,7 @@ class Handshake:
         state = self._initial_state_from(peer)
         self._forget_provider()
         try:
-            self._callbacks.begin(
-                ReceivedState(state, state.close(message), message.batches_per_epoch, message.loaded)
-            )
+            self._callbacks.begin(ReceivedState(state, state.close(message), message.batches_per_epoch))
         except Rejected:
             self._provider = peer  # losing the provider makes `gone` ask another worker
             self._sender.lose(peer, "the initial model weights that it sent cannot be used")

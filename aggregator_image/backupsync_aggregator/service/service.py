@@ -452,9 +452,7 @@ class Service:
         notices: list[Noticed | None] = []
         has_optimizer_state = False
         if self._source is not None:
-            self._initial_digest, notice = store.warm_start(
-                self._source, self._clock.now(), loaded=initial.loaded
-            )
+            self._initial_digest, notice = store.warm_start(self._source, self._clock.now())
             notices = [choice_warning(self._source, self._clock.now()), notice]
             has_optimizer_state = bool(self._source.state) and notice is None
             self._source = None

@@ -65,13 +65,13 @@ class InProcessStore(StoreBase):
             raise Rejected(RefusalCode.UNSUPPORTED, f"the model cannot be trained: {error}"[:4096]) from error
         return cls(model, saver, threads)
 
-    def warm_start(self, source: WarmStartSource, at: float, *, loaded: bool) -> tuple[str, Noticed | None]:
+    def warm_start(self, source: WarmStartSource, at: float) -> tuple[str, Noticed | None]:
         """Load the weights that a new job starts from, and their optimizer state if it fits.
 
         Returns the model's SHA-256 (hex), and a warning with the timestamp `at` if optimizer state was not
-        reused, or else None. `loaded` means that the first worker has already loaded these weights.
+        reused, or else None.
         """
-        model, warning = warm_start(source, self.parameters, at, loaded=loaded)
+        model, warning = warm_start(source, self.parameters, at)
         self._load(model)
         return initial_digest(model), warning
 

@@ -111,13 +111,13 @@ class ShardedStore(StoreBase):
         with self._saver.busy():
             self._placement.fill_mirrors()
 
-    def warm_start(self, source: WarmStartSource, at: float, *, loaded: bool) -> tuple[str, Noticed | None]:
+    def warm_start(self, source: WarmStartSource, at: float) -> tuple[str, Noticed | None]:
         """Fill the shards with the weights that a new job starts from, and their optimizer state if it fits.
 
         Returns the model's SHA-256 (hex), and a warning with the timestamp `at` if optimizer state was not
-        reused, or else None. `loaded` means that the first worker has already loaded these weights.
+        reused, or else None.
         """
-        warning = load_with_warm_start(source, self._take_saved(), self._load, at, loaded=loaded)
+        warning = load_with_warm_start(source, self._take_saved(), self._load, at)
         return self.parameters.snapshot().digest("moving", "frozen"), warning
 
     def _take_saved(self) -> SavedState:

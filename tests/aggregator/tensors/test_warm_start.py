@@ -9,8 +9,9 @@ from torch import nn
 from training_cases.one_process_job import Job, spec_of
 
 from backupsync.errors import CheckpointError
+from backupsync.trace import Noticed
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
-from backupsync_aggregator.checkpoints.warm_start import read_source
+from backupsync_aggregator.checkpoints.warm_start import WarmStartSource, read_source
 from backupsync_aggregator.checkpoints.warm_start_state import warm_start
 from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_worker.tensors.flat_model import FlatModel
@@ -18,8 +19,8 @@ from backupsync_worker.tensors.flat_model import FlatModel
 ADAM = {"name": "Adam", "lr": 0.01}
 
 
-def network(hidden: int = 4) -> nn.Module:
-    return nn.Sequential(nn.Linear(8, hidden), nn.BatchNorm1d(hidden), nn.Linear(hidden, 1))
+def network() -> nn.Module:
+    return nn.Sequential(nn.Linear(8, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
 
 
 def loss(model: nn.Module, batch: torch.Tensor) -> torch.Tensor:
@@ -37,15 +38,19 @@ def trained(place: Path, **optimizer: object) -> Job:
     return job
 
 
-def fresh(model: nn.Module | None = None, **optimizer: object) -> ModelState:
-    flat = FlatModel(model or network(), "float32", 4096)
-    return ModelState.initial(flat.schema, spec_of(**(optimizer or ADAM)), *flat.initial())
+def started_from(source: WarmStartSource, **optimizer: object) -> tuple[ModelState, Noticed | None]:
+    """Warm-start a new job, whose first worker has loaded the weights."""
+    model = network()
+    model.load_state_dict(source.tensors)
+    flat = FlatModel(model, "float32", 4096)
+    initial = ModelState.initial(flat.schema, spec_of(**(optimizer or ADAM)), *flat.initial())
+    return warm_start(source, initial, 1.0)
 
 
 @pytest.mark.parametrize("deep", ["", "uid", "team/digits/uid"])
 def test_parameters_and_optimizer_are_reused_and_the_schedule_restarts(tmp_path, deep):
     job = trained(tmp_path / deep)
-    warm, notice = warm_start(read_source(tmp_path, None), fresh(), 1.0)
+    warm, notice = started_from(read_source(tmp_path, None))
     assert notice is None
     assert bytes(warm.published()) == bytes(job.state.published())
     theirs, ours = job.state.optimizer_state()[0], warm.optimizer_state()[0]
@@ -56,7 +61,7 @@ def test_parameters_and_optimizer_are_reused_and_the_schedule_restarts(tmp_path,
 
 def test_a_different_optimizer_starts_from_scratch_with_a_warning(tmp_path):
     job = trained(tmp_path)
-    warm, notice = warm_start(read_source(tmp_path, None), fresh(name="SGD", lr=0.1, momentum=0.9), 1.0)
+    warm, notice = started_from(read_source(tmp_path, None), name="SGD", lr=0.1, momentum=0.9)
     assert bytes(warm.published()) == bytes(job.state.published())
     assert notice is not None
     assert notice.reason == "OptimizerBegunAnew"
@@ -65,7 +70,7 @@ def test_a_different_optimizer_starts_from_scratch_with_a_warning(tmp_path):
 
 def test_different_optimizer_arguments_reset_its_state(tmp_path):
     trained(tmp_path, name="SGD", lr=0.1, momentum=0.9)
-    _, notice = warm_start(read_source(tmp_path, None), fresh(name="SGD", lr=0.1), 1.0)
+    _, notice = started_from(read_source(tmp_path, None), name="SGD", lr=0.1)
     assert notice is not None
     assert "different arguments" in notice.fact
 
@@ -74,7 +79,7 @@ def test_a_model_file_can_be_the_source(tmp_path):
     model = network()
     save_file(model.state_dict(), tmp_path / "model.safetensors")
     for place in (tmp_path, tmp_path / "model.safetensors"):
-        warm, notice = warm_start(read_source(place, None), fresh(), 1.0)
+        warm, notice = started_from(read_source(place, None))
         assert notice is None, "a model file has no optimizer state, so no warning is expected"
         assert torch.equal(warm.masters.views[0], model[0].weight)
 
@@ -84,7 +89,7 @@ def test_the_newest_job_below_the_path_is_used_but_never_the_job_itself(tmp_path
     newer = trained(tmp_path / "b")
     own = tmp_path / "own"
     trained(own)
-    warm, _ = warm_start(read_source(tmp_path, own), fresh(), 1.0)
+    warm, _ = started_from(read_source(tmp_path, own))
     assert bytes(warm.published()) == bytes(newer.state.published())
 
 
@@ -96,21 +101,6 @@ def test_a_damaged_checkpoint_is_skipped(tmp_path):
     torn = directory.save(4, newest.state, {})
     (torn / "state.safetensors").write_bytes(b"torn")
     assert read_source(tmp_path, None).path.name == "checkpoint-00000003-epoch-00000001"
-
-
-@pytest.mark.parametrize(
-    ("model", "message"),
-    [
-        (network(5), r"0\.weight.*\(4, 8\).*\(5, 8\).*\d+ more"),
-        (nn.Sequential(*network(), nn.Linear(1, 1)), r"3\.weight is missing; 3\.bias is missing"),
-        (network()[:2], r"2\.weight is unexpected"),
-    ],
-    ids=["other shapes", "more tensors", "fewer tensors"],
-)
-def test_a_different_model_is_rejected_with_the_tensor_names(tmp_path, model, message):
-    trained(tmp_path)
-    with pytest.raises(CheckpointError, match=message):
-        warm_start(read_source(tmp_path, None), fresh(model), 1.0)
 
 
 def test_the_error_names_a_path_without_checkpoints(tmp_path):

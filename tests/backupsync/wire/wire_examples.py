@@ -90,7 +90,6 @@ FROM_WORKER: dict[str, FromWorker] = {
     "initial": Initial(section="moving", offset=4096),
     "initial-done": InitialDone(digest=digest(160), batches_per_epoch=45),
     "initial-done/no-length": InitialDone(digest=digest(160), batches_per_epoch=None),
-    "initial-done/loaded": InitialDone(digest=digest(160), batches_per_epoch=45, loaded=True),
     "fetch-weights": FetchWeights(mac=digest(128)),
     "program-digests": ProgramDigests(files={"train.py": digest(160)}),
     "ready": Ready(holds=-1),

@@ -145,9 +145,6 @@ class Membership:
         self._model: ModelInfo | None = None
         self._trained = False
         """Whether the model may no longer have its initial weights."""
-        self._has_starting_weights = False
-        """Whether this worker has fetched from the aggregator the saved weights that the job starts from. It
-        reports that when it joins."""
         self._files_reported = 0
         """How many hashes of the program's files were sent on this connection, for comparison between
         workers."""
@@ -212,9 +209,7 @@ class Membership:
             self.progress += 1  # waiting for the aggregator is not a hang
             self._stop.check()
 
-        fetched = self._joiner.fetch_weights(check)
-        self._has_starting_weights = fetched is not None
-        return fetched
+        return self._joiner.fetch_weights(check)
 
     def set_device(self, description: str) -> None:
         """Set the description of the worker's GPUs or CPU, which is sent to the aggregator at each join."""
@@ -536,7 +531,7 @@ class Membership:
                     return
         digest = hashlib.sha256(moving)
         digest.update(frozen)
-        self.send(InitialDone(digest.digest(), model.batches_per_epoch(), self._has_starting_weights))
+        self.send(InitialDone(digest.digest(), model.batches_per_epoch()))
 
     def _sent_initial(self, size: int) -> None:
         """A hook that runs after the worker has sent `size` bytes of its initial weights to the aggregator.
