@@ -23,8 +23,6 @@ BEST_KEY: Final = "backupsync.best"
 """The key in the best model's metadata for its score and iteration. Stored files have it, so it must not
 change."""
 MODELS: Final = (MODEL, AVERAGED, BEST)
-PARTS: Final = (STATE, DOCUMENT, SUMS)
-"""The file names in a checkpoint that the aggregator has written alone, without files from shards."""
 AGGREGATOR_STATE: Final = "state-aggregator.safetensors"
 """The aggregator's file in a checkpoint for which the parameter server shards write their own files. It takes
 the place of `state.safetensors`."""

@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from backupsync.checkpoints.layout import DOCUMENT, MODEL, STATE
+from backupsync.checkpoints.layout import DOCUMENT, MODEL
 from backupsync.spec import load_manifest
 from backupsync.trace import Gradient
 from backupsync_client.local.replay import replay
@@ -64,11 +64,10 @@ def test_a_billion_examples_train_resume_and_replay_in_the_keyed_order(jobs):
     assert replays(job)
 
 
-def test_shards_write_a_checkpoint_that_an_older_version_refuses_and_this_one_resumes(jobs):
+def test_shards_write_a_checkpoint_that_resumes_in_the_keyed_order(jobs):
     job = write(jobs("sharded"), aggregation={"shards": 2})
     assert job.run() == 0, job.explain()
     assert format_of(newest_checkpoint(job)) == 3
-    assert load_file(newest_checkpoint(job) / STATE) == {}, "it reads this file before it checks the format"
     assert write(job, iterations=8).run(resume=True) == 0, job.explain()
     assert torch.equal(weights(job.home.checkpoints), marks_of("keyed", BILLION, range(8)))
 

@@ -494,19 +494,16 @@ def write_checkpoint(
         if leftover.name not in contents.written:
             leftover.unlink()
     metadata = contents.document | {"iteration": key.iteration, "epoch": key.epoch, "progress": progress}
-    files = {contents.file: contents.tensors}
     if GROUPING in progress or progress.get(ORDER) == "keyed":
         metadata["format"] = GROUPED_FORMAT if GROUPING in progress else KEYED_FORMAT
-        # Without this file, an older version would call the checkpoint damaged, and load an earlier one.
-        files.setdefault(STATE, {})
     text = json.dumps(metadata, indent=None if contents.written else 1)
     sums = {
         **contents.written,
-        **{name: write_tensors(folder / name, tensors, {"format": "pt"}) for name, tensors in files.items()},
+        contents.file: write_tensors(folder / contents.file, contents.tensors, {"format": "pt"}),
         DOCUMENT: write_pieces(folder / DOCUMENT, [text.encode()], {}),
     }
     write_pieces(folder / SUMS, [f"{digest}  {name}\n".encode() for name, digest in sums.items()], {})
-    return [*files, DOCUMENT, SUMS]
+    return [contents.file, DOCUMENT, SUMS]
 
 
 def load_first_intact(

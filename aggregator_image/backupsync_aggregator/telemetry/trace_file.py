@@ -45,7 +45,7 @@ _STEP_SECONDS: Final = 0.002
 again."""
 _URGENT_STEP_SECONDS: Final = 0.01
 """How long the event loop works on compacting the trace at a time while the file exceeds its size limit, as
-one from an older version may."""
+it can when the limit falls."""
 _EPOCH: Final = re.compile(r"(.+-epoch-)(\d+)\.jsonl")
 
 _log = logging.getLogger(__name__)
