@@ -53,7 +53,8 @@ def test_the_job_trains_without_shards_that_are_refused(
     def trains_without_shards(cluster: Cluster) -> bool:
         status = cluster.status()
         has_restarted = cluster.condition("Ready").get("status") == "True" and "shards" not in status
-        return has_restarted and len(pods_of(cluster, "worker")) == 3
+        new_pods = {"digits-aggregator-2", *(f"digits-worker-{rank}-2" for rank in range(3))}
+        return has_restarted and cluster.running_pods() == new_pods
 
     async def body(cluster: Cluster) -> None:
         restrict(cluster)

@@ -19,7 +19,9 @@ def events(cluster, reason):
 def test_the_event_is_complete_and_not_repeated_after_an_edit_or_a_restart(run):
     async def body(cluster):
         async with cluster.operator():
-            await cluster.api.put("backupsyncjobs", job(**forever()))
+            manifest = job(**forever())
+            del manifest["spec"]["aggregation"]["shards"]
+            await cluster.api.put("backupsyncjobs", manifest)
             await cluster.until("a later event", lambda: events(cluster, reasons.RUNNING))
         (event,) = events(cluster, reasons.SPEED_SETTINGS_UNSET)
         assert event["type"] == "Normal"
