@@ -362,6 +362,9 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     """With `belowQuorum.policy: Redistribute`, the smallest number of live workers with which training
     continues. It is 0 while the job waits for N workers before its first start, and if the workers cannot
     take over each other's examples."""
+    cannot_redistribute: bool = False
+    """Whether the workers have turned out unable to take over each other's examples, so that the job needs N
+    of them although its policy is Redistribute."""
     iterations_total: int | None = None
     """The number of updates that the whole job will have, exact or estimated; None if unknown."""
     examples_total: int | None = None

@@ -327,6 +327,7 @@ class StatusPublisher:
             required=round_.required,
             backups=round_.backups,
             fewest_workers=round_.fewest_workers,
+            cannot_redistribute=round_.cannot_redistribute,
             iteration=round_.iteration,
             iterations_total=round_.iterations_total,
             examples=round_.examples,

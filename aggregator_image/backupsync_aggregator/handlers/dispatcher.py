@@ -235,7 +235,11 @@ class Dispatcher:
             whole = False  # so the round refuses it, and takes its ticket back
         self._answered(peer, message)
         self._scripts.committed(peer.hello.rank, message)
-        committed = events.Committed(peer.member, message, whole=whole, finite=finite and message.finite)
+        store = self._executor.store
+        wrote_model = whole and store is not None and store.wrote_model(peer.member, message.ticket)
+        committed = events.Committed(
+            peer.member, message, whole=whole, finite=finite and message.finite, wrote_model=wrote_model
+        )
         if message.ready:
             # Fed together, so that the worker that completes an iteration gets its ticket with the others.
             self._feed(committed, events.MemberReady(peer.member, message.iteration, is_implied=True))

@@ -176,6 +176,8 @@ class Committed:
     finite: bool
     """Whether the gradient is free of NaN and infinity, according to both its worker and the parameter
     server."""
+    wrote_model: bool = False
+    """Whether the program has written to buffers or parameters, as BatchNorm does."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,6 +74,11 @@ class StoreBase(ABC):
         mean_norm = sum(incoming.norm or 0.0 for incoming in held) / len(held)
         return stats._replace(gradient_norm=mean_norm if math.isfinite(mean_norm) else None, logged=logged)
 
+    def wrote_model(self, member: MemberId, ticket: int) -> bool:
+        """Whether the program wrote to buffers or parameters for a gradient that has arrived whole."""
+        buffers = self.gradients.held(member, ticket).buffers
+        return buffers is not None and self.parameters.buffers.were_written(buffers)
+
     def change_roles(self, member: MemberId, roles: Roles) -> bool:
         """Merge a worker's change of which tensors are trained or synchronized into the job's schema.
 

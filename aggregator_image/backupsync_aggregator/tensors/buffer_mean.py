@@ -82,6 +82,13 @@ class BufferState:
             if slot.entry.dtype in FLOATING
         )
 
+    def were_written(self, data: Buffer) -> bool:
+        """Whether the packed buffers that a worker has sent show that its program writes to the model."""
+        slots = self._schema.buffer_section
+        if any(slot.entry.role != "buffer" for slot in slots):
+            return True
+        return not torch.equal(copy_in(data), self.section)
+
 
 def _is_valid(new: Tensor, old: Tensor) -> bool:
     return bool((new.isfinite() | (new == old) | (new.isnan() & old.isnan())).all())

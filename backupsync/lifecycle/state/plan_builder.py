@@ -115,16 +115,8 @@ class PlanBuilder:
 
     @property
     def may_redistribute(self) -> bool:
-        """Whether the job may train with fewer than N workers by dividing the work among those it has.
-
-        That needs `belowQuorum.policy: Redistribute`. With that policy it is true unless an aggregator that
-        is training reports that the workers cannot divide the work. So it is true while no aggregator runs,
-        and while a new one still waits for N workers.
-        """
-        if not self.spec.aggregation.redistributes:
-            return False
-        progress = self.status.progress
-        return progress is None or bool(progress.fewest_workers) or not progress.is_training
+        """Whether the job may train with fewer than N workers by dividing the work among those it has."""
+        return may_redistribute(self.spec, self.status)
 
     @property
     def first_workers_deadline(self) -> float:
@@ -564,3 +556,14 @@ class JobKind:
     def checkpoint_owner(self) -> Role:
         """The role that holds the training state and writes the checkpoints."""
         return "aggregator" if self.needs_aggregator else "worker"
+
+
+def may_redistribute(spec: JobSpec, status: JobStatus) -> bool:
+    """Whether a job has the policy Redistribute, and no aggregator has found that it cannot apply.
+
+    So it is true while no aggregator runs, and while a new one still waits for N workers.
+    """
+    progress = status.progress
+    if not spec.aggregation.redistributes or progress is None:
+        return spec.aggregation.redistributes
+    return not progress.cannot_redistribute and (bool(progress.fewest_workers) or not progress.is_training)

@@ -298,7 +298,7 @@ def relevant_fields(status: AggregatorStatus | None) -> tuple[Any, ...] | None:
         status.phase,
         status.reason,
         status.applied,
-        (status.required, status.backups, status.fewest_workers),
+        (status.required, status.backups, status.fewest_workers, status.cannot_redistribute),
         members,
         status.supervisors,
         tuple((shard.index, shard.attempt, shard.state, shard.slow) for shard in status.shards),

@@ -11,6 +11,7 @@ from typing import Final
 from backupsync import reasons
 from backupsync.kube import names
 from backupsync.lifecycle.roles.sharding.default_shards import has_default_shards
+from backupsync.lifecycle.state.plan_builder import may_redistribute
 from backupsync.lifecycle.types import JobStatus, Rejection, ReplicaId
 from backupsync.spec.job import KIND
 from backupsync_operator import render
@@ -256,8 +257,9 @@ def _workers_before_shards(context: render.JobContext) -> int:
     aggregation = context.job.spec.aggregation
     if has_default_shards(context.job):
         return aggregation.total
+    spec = context.job.spec
     lacks_room = context.status.pending_since is not None
-    return 0 if aggregation.redistributes and lacks_room else aggregation.workers
+    return 0 if lacks_room and may_redistribute(spec, context.status) else spec.aggregation.workers
 
 
 def _stages(replicas: list[ReplicaId], needed: int) -> tuple[list[ReplicaId], ...]:

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from backupsync.lifecycle.state.plan_builder import may_redistribute
 from backupsync.lifecycle.types import Replica, Role
 from backupsync.spec.aggregation import BelowQuorum
 from backupsync_operator.k8s.nodes import seconds_of
@@ -48,7 +49,8 @@ def _needed_workers(context: JobContext, workload: Mapping[str, Any], now: float
     if context.job.spec.is_ddp:
         return aggregation.total
     below_quorum = aggregation.below_quorum
-    if below_quorum.policy not in (BelowQuorum.REDISTRIBUTE, BelowQuorum.SHRINK):
+    shrinks = below_quorum.policy is BelowQuorum.SHRINK
+    if not shrinks and not may_redistribute(context.job.spec, context.status):
         return aggregation.workers
     if context.status.begun:
         return below_quorum.minimum

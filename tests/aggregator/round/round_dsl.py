@@ -232,6 +232,7 @@ class Job:
         *,
         whole: bool = True,
         finite: bool = True,
+        wrote_model: bool = False,
         iteration: int | None = None,
         ticket: int | None = None,
         **fields: Any,
@@ -251,7 +252,7 @@ class Job:
             "timing": Timing(compute=0.1),
             **fields,
         }
-        return self.on(events.Committed(member(who), Commit(**values), whole, finite))
+        return self.on(events.Committed(member(who), Commit(**values), whole, finite, wrote_model))
 
     def push(self, *who: int | tuple[int, int], **how: Any) -> Effects:
         """Gradients arrive in this order, and each sender is ready again."""

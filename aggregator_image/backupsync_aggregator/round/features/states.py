@@ -47,6 +47,9 @@ class RedistributionState:
         """The workers that are still skipping ahead in a streamed dataset, so that others compute their
         examples. Empty unless enough others can train."""
         self.program_limits = ProgramLimits()
+        self.most_live = 0
+        """The most workers that were live at once. A worker that keeps reconnecting does not raise it."""
+        self.most_live_since = -math.inf
         self.last_loss_at = -math.inf
         """When a lost worker was last counted as a failure of the mini-batches that it was computing. Workers
         that are lost right afterwards have probably died with it, and are not counted again."""

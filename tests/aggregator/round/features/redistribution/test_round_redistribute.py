@@ -34,6 +34,11 @@ def job_of(workers, backups=0, *, length=LENGTH, quorum=(), aggregation=(), orig
     return job
 
 
+def splitting_job(*sizes, **settings):
+    """Return a job whose `minBatchSize` permits batches of half the size."""
+    return job_of(*sizes, minBatchSize=BATCH // 2, **settings)
+
+
 def batches_of(job, assigned: AssignTicket) -> list[list[int]]:
     """Return the positions of the examples in each batch, as a worker finds them."""
     length = job.dataset_length or LENGTH
@@ -133,12 +138,52 @@ def crash(job, rank, why):
     ],
 )
 def test_the_survivors_get_even_shares_in_batches_of_at_least_half_the_size(live, expected):
-    job = without(job_of(8), *range(live, 8))
+    job = without(splitting_job(8), *range(live, 8))
     assert sorted(sizes(job).values(), reverse=True) == expected
     finish_iteration(job)
     assert trained(job)[1] == tickets(*range(8, 16))
     (*_, update) = job.emitted.updates
     assert (update.tickets, update.extra, len(update.contributions)) == (tuple(range(8, 16)), 0, live)
+
+
+@pytest.mark.parametrize(("live", "counts"), [(7, [2] + [1] * 6), (5, [2, 2, 2, 1, 1]), (3, [3, 3, 2])])
+def test_without_min_batch_size_the_survivors_take_whole_mini_batches(live, counts):
+    job = without(job_of(8), *range(live, 8))
+    assert sorted(sizes(job).values(), reverse=True) == [[BATCH] * count for count in counts]
+
+
+@pytest.mark.parametrize(("make_job", "batches"), [(job_of, 4), (splitting_job, 6)])
+def test_a_program_that_writes_to_its_model_sends_a_gradient_for_each_batch(make_job, batches):
+    job = make_job(4).start()
+    push(job, 0, wrote_model=True)
+    job.leave(3)
+    finish_iteration(job)
+    finish_iteration(job)
+    assert trained(job)[1] == tickets(4, 5, 6, 7)
+    assert len(job.emitted.updates[1].contributions) == batches
+    assert not warnings(job)
+
+
+def test_a_first_write_in_an_accumulated_gradient_is_computed_again_batch_by_batch():
+    job = without(job_of(4), 2, 3)
+    assert push(job, 0, wrote_model=True).outcomes == [(0, "late")]
+    assert push(job, 1, wrote_model=True).outcomes == [(1, "late")]
+    finish_iteration(job)
+    assert sorted(part.ticket for part in job.emitted.updates[1].contributions) == [4, 5, 6, 7]
+
+
+def test_a_worker_with_a_gradient_for_each_batch_is_told_its_next_one():
+    job = job_of(4, loader={"workers": 1}).start()
+    push(job, 0, wrote_model=True)
+    job.leave(2)
+    job.leave(3)
+    finish_iteration(job)
+    hints = []
+    for _ in range(2):
+        hints.append(job.assignments[member(1)].next_ticket)
+        push(job, 0, 1)
+        assert job.assignments[member(1)].ticket == hints[-1]
+    assert hints == [7, 10]
 
 
 def test_whole_mini_batches_keep_their_tickets_and_so_their_random_numbers():
@@ -150,7 +195,7 @@ def test_whole_mini_batches_keep_their_tickets_and_so_their_random_numbers():
 
 
 def test_batches_are_multiples_of_the_micro_batches():
-    job = without(job_of(4, accumulate=3), 3)
+    job = without(splitting_job(4, accumulate=3), 3)
     assert sorted(size for own in sizes(job).values() for size in own) == [6, 6, 9, 9, 9, 9]
 
 
@@ -171,27 +216,27 @@ def test_a_backup_worker_still_hides_a_loss():
 
 
 def test_the_message_counts_the_missing_backups_too():
-    job = without(job_of(7, 1), 5, 6, 7)
+    job = without(splitting_job(7, 1), 5, 6, 7)
     assert job.round.reason == "Redistributed"
     assert mentions(job.round.message, "3 of 8 workers are missing", "5 workers", "1.4 times as long")
 
 
 def test_the_lost_mini_batch_is_halved_for_the_first_two_idle_workers():
-    job = job_of(4).start()
+    job = splitting_job(4).start()
     push(job, 0, 1, 2)
     job.leave(3)
     assert sizes(job) == {0: [6], 1: [6]}
 
 
 def test_an_idle_worker_takes_the_share_of_one_that_is_still_computing():
-    job = job_of(4).start()
+    job = splitting_job(4).start()
     job.leave(3)
     push(job, 2, 2)
     assert sizes(job) == {0: [12], 1: [12], 2: [6]}
 
 
 def test_a_worker_that_returns_takes_its_share_from_the_next_iteration_on():
-    job = without(job_of(4), 2, 3)
+    job = without(splitting_job(4), 2, 3)
     assert job.enter(2).assigned == []
     finish_iteration(job)
     assert sizes(job) == {0: [8, 8], 1: [8, 8], 2: [8, 8]}
@@ -202,7 +247,7 @@ def test_a_worker_that_returns_takes_its_share_from_the_next_iteration_on():
 
 
 def test_a_worker_is_told_its_first_batch_of_the_next_iteration():
-    job = without(job_of(4, loader={"workers": 1}), 3)
+    job = without(splitting_job(4, loader={"workers": 1}), 3)
     hints = {rank: job.assignments[member(rank)] for rank in range(3)}
     finish_iteration(job)
     for rank, hint in hints.items():
@@ -221,7 +266,7 @@ def test_small_requeued_tickets_are_not_held_back():
 
 def test_the_examples_that_a_resume_with_another_size_has_left_are_divided_too():
     saved = Batching(batch_size=5, length=100)
-    job = job_of(
+    job = splitting_job(
         3, length=100, origin=Origin(iteration=2, next_ticket=8, returned=(2,), batching=saved, epoch=2)
     )
     job.enter(0, 1)
@@ -251,7 +296,7 @@ def test_a_checkpoint_has_the_whole_tickets_of_an_unfinished_update():
 
 
 def test_a_silent_worker_is_replaced_at_once_and_its_late_gradient_is_dropped():
-    job = job_of(3).start()
+    job = splitting_job(3).start()
     push(job, 0, 1)
     assert job.tick(2, silent=[2]).assigned == [member(0), member(1)]
     push(job, 0)
@@ -261,7 +306,7 @@ def test_a_silent_worker_is_replaced_at_once_and_its_late_gradient_is_dropped():
 
 
 def test_the_gradient_of_a_silent_worker_counts_if_it_is_first():
-    job = job_of(3).start()
+    job = splitting_job(3).start()
     push(job, 0, 1)
     job.tick(2, silent=[2])
     emitted = push(job, 2)
@@ -270,7 +315,7 @@ def test_the_gradient_of_a_silent_worker_counts_if_it_is_first():
 
 
 def test_a_gradient_that_arrives_after_its_worker_has_died_is_no_sign_of_life():
-    job = job_of(3).start()
+    job = splitting_job(3).start()
     push(job, 0, 1)
     job.tick(2, silent=[2])
     push(job, 2)
@@ -281,7 +326,7 @@ def test_a_gradient_that_arrives_after_its_worker_has_died_is_no_sign_of_life():
 
 
 def test_a_worker_that_stays_silent_gets_no_share_although_it_is_live():
-    job = job_of(3).start()
+    job = splitting_job(3).start()
     push(job, 2)
     job.tick(2, silent=[2])
     push(job, 0, 1)
@@ -317,6 +362,28 @@ def test_a_later_aggregator_waits_only_until_its_workers_would_time_out():
     assert job.tick(1).assigned == [member(0)]
 
 
+@pytest.mark.parametrize("origin", [Origin(), Origin(iteration=5, next_ticket=15, epoch=2)])
+def test_workers_that_join_within_seconds_after_a_long_start_begin_together(origin):
+    job = job_of(3, origin=origin)
+    job.ask(waiting=True)
+    job.tick(900)
+    job.ask(waiting=False)
+    for rank in range(2):
+        assert job.enter(rank).assigned == []
+        assert job.tick(9).assigned == []
+        assert mentions(job.round.message, f"{rank + 1} of 3")
+    assert len(job.enter(2).assigned) == 3
+    assert sizes(job) == {0: [12], 1: [12], 2: [12]}
+
+
+def test_a_worker_that_keeps_reconnecting_does_not_delay_the_start():
+    job = job_of(3, origin=Origin(epoch=2))
+    job.enter(0, 1)
+    job.after(4).leave(1)
+    job.after(4).enter(1)
+    assert job.tick(2).assigned == [member(0), member(1)]
+
+
 def test_the_deadline_applies_only_below_the_minimum():
     job = without(job_of(4, quorum={"minimum": 2, "deadlineSeconds": 60}), 2, 3)
     assert job.tick(1000).finish is None
@@ -337,6 +404,7 @@ def test_a_job_that_cannot_redistribute_waits_and_says_why():
     job.leave(1)
     assert job.push(0).assigned == []
     assert (job.round.reason, job.round.fewest_workers) == ("BelowQuorum", 0)
+    assert job.round.cannot_redistribute
     assert cause in job.round.message
     assert cause in warnings(job)["NotRedistributed"].fact
     assert job.tick(600).finish == ("Failed", "BelowQuorum")
@@ -356,14 +424,14 @@ def test_a_script_that_passes_its_dataset_in_its_first_step_can_start_with_fewer
 
 
 def test_mini_batches_stay_whole_once_a_script_has_changed_its_dataset():
-    job = without(job_of(4), 3)
+    job = without(splitting_job(4), 3)
     job.on(events.MemberReady(member(0), 1, dataset_length=LENGTH - 1))
     finish_iteration(job)
     assert sorted(sizes(job).values()) == [[12], [12], [12, 12]]
 
 
 def test_a_job_without_a_spare_worker_pauses_for_its_evaluations():
-    job = without(job_of(3, 1, evaluation={"everyIterations": 2}), 2, 3)
+    job = without(splitting_job(3, 1, evaluation={"everyIterations": 2}), 2, 3)
     finish_iteration(job)
     (evaluator,) = job.emitted.evaluating
     assert computing(job) == []
@@ -404,7 +472,7 @@ FAILURES = {
 
 @pytest.mark.parametrize("failure", FAILURES)
 def test_a_faulty_example_costs_only_its_own_mini_batch_and_no_more_crashes(failure):
-    job = without(job_of(4, aggregation={"nonFiniteLimit": 2}), 2, 3)
+    job = without(splitting_job(4, aggregation={"nonFiniteLimit": 2}), 2, 3)
     finish_iteration(
         job, with_fault(lambda batches: any(70 in batch for batch in batches), FAILURES[failure])
     )
@@ -419,7 +487,7 @@ def test_a_faulty_example_costs_only_its_own_mini_batch_and_no_more_crashes(fail
 
 @pytest.mark.parametrize("failure", FAILURES)
 def test_a_faulty_example_in_a_divided_mini_batch_is_not_blamed_on_the_size(failure):
-    job = without(job_of(4), 3)
+    job = without(splitting_job(4), 3)
     finish_iteration(
         job, with_fault(lambda batches: any(70 in batch for batch in batches), FAILURES[failure])
     )
@@ -451,7 +519,7 @@ def test_a_mini_batch_that_one_worker_cannot_read_goes_to_another():
 
 @pytest.mark.parametrize("failure", ["unreadable", "exception", "segfault"])
 def test_a_program_that_fails_on_smaller_batches_gets_whole_ones(failure):
-    job = job_of(4).start()
+    job = splitting_job(4).start()
     job.leave(3)
     work = with_fault(lambda batches: any(len(batch) < BATCH for batch in batches), FAILURES[failure])
     finish_iteration(job, work)
@@ -470,7 +538,7 @@ def test_a_program_that_cannot_accumulate_gets_one_mini_batch_at_a_time():
 
 
 def test_a_passing_error_in_a_size_that_has_worked_changes_nothing():
-    job = without(job_of(4), 3)
+    job = without(splitting_job(4), 3)
     finish_iteration(job)
     fail(job, 0)
     finish_iteration(job)
@@ -479,7 +547,7 @@ def test_a_passing_error_in_a_size_that_has_worked_changes_nothing():
 
 
 def test_a_worker_that_asks_to_repeat_its_share_gets_the_same_one():
-    job = without(job_of(4), 3)
+    job = without(splitting_job(4), 3)
     own = job.assignments[member(0)]
     job.on(events.BatchAbandoned(member(0), own.iteration, own.ticket, repeat=True))
     (again,) = job.ready(0).all(AssignTicket)
@@ -514,7 +582,7 @@ def test_a_survivor_with_twice_the_work_is_no_straggler():
 
 
 def test_a_slow_survivor_still_is_one():
-    lines = run_timed(without(job_of(8), 6, 7), 200, {2: 2})
+    lines = run_timed(without(splitting_job(8), 6, 7), 200, {2: 2})
     waiting = filter(None, map(GradientWaits().take, lines))
     assert {loss.rank for line in waiting for loss in line.losses} == {2}
 
@@ -540,11 +608,16 @@ ACTIONS = st.sampled_from(
     length=st.sampled_from([None, LENGTH, 5 * BATCH + 1, 17 * BATCH - 3]),
     loaders=st.integers(0, 1),
     waits=st.booleans(),
+    writes=st.booleans(),
+    splits=st.booleans(),
     actions=st.lists(st.tuples(ACTIONS, st.integers(0, 5)), min_size=30, max_size=150),
 )
-def test_without_backups_no_loss_changes_the_examples_of_an_update(workers, length, loaders, waits, actions):
+def test_without_backups_no_loss_changes_the_examples_of_an_update(
+    workers, length, loaders, waits, writes, splits, actions
+):
     aggregation = {"adaptiveWait": waits, "maxRequeues": 100}
-    job = job_of(workers, length=length, aggregation=aggregation, loader={"workers": loaders}).start()
+    make_job = splitting_job if splits and length else job_of
+    job = make_job(workers, length=length, aggregation=aggregation, loader={"workers": loaders}).start()
     live = set(range(workers))
     silent = set()
     for action, number in actions:
@@ -552,7 +625,7 @@ def test_without_backups_no_loss_changes_the_examples_of_an_update(workers, leng
         if action in ("push", "commit") and rank in computing(job):
             silent.discard(rank)
             count = len(examples_of(job, job.assignments[member(rank)]))
-            getattr(job, action)(rank, examples=count)
+            getattr(job, action)(rank, examples=count, wrote_model=writes)
         elif action == "ready" and rank in live:
             job.ready(rank)
         elif action == "leave":
@@ -579,10 +652,10 @@ def test_without_backups_no_loss_changes_the_examples_of_an_update(workers, leng
     assert max(map(len, batches)) <= BATCH
 
 
-@given(workers=st.integers(2, 40), live=st.integers(1, 39), accumulate=st.sampled_from([1, 2, 3, 4, 12]))
+@given(workers=st.integers(2, 40), live=st.integers(1, 39), accumulate=st.sampled_from([1, 2, 3, 6]))
 def test_each_survivor_sends_one_gradient_in_batches_of_at_least_half_the_size(workers, live, accumulate):
     live = min(live, workers - 1)
-    job = job_of(workers, accumulate=accumulate, origin=Origin(epoch=2))
+    job = splitting_job(workers, accumulate=accumulate, origin=Origin(epoch=2))
     job.enter(*range(live))
     job.tick(10)
     shares = sizes(job).values()
