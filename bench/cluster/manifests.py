@@ -46,7 +46,13 @@ def _manifest(
         "metadata": {"name": name},
         "spec": {
             "program": {"entrypoint": "digits:Digits", "args": {"hidden": 64}},
-            "aggregation": {"mode": "BackupSync", "workers": workers, "backupWorkers": backup, "shards": 1},
+            "aggregation": {
+                "mode": "BackupSync",
+                "workers": workers,
+                "backupWorkers": backup,
+                "shards": 1,
+                "belowQuorum": {"policy": "Wait"},
+            },
             "stragglers": {"mode": "Observe"},
             "training": {
                 "iterations": iterations,

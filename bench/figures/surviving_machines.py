@@ -38,12 +38,14 @@ is replaced meanwhile, so a system has to notice the loss by itself."""
 SETTLING_UPDATES: Final = 3
 MEASURED_UPDATES: Final = 20
 
-PROPORTIONAL: Final = "Redistribute"
-FIXED: Final = "Redistribute, fixed time per pass"
-NO_BACKUP: Final = "Redistribute, b = 0"
+WHOLE: Final = "Redistribute without minBatchSize"
+PROPORTIONAL: Final = "Redistribute with minBatchSize"
+FIXED: Final = f"{PROPORTIONAL}, fixed time per pass"
+NO_BACKUP: Final = f"{PROPORTIONAL}, b = 0"
 TORCHFT: Final = "torchft"
 TORCHRUN: Final = "torchrun"
 SYSTEMS: Final[dict[str, Callable[[Path, int], SurvivingRun]]] = {
+    WHOLE: partial(RedistributingRun, min_batch_size=None),
     PROPORTIONAL: RedistributingRun,
     FIXED: partial(RedistributingRun, fixed_share=FIXED_SHARE),
     NO_BACKUP: partial(RedistributingRun, backups=0),
@@ -203,7 +205,7 @@ def _record_groups(
 
 
 def _goal(name: str, bound: float) -> str:
-    """Return the goal of a system. There is none for the baselines, or with a fixed time per pass."""
+    """Return the goal of a system. Only even shares with proportional passes have one."""
     return f"<= {bound:g}" if name in (PROPORTIONAL, NO_BACKUP) else ""
 
 
@@ -241,7 +243,7 @@ def example_time_rows(results: Mapping[str, Results]) -> list[Row]:
     what = f"time per trained example on {left} machines"
     found = [row(f"{name}: {what}", [1000 * each], "", unit="ms") for name, each in seconds.items()]
     if TORCHFT in seconds:
-        for name in (PROPORTIONAL, FIXED):
+        for name in (WHOLE, PROPORTIONAL, FIXED):
             ratio = seconds[name] / seconds[TORCHFT]
             found.append(row(f"{name}: {what} / torchft", [ratio], TORCHFT, _goal(name, 1.08)))
     return found
@@ -249,7 +251,7 @@ def example_time_rows(results: Mapping[str, Results]) -> list[Row]:
 
 def measure_one_by_one(config: Config) -> list[Row]:
     """Measure `mirror-survivors`. Raises RuntimeError without network namespaces."""
-    groups = [(PROPORTIONAL, TORCHFT), (FIXED,)]
+    groups = [(PROPORTIONAL, TORCHFT), (WHOLE,), (FIXED,)]
     results, details = _record_groups(groups, [Experiment.lose_one_by_one], config)
     found = [each for name, measured in results.items() for each in machine_time_rows(name, measured.stages)]
     write(config, "mirror-survivors", found, details)
@@ -258,7 +260,7 @@ def measure_one_by_one(config: Config) -> list[Row]:
 
 def measure_at_once(config: Config) -> list[Row]:
     """Measure `mirror-simultaneous`. Raises RuntimeError without network namespaces."""
-    groups = [(PROPORTIONAL, TORCHFT), (FIXED,), (NO_BACKUP,), (TORCHRUN,)]
+    groups = [(PROPORTIONAL, TORCHFT), (WHOLE,), (FIXED,), (NO_BACKUP,), (TORCHRUN,)]
     lose = partial(Experiment.lose_at_once, trials=min(TRIALS, config.repeats))
     results, details = _record_groups(groups, [lose, Experiment.measure_stage], config)
     found = [each for name, measured in results.items() for each in pause_rows(name, measured.pauses)]

@@ -38,7 +38,15 @@ class SurvivingBaseline(BaselineRun):
 class RedistributingRun(MirroredRun):
     """The template's job with the policy Redistribute. `fixed_share` is that of `PacedByExamples`."""
 
-    def __init__(self, directory: Path, first: int, fixed_share: float = 0.0, backups: int = 1) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        first: int,
+        fixed_share: float = 0.0,
+        backups: int = 1,
+        min_batch_size: int | None = BATCH_SIZE // 2,
+    ) -> None:
+        self._min_batch_size = min_batch_size
         self._fixed_share = fixed_share
         self._backups = backups
         super().__init__(directory, first)
@@ -53,7 +61,7 @@ class RedistributingRun(MirroredRun):
         aggregation |= ALL_SIDES[TEMPLATE].aggregation or {}
         aggregation |= {"workers": MACHINES - self._backups, "backupWorkers": self._backups}
         aggregation |= {"belowQuorum": {"policy": "Redistribute"}}
-        return endless(program, aggregation, batchSize=BATCH_SIZE)
+        return endless(program, aggregation, batchSize=BATCH_SIZE, minBatchSize=self._min_batch_size)
 
     def replace_lost(self) -> None:
         """Like the operator, start each lost shard on the machine with the fewest. The workers stay pending.

@@ -42,16 +42,21 @@ def manifest(
     """Return a manifest with this many measured iterations; `training` overrides the common settings."""
     common: dict[str, Any] = {"threads": 1}
     checkpoint = {}
+    policies: dict[str, Any] = {}
     if not program.get("ddp"):  # otherwise the script decides these
         common |= {"iterations": WARM_UP + iterations, "batchSize": 1, "optimizer": OPTIMIZER}
         checkpoint = {"everyIterations": NEVER}
+        policies["belowQuorum"] = {"policy": "Wait"}  # the harness pauses workers, which then look lost
+        needs_all_batches = training.get("epochs") or training.get("loader", {}).get("groupByLength")
+        if not needs_all_batches and not aggregation.get("adaptiveWait"):
+            policies["droppedBatches"] = "Discard"  # as in the paper
     return {
         "apiVersion": "backupsync.dev/v1alpha1",
         "kind": "BackupSyncJob",
         "metadata": {"name": name},
         "spec": {
             "program": dict(program),
-            "aggregation": {"mode": "Sync", **aggregation},
+            "aggregation": {"mode": "Sync", **policies, **aggregation},
             "training": common | training,
             "checkpoint": checkpoint,
         },

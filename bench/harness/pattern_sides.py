@@ -71,7 +71,7 @@ def template_side(file: Path, machines: int = 8) -> Variant:
 
 def advised_side(machines: int = 8) -> Variant:
     """Return the side whose manifest had only N and b, and has followed the advice of `validate` once."""
-    sizes = {"mode": "BackupSync", "workers": machines - 1, "backupWorkers": 1}
+    sizes = {"mode": "BackupSync", "workers": machines - 1, "backupWorkers": 1, "droppedBatches": None}
     document = local_runs.manifest("advised", {"entrypoint": "train:Program"}, sizes, iterations=1)
     for path, value in suggestions.speedups(BackupSyncJob.model_validate(document).spec).items():
         section, field = path.split(".")

@@ -82,9 +82,12 @@ class Setup(NamedTuple):
         """Return the job and its options; `seed` applies to the model, the data and the step times."""
         document = load_manifest(self.manifest).model_dump(mode="json", by_alias=True)
         wire = self.aggregation.get("wire", {}) | {"timeoutSeconds": 300}  # the machine is busy
+        # Chen et al. never train on a late mini-batch. Only an epoch needs all of them.
+        dropped_batches = "Requeue" if "epochs" in self.training else "Discard"
+        policies: dict[str, Any] = {"droppedBatches": dropped_batches, "belowQuorum": {"policy": "Wait"}}
         document["spec"] = {
             "program": document["spec"]["program"] | ({"args": self.args} if self.args else {}),
-            "aggregation": self.aggregation | {"wire": wire},
+            "aggregation": policies | self.aggregation | {"wire": wire},
             "training": self.training | {"seed": seed},
             "checkpoint": {"everyIterations": 2**31},
         }

@@ -11,6 +11,7 @@ spec:
     workers: 5
     backupWorkers: 1
     adaptiveWait: true  # also use the sixth gradient when it is worth the wait
+    belowQuorum: {policy: Wait}  # no run hands a paused worker's mini-batch to another
   training:
     epochs: 20  # a dropped mini-batch is computed again, so every run trains on every example 20 times
     batchSize: 32

@@ -55,7 +55,7 @@ def manifest_of(run: Run, out: Path) -> dict[str, Any]:
     if run is not REPLACED:
         del spec["stragglers"]
     if run is SYNC:
-        spec["aggregation"] = {"mode": "Sync", "workers": MACHINES}
+        spec["aggregation"] = {"mode": "Sync", "workers": MACHINES, "belowQuorum": {"policy": "Wait"}}
     if run is ASYNC:
         spec["aggregation"] = {"mode": "Async", "workers": MACHINES}
         spec["training"].update(ASYNC_TRAINING)

@@ -11,6 +11,7 @@ spec:
   aggregation:
     workers: 4
     backupWorkers: 1
+    belowQuorum: {policy: Wait}  # only a replacement helps against a machine that stalls
   training:
     iterations: 600
     batchSize: 32

@@ -31,7 +31,7 @@ def test_a_pass_takes_its_fixed_time_and_that_of_its_examples(
 
 @pytest.mark.parametrize(
     ("system", "workers", "has_fixed_time"),
-    [("PROPORTIONAL", 7, False), ("FIXED", 7, True), ("NO_BACKUP", 8, False)],
+    [("WHOLE", 7, False), ("PROPORTIONAL", 7, False), ("FIXED", 7, True), ("NO_BACKUP", 8, False)],
 )
 def test_the_job_has_the_templates_settings_and_the_policy(
     survivors, tmp_path, system, workers, has_fixed_time
@@ -42,6 +42,7 @@ def test_the_job_has_the_templates_settings_and_the_policy(
     assert (aggregation.workers, aggregation.total, aggregation.shard_replicas) == (workers, 8, 8)
     assert spec.has_mirrors
     assert aggregation.redistributes
+    assert spec.training.min_batch_size == (None if system == "WHOLE" else 16)
     assert aggregation.adaptive_wait
     assert aggregation.overlap_forward
     assert aggregation.wire.timeout_seconds == WireSpec().timeout_seconds
@@ -141,11 +142,13 @@ def test_three_machines_are_lost_at_once_from_a_complete_job(survivors, run):
 
 def test_torchft_is_compared_per_trained_example(survivors):
     stages = {
+        survivors.WHOLE: survivors.Stage(seconds=28, examples=224),
         survivors.PROPORTIONAL: survivors.Stage(seconds=14, examples=224),
         survivors.FIXED: survivors.Stage(seconds=21, examples=224),
         survivors.TORCHFT: survivors.Stage(seconds=10, examples=160),
     }
     results = {name: survivors.Results({5: stage}, {}, []) for name, stage in stages.items()}
-    *_, proportional, fixed = survivors.example_time_rows(results)
+    *_, whole, proportional, fixed = survivors.example_time_rows(results)
     assert (proportional.median, proportional.goal) == (1, "<= 1.08")
+    assert (whole.median, whole.goal) == (2, "")
     assert (fixed.median, fixed.goal) == (1.5, "")

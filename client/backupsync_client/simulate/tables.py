@@ -148,18 +148,18 @@ _SPOT_HEADINGS = (
     "scenario",
     "policy",
     "N + b",
-    "trains",
-    "fixed pass",
+    "with minBatchSize",
+    "without",
     "losses",
     "returns",
     "long waits",
     "failures",
 )
 _SPOT_LEGEND = (
-    "Trains is the share of the paid machine time whose steps are kept, if a pass takes a time proportional",
-    "to its examples. With a fixed pass, a smaller batch saves no time. Lost machines and returns to the",
-    "checkpoint are per job. Long waits counts the jobs that stood still for longer than the default of",
-    "runPolicy.pendingDeadlineSeconds, which is a day here.",
+    "Both figures are the share of the paid machine time whose steps are kept. With minBatchSize, a pass",
+    "takes a time proportional to its examples; without it, workers take whole mini-batches. Lost machines",
+    "and returns to the checkpoint are per job. Long waits counts the jobs that stood still for longer than",
+    "the default of runPolicy.pendingDeadlineSeconds, which is a day here.",
 )
 
 

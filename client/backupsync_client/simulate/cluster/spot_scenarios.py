@@ -42,9 +42,10 @@ class SpotResult(Struct, frozen=True, kw_only=True, rename="camel"):
     market: SpotMarket
     first_seed: int
     trained_share: float
-    """The fraction of the paid machine time that went into training steps that were kept. It assumes that a
-    forward and backward pass takes a time proportional to its batch size."""
+    """The fraction of the paid machine time that went into training steps that were kept. It assumes
+    `minBatchSize`, and that a forward and backward pass takes a time proportional to its batch size."""
     trained_share_fixed_pass: float
+    """The same if workers take whole mini-batches, or if a smaller batch saves no time."""
     jobs: tuple[SpotJobResult, ...]
 
 
