@@ -84,8 +84,6 @@ class RunWarnings:
             self._count_unsaved(round_.iteration, now)
         context = RunContext.of(
             self._manifest,
-            handed_out=round_.finished_batches,
-            iteration=round_.iteration,
             length=self._recorder.batches_per_epoch,
             over=over,
         )

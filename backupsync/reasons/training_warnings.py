@@ -83,11 +83,6 @@ BATCH_OF_ALL_DATA = groups.TRAINING_WARNINGS.declare(
     "gradients are nearly identical.",
     remedy="Lower `training.batchSize`.",
 )
-DATA_NEVER_APPLIED = groups.TRAINING_WARNINGS.declare(
-    "DataNeverApplied",
-    "Late mini-batches were dropped and never trained on, either within an epoch or in any pass.",
-    remedy="`aggregation.droppedBatches: Requeue` assigns them again.",
-)
 MOST_PASSES_SKIPPED = groups.TRAINING_WARNINGS.declare(
     "MostPassesSkipped",
     "These workers of a DDP job skipped more than half of their backward passes. No other worker computes a "
@@ -151,8 +146,8 @@ SLOW_BATCHES_DIFFER = groups.TRAINING_WARNINGS.declare(
     "SlowBatchesDiffer",
     "Dropped or skipped mini-batches differ significantly from the applied ones, in their loss, size or "
     "cost. Some examples, usually long texts or episodes, are underrepresented in training.",
-    remedy="Set `adaptiveWait: true` or `backupWorkers: 0`. In a DDP job, use the default `skipPolicy`, "
-    "and give the workers batches of similar length.",
+    remedy="Remove `droppedBatches: Discard`, or set `backupWorkers: 0`. In a DDP job, use the default "
+    "`skipPolicy`, and give the workers batches of similar length.",
 )
 NEARLY_ALL_CLIPPED = groups.TRAINING_WARNINGS.declare(
     "NearlyAllClipped",

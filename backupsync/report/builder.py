@@ -206,7 +206,7 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
         outcome=ended.outcome if ended else None,
         reason=ended.reason if ended else "",
         message=ended.message if ended else "",
-        remarks=list(_remarks(accumulator, handed_out, batches_per_epoch)),
+        remarks=list(_remarks(accumulator, batches_per_epoch)),
     )
 
 
@@ -331,12 +331,10 @@ def _points(kind: type[_P], curve: Curve, join: Join, start: float) -> list[_P]:
     ]
 
 
-def _remarks(accumulator: Accumulator, handed_out: int, batches_per_epoch: int | None) -> tuple[Remark, ...]:
+def _remarks(accumulator: Accumulator, batches_per_epoch: int | None) -> tuple[Remark, ...]:
     ended = accumulator.ended
     context = RunContext.of(
         accumulator.header.manifest,
-        handed_out=handed_out,
-        iteration=0 if ended is None else ended.iteration,
         length=batches_per_epoch,
         over=ended is not None and ended.outcome != "Suspended",
         stopped=ended is not None and ended.outcome == "Suspended",

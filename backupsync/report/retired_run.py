@@ -9,9 +9,7 @@ from backupsync import reasons
 from backupsync.report.model import Report
 from backupsync.report.stats import Histogram
 from backupsync.report.trace_totals import Totals
-from backupsync.spec.aggregation import DroppedBatches
-from backupsync.spec.features import value_of
-from backupsync.trace import Header, Iteration, Line, Summary, TraceError
+from backupsync.trace import Iteration, Line, Summary, TraceError
 
 _ADVICE_ON_SPEED: Final = frozenset(
     {reasons.EXCHANGE_BOTTLENECK, reasons.BACKUPS_WASTED, reasons.WAITING_FOR_PARAMETERS}
@@ -22,11 +20,8 @@ _ADVICE_ON_SPEED: Final = frozenset(
 class RetiredRun:
     """Corrects the report of a job in which a chief ran the script's own optimizer and evaluations."""
 
-    def __init__(self, header: Header) -> None:
+    def __init__(self) -> None:
         self._seconds = Histogram()
-        self._wrong_reasons = set(_ADVICE_ON_SPEED)
-        if value_of(header.manifest["spec"], "aggregation.droppedBatches") != DroppedBatches.DISCARD:
-            self._wrong_reasons.add(reasons.DATA_NEVER_APPLIED)  # late mini-batches were always retried
 
     def take(self, line: Line) -> None:
         """Record the chief's time in one line of the trace. Raises TraceError for an invalid summary."""
@@ -59,5 +54,5 @@ class RetiredRun:
             chief_seconds=self._seconds.summary() or UNSET,
             time_breakdown=breakdown,
             final=report.final | sums.evaluated,  # the script decided when to evaluate
-            remarks=[remark for remark in report.remarks if remark.reason not in self._wrong_reasons],
+            remarks=[remark for remark in report.remarks if remark.reason not in _ADVICE_ON_SPEED],
         )

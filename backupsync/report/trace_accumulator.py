@@ -223,7 +223,7 @@ class Accumulator:
         self._gradients: list[Gradient] = []
         self._updates: list[Iteration] = []
         self._arrivals = Arrivals()
-        self.retired = RetiredRun(header) if is_retired(header.manifest) else None
+        self.retired = RetiredRun() if is_retired(header.manifest) else None
         self._tickets = DecidedTickets(header.batches_per_epoch, has_gaps=self.retired is not None)
 
     @classmethod

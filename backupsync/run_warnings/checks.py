@@ -12,7 +12,7 @@ from backupsync.run_warnings.bottleneck import find_bottleneck, recent_overlap_g
 from backupsync.run_warnings.counters import RunCounters
 from backupsync.run_warnings.evaluation_errors import remedy_for
 from backupsync.spec import suggestions
-from backupsync.spec.aggregation import AggregationSpec, DroppedBatches, Mode
+from backupsync.spec.aggregation import DroppedBatches, Mode
 
 SUMMED_UP: Final = reasons.TRACE_SUMMED_UP
 """The reason of the notice that the trace has reached its size limit, and its older part was summarized.
@@ -38,12 +38,6 @@ is not trained on."""
 _NEARLY_ALL_CLIPPED_RATIO: Final = 0.95
 """The fraction of gradients or updates that must be clipped for a warning. Clipping then no longer limits
 outliers, but scales down the whole training."""
-_COMPLETE_EPOCH: Final = 0.99
-"""A job with `epochs` gets no warning about incomplete epochs if at least this fraction of its mini-batches
-was trained on."""
-_MIN_UNSEEN: Final = 0.05
-"""In a job without `epochs`, the estimated fraction of the dataset that must never have been trained on,
-because of dropped mini-batches, for a warning."""
 _MIN_STANDARD_ERRORS: Final = 5.0
 """One condition for a warning about biased training: the loss of dropped mini-batches must differ from that
 of accepted ones by more than this many standard errors."""
@@ -72,16 +66,10 @@ class RunContext(Struct, frozen=True, kw_only=True):
     """The settings and the progress of a run, as far as warnings depend on them."""
 
     workers: int = 1
-    epochs: int | None = None
     evaluates_every: int = 0
     """Iterations between evaluations; 0 evaluates only at the end."""
     requeues: bool = False
     """Whether a mini-batch whose gradient was dropped as late is queued again, to be trained on later."""
-    handed_out: int = 0
-    """The number of mini-batches that were assigned to workers in this run, and are no longer in progress."""
-    iteration: int = 0
-    """The number of updates so far. If the run has resumed from a checkpoint without its totals
-    (`RunCounters`), this exceeds the updates that they cover, and they are incomplete."""
     length: int | None = None
     """Mini-batches per epoch; None if the dataset has no length."""
     over: bool = False
@@ -89,13 +77,14 @@ class RunContext(Struct, frozen=True, kw_only=True):
     stopped: bool = False
     """Whether the run was suspended instead of finishing."""
     steps: int = 1
-    """The number of local steps between two synchronizations. If it is above 1, `handed_out` and `length`
-    count groups of this many mini-batches."""
+    """The number of local steps between two synchronizations. If it is above 1, `length` counts
+    groups of this many mini-batches."""
     saves_every: int = 0
     """Iterations between checkpoints; 0 if unknown."""
     saves_every_seconds: float | None = None
     synchronous: bool = True
     ddp: bool = False
+    is_script: bool = False
     adaptive_wait: bool = False
     could_set: tuple[str, ...] = ()
     """The fields among `adaptiveWait` and `overlapForward` that the job allows and has left unset."""
@@ -117,12 +106,9 @@ class RunContext(Struct, frozen=True, kw_only=True):
         training = spec.get("training", {})
         aggregation = spec.get("aggregation", {})
         dropped_batches = aggregation.get("droppedBatches")
-        dropping = AggregationSpec(
-            workers=1, dropped_batches=DroppedBatches(dropped_batches) if dropped_batches else None
-        )
         adaptive_wait = bool(aggregation.get("adaptiveWait"))
-        is_grouped = bool(training.get("loader", {}).get("groupByLength"))
-        every_example = training.get("epochs") is not None or adaptive_wait or is_grouped
+        # Only an old trace leaves the field unset, and its job may then have discarded mini-batches.
+        requeues = dropped_batches == DroppedBatches.REQUEUE if dropped_batches else adaptive_wait
         speedups = suggestions.adaptive_wait(spec) | suggestions.overlap_forward(spec)
         besides_shards = {path: on for path, on in suggestions.speedups(spec).items() if path in speedups}
         return cls(
@@ -133,9 +119,9 @@ class RunContext(Struct, frozen=True, kw_only=True):
             speedups_besides_shards=suggestions.instruction(besides_shards),
             full_updates_remedy=suggestions.instruction(suggestions.full_updates(spec)),
             workers=aggregation.get("workers", 1),
-            epochs=training.get("epochs"),
             evaluates_every=training.get("evaluation", {}).get("everyIterations", 0),
-            requeues=dropping.requeues(every_example=every_example),
+            requeues=requeues,
+            is_script=not spec.get("program", {}).get("entrypoint"),
             steps=aggregation.get("localSteps") or 1,
             saves_every=spec.get("checkpoint", {}).get("everyIterations") or 0,
             saves_every_seconds=spec.get("checkpoint", {}).get("everySeconds"),
@@ -253,34 +239,6 @@ def left_out(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
     yield Remark(reasons.MINI_BATCHES_LEFT_OUT, fact, remedy)
 
 
-def never_applied(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
-    """Warn if dropped mini-batches left epochs incomplete, or left much of the data unseen."""
-    skipped = counters.left_out + sum(outcomes.not_finite for outcomes in counters.ranks.values())
-    applied = round(counters.applied_batches)
-    handed_out = context.handed_out - skipped - round(counters.short_batches)
-    if not context.over or not context.length or handed_out < context.length or applied >= handed_out:
-        return
-    if context.epochs is not None and context.handed_out < context.epochs * context.length:
-        return  # the program finished early
-    if counters.updates < context.iteration:
-        return  # the counts are incomplete
-    missing_ratio = 1 - applied / handed_out
-    passes = handed_out / context.length
-    if context.epochs is not None and 1 - missing_ratio < _COMPLETE_EPOCH:
-        fact = (
-            f"{missing_ratio:.0%} of the mini-batches of {format_count(context.epochs, 'epoch')} were never "
-            "used for training"
-        )
-    elif (unseen_ratio := missing_ratio**passes) >= _MIN_UNSEEN:
-        fact = f"about {unseen_ratio:.0%} of the data was never used for training"
-    else:
-        return
-    remedy = "set aggregation.droppedBatches: Requeue to retry late mini-batches"
-    if context.requeues:
-        remedy = "raise aggregation.maxRequeues, or find out why some mini-batches are always late"
-    yield Remark(reasons.DATA_NEVER_APPLIED, fact, remedy)
-
-
 def never_accepted(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
     """Warn about workers whose gradients were all dropped."""
     min_gradients = _MIN_GRADIENTS if context.over else _MIN_GRADIENTS_RUNNING
@@ -325,12 +283,15 @@ def dropped_batches_differ(counters: RunCounters, context: RunContext) -> Iterat
     """Warn if dropped mini-batches differ in loss from applied ones, which biases training."""
     differences = counters.dropped_losses
     loss = abs(counters.loss or 0.0)
-    if context.adaptive_wait and context.requeues:
+    may_have_own_loader = context.is_script and context.length is None  # which cannot repeat a mini-batch
+    if context.requeues and (context.adaptive_wait or not may_have_own_loader):
         return  # they were all trained on later
     min_difference = max(_MIN_STANDARD_ERRORS * differences.error, _MIN_LOSS_FRACTION * loss)
     if differences.count < _MIN_GRADIENTS or abs(differences.mean) <= min_difference:
         return
     remedy = "set aggregation.droppedBatches: Requeue to retry them, or backupWorkers: 0 to drop none"
+    if context.requeues:
+        remedy = "pass the dataset to attach(), or set backupWorkers: 0 to drop none"
     if context.ddp:
         remedy = "give the workers similar mini-batches, or run without backup workers"
     yield Remark(
@@ -441,7 +402,6 @@ def _list_workers(ranks: list[int], max_listed: int = 8) -> str:
 _CHECKS: Final[tuple[Callable[[RunCounters, RunContext], Iterator[Remark]], ...]] = (
     not_finite,
     left_out,
-    never_applied,
     never_accepted,
     dropped_batches_differ,
     clipped,

@@ -133,9 +133,6 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     left_out_last: str = ""
     unreadable_examples: list[str] = []
     """The first few dataset examples that raised an error when they were loaded, such as `dataset[357]`."""
-    short_batches: float = 0.0
-    """The mini-batches that were left out because they were too short or the program skipped them, in units
-    of the current batch size."""
     skipped_batches: int = 0
     """The mini-batches that the program skipped by returning None as the loss. Other mini-batches took their
     place."""
@@ -273,7 +270,6 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
                 self._left_out(line)
             case Regrouped() if line.finished_before:
                 self.regrouped_batches += self.applied_batches * (line.finished / line.finished_before - 1)
-                self.short_batches *= line.finished / line.finished_before
                 # With `dropLast` or another size, the next epoch repeats this warning if it still holds.
                 self.noticed.pop(reasons.SHORT_BATCH_LEFT_OUT, None)
             case Resumed():
@@ -316,7 +312,6 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
 
     def _left_out(self, line: LeftOut) -> None:
         if line.error.startswith((SHORT_BATCH, SKIPPED_BATCH)):
-            self.short_batches += 1
             self.skipped_batches += line.error.startswith(SKIPPED_BATCH)
             return
         self.left_out += 1

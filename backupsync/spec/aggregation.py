@@ -202,8 +202,7 @@ class AggregationSpec(SpecModel):
     """What the job does while fewer than N workers are live."""
     dropped_batches: DroppedBatches | None = None
     """Requeue assigns the mini-batch of a dropped gradient to another worker. Discard skips it, so up to b of
-    every N + b mini-batches are never trained on. Defaults to Requeue with `epochs`, `adaptiveWait` or
-    `groupByLength` and for streams, and to Discard otherwise."""
+    every N + b mini-batches are never trained on. Defaults to Requeue."""
     max_requeues: int = Field(default=3, ge=1, le=100)
     """How many times a mini-batch is requeued after its worker was lost, before it is skipped. Requeues of
     late mini-batches do not count."""
@@ -218,15 +217,10 @@ class AggregationSpec(SpecModel):
     wire: WireSpec = WireSpec()
     """Settings of the connection between the workers and the aggregator."""
 
-    def requeues(self, *, every_example: bool) -> bool:
-        """Whether the mini-batch of a dropped gradient is given to another worker.
-
-        If `droppedBatches` is unset, that happens with `adaptiveWait`, or if `every_example` says that the
-        job must train on all of its data.
-        """
-        if self.dropped_batches is None:
-            return every_example or bool(self.adaptive_wait)
-        return self.dropped_batches is DroppedBatches.REQUEUE
+    @property
+    def requeues(self) -> bool:
+        """Whether the mini-batch of a dropped gradient is given to another worker."""
+        return self.dropped_batches is not DroppedBatches.DISCARD
 
     @property
     def steps(self) -> int:

@@ -61,7 +61,7 @@ def _every_seconds(job: BackupSyncJob, backend: Backend) -> Value | None:  # noq
 
 
 def _dropped_batches(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
-    return None
+    return "Requeue"
 
 
 def _shards(job: BackupSyncJob, backend: Backend) -> Value | None:
@@ -75,8 +75,15 @@ def _overlap_forward(job: BackupSyncJob, backend: Backend) -> Value | None:  # n
     return None
 
 
-def _below_quorum_policy(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
-    return None
+def _below_quorum_policy(job: BackupSyncJob, backend: Backend) -> Value | None:
+    """Redistribute, unless that could change the model, or no worker can be missing.
+
+    `clipNorm` would clip several mini-batches together, and a script's code after `push` would run for each.
+    """
+    spec = job.spec
+    if spec.program.entrypoint is None or spec.training.clip_norm is not None or backend.is_virtual:
+        return None
+    return "Redistribute"
 
 
 def _straggler_mode(job: BackupSyncJob, backend: Backend) -> Value | None:

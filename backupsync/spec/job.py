@@ -295,16 +295,6 @@ class JobSpec(SpecModel):
         unused = {name for name in LEFT_TO_SCRIPT if getattr(training, name) == getattr(defaults, name)}
         return {name: value for name, value in fields.items() if to_snake(name) not in unused}
 
-    @property
-    def requeues(self) -> bool:
-        """Whether a mini-batch whose gradient arrives too late for its update is assigned again.
-
-        This applies to a dataset with a length.
-        """
-        training = self.training
-        every_example = training.epochs is not None or bool(training.loader.group_by_length)
-        return self.aggregation.requeues(every_example=every_example)
-
     @model_validator(mode="after")
     def _features_combine(self) -> Self:
         features.check_section("", self)

@@ -34,10 +34,6 @@ _EFFECTS: Final = {
 }
 """For each speed setting that is recommended to new jobs, a sentence on what it gains and what its caveat
 is."""
-_DISCARD_BIAS: Final = (
-    "Without it, late mini-batches are discarded (unless the data is a stream), which biases training "
-    "against the examples that take longest."
-)
 
 
 def if_accepted(spec: Spec, changes: Changes) -> dict[str, Any]:
@@ -85,17 +81,9 @@ def speed_note(spec: Spec) -> list[str]:
         return []
     declining = {path: value for path, value in _WITHOUT_ADVICE.items() if path in changes}
     lines = [f"to train faster, {instruction(changes)}."]
-    for path in declining:
-        has_bias = path == features.ADAPTIVE_WAIT.path and _discards_by_default(spec)
-        lines.append(f"{_EFFECTS[path]} {_DISCARD_BIAS}" if has_bias else _EFFECTS[path])
+    lines.extend(_EFFECTS[path] for path in declining)
     values = ", ".join(f"{path.rpartition('.')[2]}: {as_yaml(value)}" for path, value in declining.items())
     return [*lines, f"To keep a default without this note, write it out ({values})."]
-
-
-def _discards_by_default(spec: Spec) -> bool:
-    """Return whether a job without `adaptiveWait` discards late mini-batches without having asked for it."""
-    requeues = value_of(spec, "training.epochs") is not None or is_on(spec, features.GROUP_BY_LENGTH)
-    return value_of(spec, "aggregation.droppedBatches") is None and not requeues
 
 
 def auto_shards(spec: Spec) -> dict[str, Any]:
@@ -148,15 +136,6 @@ def adaptive_wait_for_balancing(spec: Spec, backups: int) -> dict[str, Any]:
     if not backups or is_on(spec, features.ADAPTIVE_WAIT):
         return {}
     return if_accepted(spec, _ADAPTIVE_WAIT)
-
-
-def adaptive_wait_for_costly_batches(spec: Spec) -> dict[str, Any]:
-    """Return the manifest changes that turn on `adaptiveWait`, so that slow mini-batches are not dropped.
-
-    They also remove `droppedBatches`, whose default with `adaptiveWait` is Requeue. They are empty if the job
-    cannot use `adaptiveWait`.
-    """
-    return if_accepted(spec, _ADAPTIVE_WAIT | {"aggregation.droppedBatches": None})
 
 
 def overlap_forward(spec: Spec) -> dict[str, Any]:
@@ -232,17 +211,6 @@ def int8_compression(spec: Spec) -> dict[str, Any]:
     if is_on(spec, features.COMPRESSION):
         return {}
     return if_accepted(spec, {features.COMPRESSION.path: "Int8"})
-
-
-def redistribution(spec: Spec) -> dict[str, Any]:
-    """Return the manifest change with which live workers compute the mini-batches of missing ones.
-
-    It sets `belowQuorum.policy: Redistribute`, and is empty unless the job allows that and now has the
-    default policy, Wait.
-    """
-    if value_of(spec, features.REDISTRIBUTE.path) not in (None, BelowQuorum.WAIT):
-        return {}
-    return if_accepted(spec, _REDISTRIBUTE)
 
 
 def full_updates(spec: Spec) -> dict[str, Any]:

@@ -2,10 +2,6 @@
 
 from typing import NamedTuple
 
-from msgspec import to_builtins
-
-from backupsync.spec import suggestions
-from backupsync.spec.features import Changes
 from backupsync.status_fields import JobTime
 from backupsync.waiting.common_delays import CAUSE_OF_PART, LARGE_SHARE
 from backupsync.waiting.time_shares import PART_DESCRIPTIONS
@@ -38,7 +34,9 @@ def largest_loss(details: JobDetails) -> Loss | None:
         return None
     description = f"it has spent {shares[part]:.0%} of its time {PART_DESCRIPTIONS[part]}"
     if part == "restarts":
-        return Loss(description, _restart_remedy(details.job))
+        return Loss(
+            description, "remove the causes of the interruptions, which `backupsync events NAME` lists"
+        )
     if part == "repeated_work":
         return Loss(description, _repeat_remedy(details.job))
     for finding in breakdown.findings if breakdown else ():
@@ -55,24 +53,6 @@ def recovery_remedy(details: JobDetails) -> str:
     """
     loss = largest_loss(details)
     return "" if loss is None or loss.findings else loss.remedy.replace(" NAME`", "`")
-
-
-def redistribution_advice(job: Job) -> Changes:
-    """Return the manifest changes that let a job's remaining workers compute the batches of missing ones.
-
-    They set `belowQuorum.policy: Redistribute`. The result is empty if the job cannot use that policy, or has
-    another one than the default, Wait.
-    """
-    program = {"ddp": job.script_saves}
-    return suggestions.redistribution({"program": program, "aggregation": to_builtins(job.aggregation)})
-
-
-def _restart_remedy(job: Job) -> str:
-    remedy = "remove the causes of the interruptions, which `backupsync events NAME` lists"
-    has_lost_workers = any(worker.crashes_total or worker.losses or worker.evictions for worker in job.ranks)
-    if has_lost_workers and (changes := redistribution_advice(job)):
-        remedy += f"; to keep training while a worker is replaced, {suggestions.instruction(changes)}"
-    return remedy
 
 
 def _repeat_remedy(job: Job) -> str:

@@ -10,7 +10,7 @@ from backupsync.formatting import first_and_last_line, format_count, format_dura
 from backupsync.lifecycle.state.descriptions import duration, on_node, truncate_middle
 from backupsync.reasons import groups
 from backupsync.runtime.logs import printable
-from backupsync.spec import StragglerMode, suggestions
+from backupsync.spec import StragglerMode
 from backupsync.spec.retired import UPGRADE_STEP
 from backupsync.status_fields import GAP_NOT_CLOSING, Member
 from backupsync.stragglers.break_even import PRICE_MULTIPLE
@@ -21,7 +21,7 @@ from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client.formatting import count
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Condition, Job, Remark
-from backupsync_client.largest_loss import Loss, largest_loss, redistribution_advice
+from backupsync_client.largest_loss import Loss, largest_loss
 from backupsync_client.relevance import is_about_a_machine
 
 _LONGEST_CAUSE: Final = 234
@@ -196,23 +196,7 @@ def _ended(details: JobDetails) -> Answer | None:
     answer = _from_condition("has failed", failed)
     if failed.reason == reasons.BACKOFF_LIMIT_EXCEEDED:
         return answer._replace(next_step=f"{_fix_crash(job)}, then start the job with --resume")
-    return _with_quorum_advice(answer, job, failed)
-
-
-def _with_quorum_advice(answer: Answer, job: Job, condition: Condition) -> Answer:
-    """Add the advice to set `belowQuorum.policy: Redistribute`, if missing workers have stopped training.
-
-    With that policy, the remaining workers compute the batches of the missing ones.
-    """
-    has_trained = job.progress is not None and job.progress.iteration > 0
-    lacks_pods = any(worker.phase != "Running" for worker in job.ranks)
-    lacks_room = condition.reason in (reasons.UNSCHEDULABLE, reasons.PENDING_DEADLINE_EXCEEDED)
-    lacks_workers = condition.reason == reasons.BELOW_QUORUM or (lacks_room and lacks_pods)
-    changes = redistribution_advice(job)
-    if not (has_trained and lacks_workers and changes):
-        return answer
-    advice = f"for the next job to keep training with fewer workers, {suggestions.instruction(changes)}"
-    return answer._replace(next_step=f"{answer.next_step}; {advice}")
+    return answer
 
 
 def _how_to_get_results(job: Job, succeeded: Condition) -> str:
@@ -310,7 +294,7 @@ def _blocked(details: JobDetails) -> Answer | None:
         answer = _from_condition(starting if job.state == "Pending" else "is not training", ready)
     if ready.reason == reasons.AGGREGATOR_NOT_READY and details.local is None and not job.aggregator.ready:
         answer = answer._replace(next_step=_check_aggregator_pod(job))
-    return _with_quorum_advice(answer._replace(longest_why=_LONGEST_WHY), job, ready)
+    return answer._replace(longest_why=_LONGEST_WHY)
 
 
 def _check_aggregator_pod(job: Job) -> str:

@@ -32,6 +32,7 @@ def job_manifest(name: str, **changes: Any) -> Object:
             "workers": 2,
             "backupWorkers": 0,
             "shards": 1,
+            "belowQuorum": {"policy": "Wait"},
             "wire": {"heartbeatSeconds": 0.5, "timeoutSeconds": 5},
         },
         "training": {

@@ -21,7 +21,7 @@ STORED = Path(__file__).parents[1] / "versions" / "data" / "seeded-stream"
 """Commit 388f4247 wrote this checkpoint after 10 iterations of the case "shuffle buffer", and this trace."""
 ABOUT_DATA = {
     *("DataDiffers", "SameMiniBatches", "SameAugmentation", "DataSetUnseen", "ShareTakenOver"),
-    *("MiniBatchesSkipped", "DataEndedEarly", "DataNeverApplied", "ScheduleDiffers", "DataLoadingChanged"),
+    *("MiniBatchesSkipped", "DataEndedEarly", "ScheduleDiffers", "DataLoadingChanged"),
 }
 COSINE = {"name": "CosineAnnealingLR"}
 

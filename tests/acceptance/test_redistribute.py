@@ -201,7 +201,7 @@ def test_the_survivors_of_a_stream_take_whole_mini_batches_to_its_end(job):
 
 @pytest.mark.parametrize("program", [{}, SCRIPT], ids=["Program", "script"])
 def test_a_program_that_needs_full_batches_gets_them(job, program):
-    training = {"loader": {"dropLast": True}}
+    training = {"loader": {"dropLast": True}, "minBatchSize": BATCH // 2}
     write(job, program, {"fault": "size"}, training=training)
     (job.directory / "continue").touch()
     assert job.run(kills(job, {3: 2})) == 0, job.explain()

@@ -108,7 +108,7 @@ def test_the_data_and_the_schedule_continue_with_another_batch_size(jobs, sizes,
     assert job.report["coverage"] == pytest.approx(1, abs=0.01)
     if settings.get("kind") is None:
         assert job.report["coverage_by_pass"] == pytest.approx([1] * epochs, abs=0.01)
-    assert not {"DataChanged", "DataNeverApplied"} & {remark["reason"] for remark in job.report["remarks"]}
+    assert "DataChanged" not in {remark["reason"] for remark in job.report["remarks"]}
     with pytest.raises(ReplayError, match=f"batchSize changed from {sizes[0]} to {sizes[1]}"):
         assert_replays(job)
 

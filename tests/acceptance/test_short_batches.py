@@ -57,7 +57,7 @@ def test_it_is_left_out_without_a_crash(jobs, args, size, per_epoch, sections):
     job = write(jobs("short"), args, **sections)
     assert job.run() == 0, job.explain()
     assert mentions(warnings(job)["ShortBatchLeftOut"], f"{size} of 8", "training.loader.dropLast")
-    assert not {"MiniBatchesLeftOut", "DataNeverApplied"} & set(warnings(job))
+    assert "MiniBatchesLeftOut" not in warnings(job)
     assert {line.attempt for line in job.lines(Membership)} == {1}
     assert job.updates()[-1].examples == 3 * per_epoch
     assert {update.logged["size"] for update in job.updates()} == {args.get("part", 8)}
@@ -94,7 +94,7 @@ def test_the_job_resumes_with_drop_last(jobs, data, examples):
     assert [update.examples for update in job.updates()] == list(range(8, examples + 1, 8))
     assert ("DataChanged" in warnings(job)) == (data == "stream")
     if data == "list":
-        assert not {"ShortBatchLeftOut", "DataNeverApplied"} & set(warnings(job))
+        assert "ShortBatchLeftOut" not in warnings(job)
 
 
 def test_the_crash_of_a_script_names_drop_last(jobs):

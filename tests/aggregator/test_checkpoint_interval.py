@@ -141,7 +141,7 @@ def test_advice_is_derived_from_the_edited_interval():
             at=0, iteration=0, seconds=100, communication_seconds=0, loading_seconds=0, checkpoint_seconds=50
         )
     )
-    warnings.refresh(SimpleNamespace(iteration=0, finished_batches=0), 0.0, edited, over=False)
+    warnings.refresh(SimpleNamespace(iteration=0), 0.0, edited, over=False)
     (finding,) = warnings.breakdown().findings
     assert "checkpoint.everySeconds: 200;" in finding.remedy
     assert "everyIterations" not in finding.remedy

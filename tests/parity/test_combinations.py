@@ -171,7 +171,7 @@ def test_a_combination_trains_logs_and_evaluates_as_a_plain_loop_does(row, job):
     assert job.report["final"]["held_out"] == pytest.approx(
         loop.evaluations[iterations]["held_out"], rel=within
     )
-    possible = {"CompiledKeys", "DataNeverApplied"}
+    possible = {"CompiledKeys"}
     if row["overlap"] and (row["processes"] or row["compile"]):
         possible.add("ForwardNotOverlapped")
     if row["backups"] and not row["wait"]:  # on a busy host, the dropped gradients are only just late

@@ -1,15 +1,12 @@
 """The thresholds of a worker's estimates and warnings, with given values."""
 
-import math
-
 import pytest
 
-from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync_worker.data.readers import ShardPosition
 from backupsync_worker.training.forward_overlap import is_worth_overlapping
 from backupsync_worker.training.loss_weights import WeightValidator
-from backupsync_worker.training.step_progress import DiscardedSizes, FinishEstimate
+from backupsync_worker.training.step_progress import FinishEstimate
 
 
 @pytest.mark.parametrize(("micro_batches", "due_after"), [(1, 1), (3, 1), (4, 2), (12, 4)])
@@ -35,34 +32,6 @@ def estimate_after(backward_seconds):
 def test_the_estimate_ignores_one_outlier_and_follows_two():
     assert estimate_after([3, 3, 3, 3, 9]) == pytest.approx(3)
     assert estimate_after([3, 3, 3, 9, 9]) == pytest.approx(9)
-
-
-def size_warnings(count, factor, spread=1.0):
-    """Return the warnings after `count` mini-batches of each kind, whose sizes alternate by `spread`."""
-    warnings = []
-    sizes = DiscardedSizes(lambda reason, *_: warnings.append(reason), "set aggregation.adaptiveWait: true")
-    for index in range(count):
-        size = 10_000 * spread if index % 2 else 10_000 / spread
-        sizes.add(round(size), dropped=False)
-        sizes.add(round(size * factor), dropped=True)
-    return warnings
-
-
-def test_larger_discarded_mini_batches_are_reported_once_there_are_eight_of_each_kind():
-    assert size_warnings(7, factor=2) == []
-    assert size_warnings(8, factor=2) == [reasons.SLOW_BATCHES_DIFFER]
-    assert size_warnings(50, factor=2) == [reasons.SLOW_BATCHES_DIFFER]
-
-
-def test_slightly_larger_discarded_mini_batches_are_not_reported():
-    assert size_warnings(50, factor=1.14) == []
-    assert size_warnings(50, factor=1.16) == [reasons.SLOW_BATCHES_DIFFER]
-
-
-def test_a_difference_in_size_must_exceed_four_standard_errors():
-    standard_error = math.log(2) * math.sqrt(2 / 7)  # of the difference between two means of 8 log sizes
-    assert size_warnings(8, factor=math.exp(3.9 * standard_error), spread=2) == []
-    assert size_warnings(8, factor=math.exp(4.1 * standard_error), spread=2) == [reasons.SLOW_BATCHES_DIFFER]
 
 
 def test_an_overlap_needs_more_than_a_quarter_of_the_parameters():

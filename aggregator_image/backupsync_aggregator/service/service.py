@@ -27,7 +27,7 @@ from backupsync.runtime.cpu_usage import CpuCounters, cpu_limit
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, trim_memory
 from backupsync.runtime.signals import StopSignal, Waker
-from backupsync.spec import JobSpec, Mode
+from backupsync.spec import JobSpec, Mode, features
 from backupsync.spec.job import AUTO_SHARDS_LABEL
 from backupsync.spec.pods import value_at
 from backupsync.spec.resume import FixedSettings, check_fixed_settings
@@ -227,7 +227,12 @@ class Service:
             profile = Profile.model_validate(self._launch.injection)
             return VirtualRound(self._spec, origin, profile, self._desired.workers, progress.get("at", 0.0))
         return Round(
-            self._spec, origin, desired_state_event(self._desired), now, prepares=self._spec.has_mirrors
+            self._spec,
+            origin,
+            desired_state_event(self._desired),
+            now,
+            prepares=self._spec.has_mirrors,
+            has_default_policy=self._launch.parsed_job.is_default(features.REDISTRIBUTE.path),
         )
 
     def _open_trace(self) -> None:

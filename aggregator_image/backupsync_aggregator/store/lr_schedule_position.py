@@ -17,7 +17,6 @@ from backupsync.trace import Noticed, Pace, read_trace
 from backupsync_aggregator.store.interface import ParameterStore
 from backupsync_aggregator.tensors.learning_rate import LearningRate, pace_of, paces_of
 from backupsync_aggregator.tensors.schedule_checks import (
-    dropped_batches_warning,
     learning_rate_warning,
     length_problems,
 )
@@ -105,10 +104,6 @@ class SchedulePosition:
         warning = learning_rate_warning(
             spec.training, self.pace.steps if self.pace else None, spec.reference_workers
         )
-        if spec.training.epochs is not None and not spec.aggregation.requeues(every_example=True):
-            warning = warning or dropped_batches_warning(
-                spec.training.schedule, spec.aggregation.backup_workers
-            )
         if warning is None or self._replayed is not None:
             return []
         updates = store.parameters.updates

@@ -110,23 +110,6 @@ def length_mismatch(schedule: ScheduleSpec | None, steps: int | None) -> Remark 
     return Remark(reasons.SCHEDULE_DIFFERS, fact, remedy)
 
 
-def dropped_batches_warning(schedule: ScheduleSpec | None, backups: int) -> Remark | None:
-    """Return a warning if dropped mini-batches keep the schedule from reaching its end.
-
-    Call this only for a job that ends after a number of epochs and does not requeue dropped mini-batches.
-    """
-    if schedule is None or not backups or not takes_length(schedule_config(schedule)):
-        return None
-    fact = (
-        "the mini-batches of late workers are skipped, so the job ends before the learning rate schedule does"
-    )
-    remedy = (
-        "set aggregation.droppedBatches: Requeue to train on them later, or replace training.epochs with "
-        "training.iterations"
-    )
-    return Remark(reasons.SCHEDULE_DIFFERS, fact, remedy)
-
-
 def _explicit_length(field: str, config: ScheduleConfig) -> tuple[str, float] | None:
     """Return the manifest field that sets a schedule's length, and its last step; None if none is set."""
     if config["name"] == "SequentialLR":

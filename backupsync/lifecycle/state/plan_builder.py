@@ -32,7 +32,7 @@ from backupsync.lifecycle.types.actions import STOP_GRACE_SECONDS
 from backupsync.lifecycle.types.changes import RankHistoryChanges, takes_fields_of
 from backupsync.lifecycle.types.status import ConditionStatus, ConditionType
 from backupsync.runtime.exit_codes import Exit, ExitKind
-from backupsync.spec import BackupSyncJob, BelowQuorum, JobSpec
+from backupsync.spec import BackupSyncJob, BelowQuorum, JobSpec, features
 from backupsync.stragglers import Assessment
 from backupsync.stragglers.surges import abandon
 
@@ -116,7 +116,7 @@ class PlanBuilder:
     @property
     def may_redistribute(self) -> bool:
         """Whether the job may train with fewer than N workers by dividing the work among those it has."""
-        return may_redistribute(self.spec, self.status)
+        return may_redistribute(self.job, self.status)
 
     @property
     def first_workers_deadline(self) -> float:
@@ -558,12 +558,17 @@ class JobKind:
         return "aggregator" if self.needs_aggregator else "worker"
 
 
-def may_redistribute(spec: JobSpec, status: JobStatus) -> bool:
+def may_redistribute(job: BackupSyncJob, status: JobStatus) -> bool:
     """Whether a job has the policy Redistribute, and no aggregator has found that it cannot apply.
 
-    So it is true while no aggregator runs, and while a new one still waits for N workers.
+    So it is true while no aggregator runs, and while a new one still waits for N workers. With the policy by
+    default, a job still waits for its turn under a ResourceQuota. It would otherwise compete for the quota
+    that a running job needs to replace a pod.
     """
+    awaits_turn = status.quota_wait is not None and job.is_default(features.REDISTRIBUTE.path)
+    if not job.spec.aggregation.redistributes or awaits_turn:
+        return False
     progress = status.progress
-    if not spec.aggregation.redistributes or progress is None:
-        return spec.aggregation.redistributes
+    if progress is None:
+        return True
     return not progress.cannot_redistribute and (bool(progress.fewest_workers) or not progress.is_training)

@@ -254,12 +254,11 @@ def _workers_before_shards(context: render.JobContext) -> int:
     can train with fewer workers, because that job still needs all of its shards. Default shards come after
     all workers.
     """
-    aggregation = context.job.spec.aggregation
-    if has_default_shards(context.job):
-        return aggregation.total
-    spec = context.job.spec
+    job = context.job
+    if has_default_shards(job):
+        return job.spec.aggregation.total
     lacks_room = context.status.pending_since is not None
-    return 0 if lacks_room and may_redistribute(spec, context.status) else spec.aggregation.workers
+    return 0 if lacks_room and may_redistribute(job, context.status) else job.spec.aggregation.workers
 
 
 def _stages(replicas: list[ReplicaId], needed: int) -> tuple[list[ReplicaId], ...]:

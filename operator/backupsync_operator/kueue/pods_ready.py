@@ -50,7 +50,7 @@ def _needed_workers(context: JobContext, workload: Mapping[str, Any], now: float
         return aggregation.total
     below_quorum = aggregation.below_quorum
     shrinks = below_quorum.policy is BelowQuorum.SHRINK
-    if not shrinks and not may_redistribute(context.job.spec, context.status):
+    if not shrinks and not may_redistribute(context.job, context.status):
         return aggregation.workers
     if context.status.begun:
         return below_quorum.minimum

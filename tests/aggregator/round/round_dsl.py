@@ -136,6 +136,7 @@ class Job:
         desire: events.DesiredState | None = None,
         dataset_length: int | UnsetType | None = UNSET,
         mobility: Mobility | None = None,
+        has_default_policy: bool = False,
         **how: Any,
     ) -> None:
         """`dataset_length` is what the workers report: None for a stream, and UNSET for their own loader.
@@ -149,7 +150,9 @@ class Job:
         wanted = [member(m) for m in (range(workers + backups) if members is None else members)]
         self.desired = desire or self.desire(wanted, workers, backups, candidates)
         self.now = 0.0
-        self.round = Round(self.spec, self.origin, self.desired, self.now)
+        self.round = Round(
+            self.spec, self.origin, self.desired, self.now, has_default_policy=has_default_policy
+        )
         self.ledger = Ledger(self.spec, self.origin, self.desired)
         self.emitted = Effects()
         """All effects so far."""

@@ -9,7 +9,6 @@ from backupsync.spec import JobSpec, ScheduleSpec
 from backupsync.trace import Header, Pace, Resumed
 from backupsync_aggregator.tensors.learning_rate import LearningRate, pace_of, paces_of
 from backupsync_aggregator.tensors.schedule_checks import (
-    dropped_batches_warning,
     length_mismatch,
     length_problems,
     schedule_problems,
@@ -263,14 +262,6 @@ def test_a_length_that_does_not_fit_the_job_is_reported_with_both_numbers(schedu
 )
 def test_a_schedule_that_fits_or_has_no_end_causes_no_warning(schedule):
     assert length_mismatch(ScheduleSpec.model_validate(schedule), 78) is None
-
-
-def test_a_schedule_that_waits_for_dropped_mini_batches_causes_a_warning():
-    warning = dropped_batches_warning(ScheduleSpec.model_validate(COSINE), 1)
-    assert mentions(warning.fact, "ends before", "schedule")
-    assert "droppedBatches: Requeue" in warning.remedy
-    assert dropped_batches_warning(ScheduleSpec.model_validate(COSINE), 0) is None
-    assert dropped_batches_warning(ScheduleSpec.model_validate({"name": "StepLR", "step_size": 5}), 1) is None
 
 
 def test_a_length_is_required_when_the_jobs_length_is_unknown():

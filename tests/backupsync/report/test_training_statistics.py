@@ -1,11 +1,10 @@
 """The report's training statistics: coverage, dropped gradients, logged metrics and warnings."""
 
-import pytest
 from message_facts import mentions
 from sample_runs.trace_lines import gradient, header, update
 
 from backupsync.report import from_trace
-from backupsync.trace import Ended, Evaluation, LeftOut, Resumed
+from backupsync.trace import Evaluation, LeftOut, Resumed
 
 
 def test_coverage_is_reported_per_epoch():
@@ -46,14 +45,6 @@ def test_an_evaluation_takes_precedence_over_a_logged_metric_of_the_same_name():
     lines = [update(0, 1.0, logged={"accuracy": 0.5}, loss=0.3)]
     lines += [Evaluation(at=2.0, iteration=1, rank=0, metrics={"accuracy": 0.9})]
     assert from_trace([header(), *lines]).final == {"accuracy": 0.9, "loss": 0.3}
-
-
-@pytest.mark.parametrize(("outcome", "message"), [("Succeeded", ["DataNeverApplied"]), ("Suspended", [])])
-def test_warnings_cover_the_whole_run(outcome, message):
-    lines = [gradient(0, 0, 0), gradient(0, 1, 1), gradient(0, 2, 2, "dropped", reason="late")]
-    end = Ended(at=9.0, iteration=1, outcome=outcome, reason="Completed")
-    report = from_trace([header(batches_per_epoch=3), *lines, update(0, 1.0), end])
-    assert [remark.reason for remark in report.remarks] == message
 
 
 def test_repeated_iterations_are_not_counted_twice():

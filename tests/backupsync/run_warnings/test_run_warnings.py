@@ -42,9 +42,7 @@ class Run:
         self.iteration += 1
 
     def warnings(self, over=True, **context):
-        found = warnings_for(
-            self.counters, RunContext(workers=2, over=over, handed_out=self.ticket, length=100, **context)
-        )
+        found = warnings_for(self.counters, RunContext(workers=2, over=over, length=100, **context))
         return {remark.reason: remark.message for remark in found}
 
 
@@ -152,25 +150,6 @@ def test_if_nothing_was_applied_the_program_is_blamed():
     assert "fault is in the program" in message
 
 
-def test_incomplete_epochs_are_reported_at_the_end():
-    run = Run()
-    for _ in range(100):
-        run.update(2)
-    assert run.warnings(over=False, epochs=3) == {}
-    assert mentions(run.warnings(epochs=3)["DataNeverApplied"], "33%", "3 epochs")
-    assert "maxRequeues" in run.warnings(epochs=3, requeues=True)["DataNeverApplied"]
-
-
-def test_where_iterations_count_later_passes_make_up_for_dropped_mini_batches():
-    run = Run()
-    for _ in range(40):
-        run.update(2)
-    assert "about 27% of the data" in run.warnings()["DataNeverApplied"], "a third dropped, over 1.2 epochs"
-    for _ in range(160):
-        run.update(2)
-    assert "DataNeverApplied" not in run.warnings()
-
-
 def test_a_worker_that_is_always_late_is_named(run):
     for _ in range(60):
         run.update(2)
@@ -258,14 +237,21 @@ def test_a_new_aggregator_continues_the_counts(run):
 
 
 @pytest.mark.parametrize(
-    ("training", "dropped", "requeues"),
+    ("program", "length", "dropped", "warns"),
     [
-        ({"epochs": 3}, None, True),
-        ({"epochs": 3}, "Discard", False),
-        ({"iterations": 9}, None, False),
-        ({"iterations": 9}, "Requeue", True),
+        ({"entrypoint": "a:B"}, 100, "Requeue", False),
+        ({"entrypoint": "a:B"}, None, "Requeue", False),
+        ({"entrypoint": "a:B"}, 100, "Discard", True),
+        ({"script": "a.py"}, 100, "Requeue", False),
+        ({"script": "a.py"}, None, "Requeue", True),
     ],
 )
-def test_the_context_requeues_when_the_job_does(training, dropped, requeues):
-    spec = {"training": training, "aggregation": {"droppedBatches": dropped}}
-    assert RunContext.of({"spec": spec}).requeues is requeues
+def test_dropping_is_no_bias_if_the_mini_batches_are_trained_on_later(program, length, dropped, warns):
+    run = Run()
+    for _ in range(200):
+        run.gradient(0, loss=1.0)
+        run.gradient(2, "dropped", "late", loss=1.5)
+        run.update()
+    manifest = {"spec": {"program": program, "aggregation": {"droppedBatches": dropped}}}
+    found = warnings_for(run.counters, RunContext.of(manifest, length=length, over=True))
+    assert ("SlowBatchesDiffer" in {remark.reason for remark in found}) is warns

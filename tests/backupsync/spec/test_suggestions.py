@@ -43,7 +43,7 @@ RUNS = [troubled(run(transfer=1.28)), troubled(run(compute=1.0, transfer=0.4, sh
 def recommended_changes(document):
     """Return the settings in each remedy that the job gets for the runs, read as a user reads them."""
     manifest = BackupSyncJob.model_validate(document).model_dump(mode="json", by_alias=True)
-    context = RunContext.of(manifest, over=True, handed_out=440, length=400)
+    context = RunContext.of(manifest, over=True, length=400)
     remedies = [warning.remedy for counters in RUNS for warning in warnings_for(counters, context)]
     if option := server_option(manifest, batches_per_epoch=400):
         remedies.append(option.instruction)
@@ -65,11 +65,9 @@ def test_a_job_accepts_all_that_is_recommended_to_it(document):
     suggested = [
         suggestions.adaptive_wait(spec),
         suggestions.adaptive_wait_for_balancing(spec, backups=1),
-        suggestions.adaptive_wait_for_costly_batches(spec),
         suggestions.overlap_forward(spec),
         suggestions.speedups(spec),
         suggestions.int8_compression(spec),
-        suggestions.redistribution(spec),
         suggestions.process_per_gpu(spec),
     ]
     for changes in suggested + recommended_changes(document):
@@ -113,7 +111,7 @@ def test_a_process_per_gpu_is_recommended_with_the_changes_that_it_needs(setting
 
 
 def test_an_instruction_names_the_fields_to_remove():
-    changes = suggestions.adaptive_wait_for_costly_batches(document_with({})["spec"])
+    changes = {"aggregation.adaptiveWait": True, "aggregation.droppedBatches": None}
     assert suggestions.instruction(changes) == (
         "set aggregation.adaptiveWait: true and remove aggregation.droppedBatches"
     )
@@ -143,19 +141,6 @@ def test_the_note_names_the_speed_settings_that_apply_and_are_unset(settings, na
         assert [
             name for name in ("shards", "adaptiveWait", "overlapForward") if name in note
         ] == names.split()
-
-
-@pytest.mark.parametrize(
-    ("settings", "is_mentioned"),
-    [
-        ({}, True),
-        ({"training.iterations": None, "training.epochs": 1}, False),
-        ({"aggregation.droppedBatches": "Requeue"}, False),
-    ],
-)
-def test_the_note_mentions_the_bias_only_if_late_batches_are_discarded_by_default(settings, is_mentioned):
-    spec = document_with({"aggregation.backupWorkers": 1} | settings)["spec"]
-    assert ("biases" in " ".join(suggestions.speed_note(spec))) == is_mentioned
 
 
 @pytest.mark.parametrize("mirrors", [None, False])

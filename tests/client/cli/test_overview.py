@@ -160,7 +160,6 @@ def test_a_hang_and_a_full_disk_come_before_a_slow_worker():
 
 REDISTRIBUTED = ("Ready", "True", "Redistributed", "2 of 3 workers are missing; it takes 2 times as long")
 BELOW_QUORUM = ("Ready", "False", "BelowQuorum", "1 live worker; an iteration needs 2")
-UNSCHEDULABLE = ("Ready", "False", "Unschedulable", "0/3 nodes are available")
 PENDING = {"phase": "Pending"}
 
 
@@ -184,33 +183,6 @@ def test_the_progress_line_gives_the_work_of_the_live_workers(ready, says_so):
     line = job_line(structs.replace(job(ready), workers=Workers(live=1, desired=3)))
     assert "1 of 3 workers live" in line
     assert ("2× the usual work" in line) == says_so
-
-
-@pytest.mark.parametrize(
-    ("condition", "changes", "is_recommended"),
-    [
-        (BELOW_QUORUM, {}, True),
-        (("Failed", "True", "BelowQuorum", ""), {}, True),
-        (("Failed", "True", "PendingDeadlineExceeded", ""), {"last_worker": PENDING}, True),
-        (("Failed", "True", "Diverged", ""), {"last_worker": PENDING}, False),
-        (UNSCHEDULABLE, {"last_worker": PENDING}, True),
-        (UNSCHEDULABLE, {}, False),
-        (UNSCHEDULABLE, {"last_worker": PENDING, "iteration": 0}, False),
-        (BELOW_QUORUM, {"spec": {"aggregation": {"belowQuorum": {"policy": "Wait"}}}}, True),
-        (BELOW_QUORUM, {"spec": {"aggregation": {"belowQuorum": {"policy": "Redistribute"}}}}, False),
-        (BELOW_QUORUM, {"spec": {"aggregation": {"belowQuorum": {"policy": "Fail"}}}}, False),
-        (BELOW_QUORUM, {"spec": {"aggregation": {"mode": "Async"}}}, False),
-        (BELOW_QUORUM, {"spec": {"aggregation": {"localSteps": 8}}}, False),
-        (BELOW_QUORUM, {"spec": {"program": {"ddp": True}}}, False),
-    ],
-)
-def test_redistribute_is_recommended_if_it_is_allowed_and_would_help(condition, changes, is_recommended):
-    assert ("belowQuorum.policy: Redistribute" in answer(condition, **changes)[2]) == is_recommended
-
-
-def test_redistribute_is_not_recommended_to_a_ddp_job():
-    facts = facts_of(structs.replace(job(BELOW_QUORUM), ddp=True), "-n team")
-    assert "Redistribute" not in overview(facts)[2]
 
 
 def test_a_crash_shows_its_error_and_its_log():

@@ -30,10 +30,10 @@ def settings(**changes: Any) -> Settings:
 
 
 def job(name: str = "digits", workers: int = 2, backups: int = 1, **spec: Any) -> Object:
-    """A small job that has no shards and only observes stragglers, unless `spec` says otherwise."""
+    """A small job that has no shards, needs N workers and replaces no straggler, unless `spec` differs."""
     small = {"aggregation": {"workers": workers, "backupWorkers": backups}, "training": training(5)}
     sections = small | spec
-    sections["aggregation"] = {"shards": 1, **sections["aggregation"]}
+    sections["aggregation"] = {"shards": 1, "belowQuorum": {"policy": "Wait"}, **sections["aggregation"]}
     sections["stragglers"] = {"mode": "Observe", **sections.get("stragglers", {})}
     return job_document({"name": name, "namespace": "default"}, sections)
 

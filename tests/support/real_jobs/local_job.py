@@ -100,6 +100,8 @@ class WatchedJob(ABC):
         }
         for section, values in changes.items():
             spec[section] = {**spec.get(section, {}), **values}
+        if not spec["program"].get("ddp"):  # on a busy host, others would compute for a starved worker
+            spec["aggregation"].setdefault("belowQuorum", {"policy": "Wait"})
         self.manifest.write_text(yaml.safe_dump(job_document({"name": self.name}, spec)))
         return self
 

@@ -13,7 +13,7 @@ class _Fields(NamedTuple):
     random numbers. It counts mini-batches of the current `batchSize`. If `minBatchSize` lets a mini-batch be
     smaller, it has the index of the full mini-batch in which it starts, so several can share an index."""
     micro_batch: int = 0
-    """The micro-batch's index within its gradient, from 0 to `accumulate` × `localSteps` − 1."""
+    """The micro-batch's index within its ticket, from 0 to `accumulate` × `localSteps` − 1."""
 
 
 class Iteration(_Fields):

@@ -15,7 +15,7 @@ from backupsync.batch_ranges import batch_index
 from backupsync.errors import ProgramError, Refused
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
-from backupsync.spec import JobSpec, suggestions
+from backupsync.spec import JobSpec
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import (
     EXAMPLE_LENGTHS,
@@ -54,7 +54,7 @@ from backupsync_worker.training.forward_overlap import ForwardOverlap
 from backupsync_worker.training.gradient_task import JOB_ERRORS, GradientTask, TaskPhase, size_in_mini_batches
 from backupsync_worker.training.local_steps_task import LocalStepsTask
 from backupsync_worker.training.slowness_injection import SlownessInjector
-from backupsync_worker.training.step_progress import DiscardedSizes, FinishEstimate
+from backupsync_worker.training.step_progress import FinishEstimate
 
 _MAX_REASON_LENGTH: Final = 2000
 _EXIT_CODES = {"restart": Exit.RESTART, "fenced": Exit.FENCED}
@@ -139,13 +139,6 @@ class WorkerLoop:
         if spec.aggregation.overlap_forward:
             self.overlap = ForwardOverlap(member, flat, spec.worker.process_count)
         self._estimate = FinishEstimate()
-        remedy = suggestions.instruction(suggestions.adaptive_wait_for_costly_batches(spec))
-        self._discarded_sizes = (
-            DiscardedSizes(member.notice, remedy) if remedy and not spec.requeues else None
-        )
-        self._last_batch = (-1, 0)
-        """The index and the number of tensor elements of the mini-batch that was read last, kept for the
-        warning that large mini-batches are dropped."""
         self.lengths_of: LengthsOf | None = None
         """With `groupByLength`, the program's function that returns the lengths of a dataset's examples."""
         self._dataset: Any = None
@@ -299,25 +292,17 @@ class WorkerLoop:
             task.batches = self._batches.get(task.ticket, task.next_ticket, first)
         task.source = self._batches
         task.announce_start()
-        if (
-            self._discarded_sizes is not None and self.batches_per_epoch
-        ):  # a stream's mini-batches are requeued
-            self._last_batch = task.assign.ticket, 0 if task.is_share else task.size
         self._member.enter("compute")
 
     def _note_unapplied(self, batches: Batches, ticket: int) -> None:
         """Before reading mini-batch number `ticket`, handle earlier ones whose gradients were not applied.
 
-        A sharded stream may repeat them, and their sizes count towards the warning that large batches are
-        dropped.
+        A sharded stream may repeat them.
         """
-        if self._spec.aggregation.requeues(every_example=True):
+        if self._spec.aggregation.requeues:
             batches.lost(self._member.unapplied)
         elif ticket in self._member.unapplied:  # it was interrupted or has overflowed, and was not discarded
             batches.lost([ticket])
-        if self._discarded_sizes is not None:
-            last_ticket, last_size = self._last_batch
-            self._discarded_sizes.add(last_size, dropped=last_ticket in self._member.unapplied)
         self._member.unapplied.clear()
 
     def close(self) -> None:

@@ -39,7 +39,9 @@ class RedistributionState:
     With this policy, the remaining workers compute the examples of those that are missing.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_default: bool) -> None:
+        self.is_default = is_default
+        """Whether the job has the policy by default, and so is not warned where it cannot apply."""
         self.unresponsive: set[MemberId] = set()
         """The workers that are still connected but have missed their heartbeats, so that others compute their
         examples."""

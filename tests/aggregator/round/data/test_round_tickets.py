@@ -25,7 +25,7 @@ def test_each_worker_knows_its_next_ticket_for_prefetching():
 
 
 def test_no_ticket_is_assigned_twice_while_nobody_leaves():
-    job = Job(workers=2, backups=1).start()
+    job = Job(workers=2, backups=1, aggregation={"droppedBatches": "Discard"}).start()
     for _ in range(10):
         job.push(0, 1, 2)
     assert len(set(tickets_of(job))) == len(tickets_of(job))
@@ -46,8 +46,8 @@ def test_a_restarted_aggregator_assigns_the_unfinished_tickets_first():
     assert job.round.next_ticket == 4
 
 
-def test_the_batch_of_a_dropped_gradient_is_discarded_by_default():
-    job = Job(workers=1, backups=1).start()
+def test_the_batch_of_a_dropped_gradient_can_be_discarded():
+    job = Job(workers=1, backups=1, aggregation={"droppedBatches": "Discard"}).start()
     dropped = job.assignments[MemberId(1, 1)].ticket
     for _ in range(10):
         job.push(0)
@@ -68,8 +68,8 @@ def test_with_requeue_no_lateness_loses_a_mini_batch():
 @pytest.mark.parametrize(
     ("training", "length", "outcomes", "comes_back"),
     [
-        ({"iterations": 9}, 50, {}, False),
-        ({"examples": 900}, 50, {}, False),
+        ({"iterations": 9}, 50, {}, True),
+        ({"examples": 900}, 50, {}, True),
         ({"epochs": 1}, 50, {}, True),
         ({"iterations": 9}, None, {}, True),
         ({"epochs": 1}, None, {}, True),
@@ -78,9 +78,7 @@ def test_with_requeue_no_lateness_loses_a_mini_batch():
         ({"iterations": 9}, 50, {"droppedBatches": "Requeue"}, True),
     ],
 )
-def test_dropped_batches_come_back_where_every_example_counts_unless_the_manifest_says_otherwise(
-    training, length, outcomes, comes_back
-):
+def test_dropped_batches_come_back_unless_the_manifest_says_otherwise(training, length, outcomes, comes_back):
     job = Job(workers=1, backups=1, training=training, aggregation=outcomes)
     job.on(events.DataLength(length))
     job.start()
@@ -90,13 +88,13 @@ def test_dropped_batches_come_back_where_every_example_counts_unless_the_manifes
     assert tickets_of(job).count(dropped) == 1 + comes_back
 
 
-def test_a_script_with_its_own_data_requeues_nothing():
+def test_a_script_whose_data_has_no_length_requeues_too():
     job = Job(workers=1, backups=1, program={"script": "own.py"})
     job.on(events.DataLength(None))
     job.start()
     dropped = job.assignments[MemberId(1, 1)].ticket
     job.push(0, 0, 0)
-    assert tickets_of(job).count(dropped) == 1
+    assert tickets_of(job).count(dropped) == 2
 
 
 def test_with_requeue_a_late_batch_goes_to_another_worker():

@@ -62,8 +62,6 @@ def create(state: State) -> DataShardsState:
         positions = ShardPositions.estimated(_ranks(state), int(state.finished_at_start))
     shards = DataShardsState(positions, saved.is_exact)
     state.streams.shards = shards
-    # A stream is read in order, so a discarded mini-batch would be lost.
-    state.tickets.requeues = state.spec.aggregation.requeues(every_example=True)
     for worker in state.roster.workers.values():
         state.release_reserved(worker)
     state.needs_check = True

@@ -144,7 +144,7 @@ def test_the_expected_length_follows_the_smaller_batches():
 
 
 def test_discarded_batches_are_not_assigned_again():
-    job = Balanced(lambda rank, _: 1 + rank % 2, 3, adaptiveWait=None).train()
+    job = Balanced(lambda rank, _: 1 + rank % 2, 3, adaptiveWait=None, droppedBatches="Discard").train()
     seen = [index for own in job.emitted.all(AssignTicket) for index in job.data.indices(own.ticket)]
     assert len(seen) == len(set(seen)) > job.round.examples
     assert job.sizes(1, 20) == {16}

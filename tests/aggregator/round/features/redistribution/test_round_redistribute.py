@@ -411,6 +411,17 @@ def test_a_job_that_cannot_redistribute_waits_and_says_why():
     assert cause in job.round.message
 
 
+@pytest.mark.parametrize("is_default", [False, True])
+def test_a_default_that_cannot_apply_waits_until_the_deadline_without_a_warning(is_default):
+    policy = {"belowQuorum": {"policy": "Redistribute"}}
+    job = Job(2, aggregation=policy, mobility="no-state", has_default_policy=is_default).start()
+    job.leave(1)
+    assert job.push(0).assigned == []
+    assert job.tick(599).finish is None
+    assert job.tick(1).finish == ("Failed", "BelowQuorum")
+    assert ("NotRedistributed" in warnings(job)) is not is_default
+
+
 def test_a_script_that_passes_its_dataset_in_its_first_step_can_start_with_fewer():
     job = job_of(3, length=UNSET)
     job.enter(0, 1)
