@@ -12,6 +12,7 @@ from backupsync import reasons
 from backupsync.kube.job_status import job_time
 from backupsync.mirrors import choose_mirrors
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
+from backupsync.spec.defaults import with_defaults
 
 DEADLINE = 600
 HOUR = 3600
@@ -286,6 +287,22 @@ def test_a_job_comes_back_on_the_machines_that_it_has(fault):
     assert (world.epoch.attempt, ready(world)) == (2, ("True", "Redistributed"))
     assert world.aggregator.iteration > iteration
     assert not world.events("WorkerGaveWay")
+
+
+class JobWithDefaultPolicy(simulated_namespace.Job):
+    @property
+    def job(self):
+        return with_defaults(super().job, {"aggregation.belowQuorum.policy": "Redistribute"})
+
+
+def test_with_the_default_policy_a_job_keeps_waiting_for_its_turn_under_a_quota(monkeypatch):
+    monkeypatch.setattr(simulated_namespace, "Job", JobWithDefaultPolicy)
+    namespace = simulated_namespace.Namespace(limit=5)
+    job = namespace.add("job", 6, seconds=HOUR)
+    job.aggregation["belowQuorum"] = {"deadlineSeconds": 20}
+    assert job.job.spec.aggregation.redistributes
+    namespace.run(99)
+    assert (job.status.phase, job.alive()) == ("Pending", [])
 
 
 def test_workers_give_their_quota_to_a_new_aggregator():

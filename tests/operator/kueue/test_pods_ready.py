@@ -26,7 +26,7 @@ def running(**counts: int) -> list[Replica]:
 
 
 def is_ready(
-    spec: dict[str, Any], pods: list[Replica], *, admitted: int = 4, seconds: float = 0.0, iteration: int = 0
+    spec: dict[str, Any], pods: list[Replica], *, admitted: int = 4, seconds: float = 0.0, **reported: Any
 ) -> bool:
     """Decide `seconds` after Kueue has admitted that many workers."""
     workload = {
@@ -34,7 +34,7 @@ def is_ready(
         "status": {"conditions": [{"type": "Admitted", "status": "True", "lastTransitionTime": TIME}]},
     }
     now = datetime.fromisoformat(TIME).timestamp() + seconds
-    progress = AggregatorStatus(job="digits", uid="u-1", epoch=1, phase="Joining", iteration=iteration)
+    progress = AggregatorStatus(job="digits", uid="u-1", epoch=1, phase="Joining", **reported)
     return needed_pods_run(context_of(spec, status=JobStatus(progress=progress)), workload, pods, now)
 
 
@@ -77,6 +77,11 @@ def test_the_minimum_suffices_once_the_job_has_trained_or_waited_for_all_workers
     assert is_ready(spec, running(aggregator=1, worker=2), seconds=100)
     assert is_ready(spec, running(aggregator=1, worker=2), iteration=1)
     assert not is_ready(spec, running(aggregator=1, worker=1), seconds=100)
+
+
+def test_a_job_that_cannot_redistribute_needs_all_its_workers() -> None:
+    spec = {"aggregation": AGGREGATION | {"belowQuorum": {"policy": "Redistribute"}}}
+    assert not is_ready(spec, running(aggregator=1, worker=2), iteration=1, cannot_redistribute=True)
 
 
 def test_a_job_that_was_scaled_beyond_its_quota_needs_only_the_admitted_workers() -> None:
