@@ -145,7 +145,7 @@ class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     suspend: bool = False
     stop: bool = False
     """Whether the aggregator should write a checkpoint, tell the workers to exit, and exit itself, as after
-    Ctrl-C."""
+    Ctrl-C. With `suspend`, it trains on if that checkpoint fails."""
     restart: tuple[tuple[int, int], ...] = ()
     """The workers to restart in place, without a new pod, each as its rank and attempt number (which rises
     with each replacement). The operator or the local runner removes a worker from it once that has
@@ -373,6 +373,8 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     learning_rate: float | None = None
     evaluation_problem: str = ""
     """The message or traceback that explains why the latest evaluation has no result; else empty."""
+    suspension_problem: str = ""
+    """Why the checkpoint of a suspension has failed. Training continues until a checkpoint succeeds."""
     members: tuple[MemberStatus, ...] = ()
     supervisors: tuple[SupervisorStatus, ...] = ()
     """In a DDP job with `program.resumes`, the reports of the processes that start and stop the ranks in each

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 import zmq
+from msgspec import structs
 
 from backupsync import reasons
 from backupsync.control_api import Desired, LiveSettings
@@ -31,7 +32,7 @@ from backupsync_aggregator.network.connection_limits import JOIN_SECONDS
 from backupsync_aggregator.network.peers import Peers
 from backupsync_aggregator.network.shard_links import ShardLost
 from backupsync_aggregator.network.transport import Link, Sender
-from backupsync_aggregator.round import AnyRound
+from backupsync_aggregator.round import AnyRound, Round
 from backupsync_aggregator.round.effects import Finish
 from backupsync_aggregator.round.events import DesiredState, Event, MemberId, MemberLeft, Tick
 from backupsync_aggregator.status import StatusPublisher
@@ -102,6 +103,8 @@ class EventLoop:
         self._parts = parts
         self._round = round_
         self._desired = desired
+        self._postponed: Desired | None = None
+        """The latest desired state, if it asks for a suspension that waits for a checkpoint to succeed."""
         self._events: deque[Event] = deque()
         self._feeding = False
         self._silent: frozenset[MemberId] = frozenset()
@@ -331,12 +334,12 @@ class EventLoop:
 
         The operator or `backupsync run` sends that state, which lists the job's workers and settings.
         """
-        desired = self._parts.mailbox.take()
+        desired = self._take_desired()
         hands_over = desired is not None and self._save_for_handover(desired)
         if desired is not None:
             self._desired = desired
             self._set_desired(desired)
-            self.feed(desired_state_event(desired))
+            self.feed(desired_state_event(desired, saves_first=True))
         stop_requested = desired is not None and desired.stop
         signalled = hands_over or self._parts.stop.count > 0
         if self._parts.executor.finished is None and self._parts.shards is not None:
@@ -347,6 +350,33 @@ class EventLoop:
             # only this process.
             self._parts.executor.evicted = not (stop_requested or self._desired.suspend)
             self.feed(desired_state_event(self._desired, stop=True))
+
+    def _take_desired(self) -> Desired | None:
+        """Return a new desired state, if any, without a suspension that would lose training."""
+        saver = self._parts.saver
+        desired = self._parts.mailbox.take()
+        if desired is None and not saver.blocks_suspension:
+            desired = self._postponed
+        if desired is None:
+            return None
+        self._desired = desired  # also if a shard is lost during the write
+        self._postponed = None
+        if desired.suspend and self._round.phase == "Training":
+            if desired.stop:  # it does not wait for the current iteration
+                self._save_for_suspension()
+            self._postpone_if_unsaved()
+        return self._desired
+
+    def _save_for_suspension(self) -> None:
+        saver = self._parts.saver
+        if (store := self._parts.executor.store) is not None:
+            saver.prepare_to_stop(self._round.iteration, self._grace_seconds(is_eviction=False))
+            saver.blocks_suspension = not store.save(self._round.iteration)
+
+    def _postpone_if_unsaved(self) -> None:
+        if self._parts.saver.blocks_suspension:
+            self._postponed = self._desired
+            self._desired = structs.replace(self._desired, suspend=False, stop=False)
 
     def _save_for_handover(self, desired: Desired) -> bool:
         """Write a checkpoint if `desired` asks for a move to a new aggregator; return whether to exit now.
@@ -378,7 +408,15 @@ class EventLoop:
     def _save_due(self) -> None:
         """Write a checkpoint if one is due, or the final output if the job has ended."""
         parts = self._parts
-        if parts.executor.finished is None:
+        if (
+            isinstance(self._round, Round)
+            and self._round.awaits_checkpoint
+            and parts.executor.store is not None
+        ):
+            self._save_for_suspension()
+            self._postpone_if_unsaved()
+            self.feed(desired_state_event(self._desired))
+        elif parts.executor.finished is None:
             if (store := parts.executor.store) is not None:
                 store.save_when_due(self._round.iteration)
                 self._save_on_notice(store)
@@ -450,7 +488,7 @@ class EventLoop:
             self._parts.sender.lose(peer, why)
 
 
-def desired_state_event(desired: Desired, *, stop: bool = False) -> DesiredState:
+def desired_state_event(desired: Desired, *, stop: bool = False, saves_first: bool = False) -> DesiredState:
     """Convert the workers and settings that the operator asks for into an event for the state machine.
 
     With `stop`, the event asks training to stop even if `desired` does not.
@@ -464,4 +502,5 @@ def desired_state_event(desired: Desired, *, stop: bool = False) -> DesiredState
         tuple(MemberId(*pair) for pair in desired.restart),
         desired.waiting,
         desired.settings.suspend_grace_seconds if desired.settings else None,
+        saves_first=saves_first,
     )

@@ -94,8 +94,6 @@ class RunWarnings:
             remedy = f"raise {self._saver.interval.fields}, or use faster storage"
             fact = self._with_wait_cause(self._saver.slow)
             remarks = (*remarks, Remark(reasons.CHECKPOINTS_SLOW, fact, remedy))
-        if self._saver.volume is not None and self._saver.volume.warning is not None:
-            remarks = (*remarks, self._saver.volume.warning)
         if warning := self._grace_warning(settings):
             remarks = (*remarks, warning)
         for remark in remarks:
@@ -344,6 +342,7 @@ class StatusPublisher:
             evaluation_problem=recorder.evaluation_problem,
             metrics=recorder.logged,
             checkpoint_iteration=self._sources.saver.newest,
+            suspension_problem=self._sources.saver.problem if self._sources.saver.blocks_suspension else "",
             members=_with_earlier_counts(self._members(round_.members), recorder.counters),
             shards=self._sources.shards.statuses() if self._sources.shards else (),
             parts=self._sources.shards.part_statuses() if self._sources.shards else (),

@@ -226,10 +226,10 @@ STOPPED = groups.SUSPENDED.declare(
 )
 SUSPEND_REFUSED = groups.SUSPENDED.declare(
     "SuspendRefused",
-    "Suspension was requested, but training continues: the checkpoints would be deleted with the "
-    "aggregator's pod, losing all progress.",
-    remedy="Give the next job durable storage ([volumes](../guide/operations.md#checkpoints-and-volumes)), "
-    "or delete this one.",
+    "Suspension was requested, but training continues, because stopping would lose progress. Either the "
+    "checkpoint has failed, or the checkpoints would be deleted with the aggregator's pod.",
+    remedy="Remove the cause in the message, such as a [full volume](../advanced/volume-size.md); the job is "
+    "then suspended within a minute. A job whose checkpoints are in an `emptyDir` can only be deleted.",
     also=[groups.EVENTS],
 )
 

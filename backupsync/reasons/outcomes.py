@@ -93,9 +93,9 @@ BAD_CONFIGURATION = groups.FAILED.declare(
 )
 CANNOT_WRITE = groups.FAILED.declare(
     "CannotWrite",
-    "The checkpoint directory is not writable or has no room for the model, or a volume in your template "
-    "holds the checkpoints of another job (or of an earlier job of this name). A job never silently resumes "
-    "from those.",
+    "The checkpoint directory is not writable or has no room for two checkpoints, or a volume in your "
+    "template holds the checkpoints of another job (or of an earlier job of this name). A job never silently "
+    "resumes from those.",
     remedy="Give the volume [the size](../advanced/volume-size.md) in the message. To continue the other "
     "job, set `spec.checkpoint.resumeFrom` to the UID in the message. To start over, choose another "
     "`spec.checkpoint.path`, or move its checkpoints away. Otherwise check permissions: pods run "

@@ -252,13 +252,6 @@ CHECKPOINTS_SLOW = groups.TRAINING_WARNINGS.declare(
     "message says why.",
     remedy="Raise `checkpoint.everySeconds` or `checkpoint.everyIterations`, or use faster storage.",
 )
-VOLUME_TOO_SMALL = groups.TRAINING_WARNINGS.declare(
-    "VolumeTooSmall",
-    "The checkpoint volume has no room for `checkpoint.keep` checkpoints beside the final and the best "
-    "model. The job keeps fewer checkpoints or skips them, so a restart can lose more iterations.",
-    remedy="Give the volume the size in the message, or delete the directories of earlier jobs. The job "
-    "notices that at its next checkpoint. See [the size of the volume](../advanced/volume-size.md).",
-)
 EVALUATIONS_MISSING = groups.TRAINING_WARNINGS.declare(
     "EvaluationsMissing",
     "Some evaluations returned no result, or none ran although `evaluation.everyIterations` is set.",

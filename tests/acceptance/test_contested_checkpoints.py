@@ -1,6 +1,5 @@
 """Runs whose disk fills up, and a checkpoint directory that a second aggregator takes over."""
 
-import io
 import resource
 from collections.abc import Callable
 from pathlib import Path
@@ -10,14 +9,11 @@ import psutil
 import pytest
 from message_facts import mentions
 from real_jobs.threaded_job import ThreadedJob
-from rich.console import Console
 
 from backupsync.runtime.exit_codes import Exit
 from backupsync.trace import Iteration, Resumed
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_client.local.events import read_events
-from backupsync_client.local.outputs import Outputs
-from backupsync_client.local.progress.summary import render_summary
 
 FULL_FROM, FULL_UNTIL, CONTESTED_AT, END = 15, 25, 35, 45
 FILE_LIMIT = 512 * 1024
@@ -148,28 +144,29 @@ def test_training_resumes_from_the_newest_checkpoint_with_an_epoch_above_every_c
     assert not [name for name in names if "epoch-00000002" in name]
 
 
-def test_the_summary_of_a_job_that_is_stopped_with_a_full_disk_says_where_it_will_resume(jobs):
+def test_a_job_that_is_stopped_with_a_full_disk_trains_on_until_it_can_save(jobs):
     job = jobs("full")
-    gates = {str(number): str(job.gate(str(number))) for number in (FULL_FROM, FULL_UNTIL)}
+    next_checkpoint = 30
+    gates = {str(number): str(job.gate(str(number))) for number in (FULL_FROM, FULL_UNTIL, next_checkpoint)}
     job.write(
         program={"entrypoint": None, "script": "gated.py", "args": {"gates": gates, "size": 40_000}},
         aggregation={"workers": 1},
         training={"iterations": END, "optimizer": {"name": "SGD", "lr": 1e-6}},
     ).start()
     job.wait_for_iteration(FULL_FROM)
-    psutil.Process(job.aggregator_pid()).rlimit(resource.RLIMIT_FSIZE, (FILE_LIMIT, FILE_LIMIT))
+    aggregator = psutil.Process(job.aggregator_pid())
+    aggregator.rlimit(resource.RLIMIT_FSIZE, (FILE_LIMIT, resource.RLIM_INFINITY))
     job.gate(str(FULL_FROM)).touch()
     job.wait(lambda: job.traced_iterations() >= FULL_UNTIL and checkpoint_state(job)[1] != "")
     job.engine.request_stop()
-    job.wait(lambda: job.status.phase == "Suspended")
-    job.gate(str(FULL_UNTIL)).touch()
-    assert job.finish() == 130, job.explain()
+    job.wait(lambda: job.status.suspend_refused)
+    assert job.status.phase == "Running"
 
-    outputs = Outputs(job.home, None, None)
-    outputs.finish()
-    console = Console(file=io.StringIO(), width=1000, record=True)
-    console.print(render_summary(outputs.ending(job.home.read_job(), job.status, "resume")))
-    text = console.export_text()
-    assert "will resume at iteration 10, and lose 15 iterations: its last checkpoint could not" in text
-    assert mentions(text, "1 checkpoint could not be written", "Free up space")
-    assert "another checkpoint.path" not in text
+    aggregator.rlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+    job.gate(str(FULL_UNTIL)).touch()
+    job.wait(lambda: job.status.phase == "Suspended")
+    job.gate(str(next_checkpoint)).touch()
+    assert job.finish() == 130, job.explain()
+    assert job.status.progress.checkpoint_iteration == job.status.progress.iteration >= FULL_UNTIL
+    (refusal,) = [event for event in read_events(job.home.events_file) if event.reason == "SuspendRefused"]
+    assert mentions(refusal.message, "keeps its state", f"iteration {FULL_UNTIL}", "Ctrl-C again")

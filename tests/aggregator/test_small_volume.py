@@ -10,12 +10,14 @@ from message_facts import mentions
 from real_jobs.small_volume import SmallVolume, bytes_on_disk, checkpoints_in
 from safetensors.torch import load_file, save_file
 
+from backupsync.control_api import LiveSettings
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import VARIABLE
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.quantities import parse_quantity
 from backupsync.wire import messages as wire
 from backupsync.wire.schema import Schema
+from backupsync_aggregator.checkpoints import saver
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes
 
 from .running_aggregator import CHUNK, SIZE, desired
@@ -105,51 +107,36 @@ def job_on(start, join, tmp_path, monkeypatch):
     )
 
 
-def warnings(status) -> dict[str, str]:
-    return {remark.reason: remark.message for remark in status.remarks}
-
-
 def size_in(message: str) -> int:
     return int(parse_quantity(re.search(rf"{FIELD} to (\d+[MG]i)", message)[1]))
 
 
 @pytest.mark.parametrize(
-    ("models", "keep", "left", "reasons"),
-    [
-        (14, 3, [4, 5, 6], set()),
-        (11, 3, [4, 5, 6], set()),
-        (8, 3, [5, 6], {"VolumeTooSmall"}),
-        (7, 1, [6], set()),
-        (5, 3, [6], {"VolumeTooSmall", "CheckpointsMissing"}),
-        (5, 1, [6], {"VolumeTooSmall", "CheckpointsMissing"}),
-        (3.5, 3, [], {"VolumeTooSmall", "CheckpointsMissing"}),
-        (1.5, 3, [], {"VolumeTooSmall", "CheckpointsMissing"}),
-        (1.05, 3, [], {"VolumeTooSmall", "CheckpointsMissing"}),
-    ],
+    ("models", "keep", "left"), [(14, 3, [4, 5, 6]), (11, 3, [4, 5, 6]), (8, 3, [5, 6]), (7, 1, [6])]
 )
-def test_a_job_whose_model_fits_ends_with_it(job_on, models, keep, left, reasons):
+def test_a_job_with_room_for_two_checkpoints_writes_all_of_them_and_its_model(job_on, models, keep, left):
     job = job_on(models).start(keep=keep).join()
     status = job.finish()
     assert (status.phase, job.model_iteration(), job.checkpoints) == ("Succeeded", ITERATIONS, left)
-    assert warnings(status).keys() == reasons
-    assert ("needs a checkpoint volume of" in status.message) == bool(reasons)
+    assert not status.remarks
     assert job.volume.refusals == 0, "no write is begun that cannot fit"
 
 
-def test_the_warning_comes_before_the_first_iteration(job_on):
-    job = job_on(8).start().join()
-    status = job.aggregator.until_status(lambda s: s.remarks, "the warning")
-    assert status.iteration == 0
-    assert mentions(warnings(status)["VolumeTooSmall"], "2 checkpoints", "checkpoint.keep", "3", FIELD, "7Mi")
+@pytest.mark.parametrize("keep", [1, 3])
+def test_a_job_with_room_for_one_checkpoint_fails_before_it_trains(job_on, keep):
+    job = job_on(5.5).start(keep=keep).join()
+    assert job.aggregator.exit_code() == Exit.CANNOT_WRITE
+    assert mentions(job.error, "two checkpoints", FIELD)
+    assert size_in(job.error) > ((keep + 1) * 3 + 1) * MODEL
+    assert job.checkpoints == []
 
 
 def test_the_size_to_ask_for_counts_the_sparser_series(job_on):
-    job = job_on(14).start(keepEverySeconds=3600).join()
-    warning = warnings(job.aggregator.until_status(lambda s: s.remarks, "the warning"))["VolumeTooSmall"]
-    assert mentions(warning, "4 checkpoints", "checkpoint.keepEverySeconds", "6")
-    assert size_in(warning) >= (7 * 3 + 1) * MODEL
-    job.volume.size = size_in(warning)
-    assert not job.finish().remarks
+    job = job_on(5).start(keepEverySeconds=3600).join()
+    assert job.aggregator.exit_code() == Exit.CANNOT_WRITE
+    job.volume.size = size_in(job.error)
+    assert job.volume.size >= (7 * 3 + 1) * MODEL
+    job.start(keepEverySeconds=3600).join().finish()
     assert job.checkpoints == [0, 4, 5, 6]
 
 
@@ -158,7 +145,6 @@ def test_without_room_for_the_model_it_fails_at_once_with_a_size_that_suffices(j
     other = job.volume.fill()
     job.volume.size += MODEL // 2
     assert job.start().join().aggregator.exit_code() == Exit.CANNOT_WRITE
-    assert "no room for the final model" in job.error
     job.volume.size = size_in(job.error) * 7 // 8
     status = job.start().join().finish()
     assert (status.phase, status.remarks, job.checkpoints) == ("Succeeded", (), [4, 5, 6])
@@ -167,7 +153,7 @@ def test_without_room_for_the_model_it_fails_at_once_with_a_size_that_suffices(j
 
 def test_the_best_model_and_the_moving_average_have_room_too(job_on):
     training = {"emaDecay": 0.5, "evaluation": {"everyIterations": 1}}
-    job = job_on(3.3).start(training, best={"metric": "loss", "direction": "Minimize"}).join()
+    job = job_on(10.3).start(training, best={"metric": "loss", "direction": "Minimize"}).join()
     status = job.finish()
     assert (status.phase, status.best.iteration, job.model_iteration()) == ("Succeeded", 6, 6)
     assert {file.name for file in job.out.glob("*.safetensors")} == {
@@ -179,47 +165,48 @@ def test_the_best_model_and_the_moving_average_have_room_too(job_on):
 
 def test_the_copy_of_the_starting_weights_counts(job_on, tmp_path):
     save_file({"w": torch.zeros(ELEMENTS)}, tmp_path / "weights.safetensors")
-    job = job_on(1.5).start({"initFrom": str(tmp_path / "weights.safetensors")}).join()
+    job = job_on(7).start({"initFrom": str(tmp_path / "weights.safetensors")}).join()
     assert job.aggregator.exit_code() == Exit.CANNOT_WRITE
-    assert "no room for the final model" in job.error
+    assert "two checkpoints" in job.error
 
 
-def test_once_the_volume_has_grown_the_warning_ends_and_keep_holds_again(job_on):
-    job = job_on(5).start().join()
-    status = job.train(2)
-    assert (status.reason, status.checkpoint_iteration) == ("CheckpointFailed", 1)
+def fill_after_one_iteration(job: Job) -> Path:
+    """Let the job train three iterations, of which only the first is saved; return the file in the way."""
+    job.start(keep=1).join().train(1)
+    job.aggregator.until_status(lambda s: s.checkpoint_iteration == 1, "checkpoint 1")
+    other = job.volume.fill()
+    job.train(2)
+    return other
+
+
+def test_once_a_full_volume_has_grown_checkpoints_are_written_again(job_on):
+    job = job_on(8)
+    fill_after_one_iteration(job)
+    status = job.aggregator.until_status(lambda s: s.reason == "CheckpointFailed", "the failure")
     job.volume.size = size_in(status.message)
-    status = job.train(3)
-    assert (status.reason, status.remarks, job.checkpoints) == ("", (), [3, 4, 5])
+    status = job.train(1)
+    assert (status.reason, job.checkpoints) == ("", [4])
 
 
-def test_after_skipped_checkpoints_a_stop_says_so_and_the_job_resumes_from_the_one_it_has(job_on):
-    job = job_on(5).start().join()
-    job.train(3)
-    job.aggregator.post_desired(desired((0, 1), workers=1, backups=0, generation=2, suspend=True))
-    status = job.aggregator.until_status(lambda s: s.phase == "Suspended", "the suspension")
-    assert (status.iteration, status.checkpoint_iteration) == (3, 1)
-    assert mentions(status.message, "iteration 3", "not be written", FIELD)
-    job.aggregator.stop()
-    status = job.start().aggregator.until_status(lambda s: s.remarks, "the warning")
-    assert (status.iteration, list(warnings(status))) == (1, ["VolumeTooSmall"])
-    assert job.join().finish(5).phase == "Succeeded"
-    assert job.model_iteration() == ITERATIONS
-
-
-def test_checkpoint_0_is_skipped_if_only_a_model_of_half_precision_fits_and_a_restart_says_why(job_on):
-    job = job_on(0.75)
-    job.entries = (wire.TensorEntry("w", "bfloat16", (ELEMENTS,), "trainable"),)
-    status = job.start().join().train(1)
-    assert (status.phase, status.reason, status.checkpoint_iteration) == (
-        "Training",
-        "CheckpointFailed",
-        None,
+@pytest.mark.parametrize("stop", [False, True], ids=["suspend", "Ctrl-C"])
+def test_a_suspension_whose_checkpoint_fails_keeps_the_state_until_one_succeeds(job_on, monkeypatch, stop):
+    job = job_on(8)
+    other = fill_after_one_iteration(job)
+    settings = LiveSettings(window_iterations=50, window_seconds=30, suspend_grace_seconds=0.1)
+    job.aggregator.post_desired(
+        desired((0, 1), workers=1, backups=0, generation=2, suspend=True, stop=stop, settings=settings)
     )
+    status = job.aggregator.until_status(lambda s: s.suspension_problem, "the refusal")
+    assert (status.phase, status.iteration, status.checkpoint_iteration) == ("Training", 3, 1)
+    assert mentions(status.suspension_problem, "iteration 3", "not be written", FIELD)
+    assert job.train(1).phase == "Training"
+    other.unlink()
+    monkeypatch.setattr(saver, "SUSPENSION_RETRY_SECONDS", 0.0)
+    assert job.peer.await_leave().why == "suspended"
     job.aggregator.stop()
-    job.launch["begun"] = True
-    assert job.start().aggregator.exit_code() == Exit.BAD_INPUT
-    assert mentions(job.error, "no checkpoint", "VolumeTooSmall")
+    assert job.checkpoints == [4]
+    assert job.start().join().finish(2).phase == "Succeeded"
+    assert job.model_iteration() == ITERATIONS
 
 
 @pytest.mark.parametrize("compression", ["None", "Int8"])
@@ -233,14 +220,14 @@ def test_a_resumed_job_does_not_keep_its_checkpoint_mapped_so_deleting_it_frees_
 
 
 def test_a_job_that_fails_gives_the_room_of_its_model_to_its_last_checkpoint(job_on):
-    job = job_on(3.5).start(
-        {"evaluation": {"everyIterations": 2}, "stopWhen": {"metric": "typo", "below": 0}}
-    )
-    job.join().train(2)
+    job = job_on(8).start({"evaluation": {"everyIterations": 2}, "stopWhen": {"metric": "typo", "below": 0}})
+    job.join().aggregator.until_status(lambda s: s.checkpoint_iteration == 0, "checkpoint 0")
+    job.volume.size = int(3.5 * MODEL)
+    job.train(2)
     assert job.peer.await_leave().why == "failed"
     job.aggregator.stop()
     assert job.checkpoints == [2]
-    assert job.start().aggregator.exit_code() == Exit.CANNOT_WRITE, "the model would not fit beside it"
+    assert job.start().aggregator.exit_code() == Exit.CANNOT_WRITE, "no second one would fit beside it"
     assert job.checkpoints == [2]
     job.volume.size = size_in(job.error)
     assert job.start().join().finish(4).phase == "Succeeded"
@@ -254,7 +241,7 @@ def test_a_volume_that_somebody_else_fills_costs_older_checkpoints_also_across_a
     job.volume.size = job.volume.used
     status = job.start().join().finish(3)
     assert (status.phase, job.model_iteration(), job.checkpoints) == ("Succeeded", ITERATIONS, [5, 6])
-    assert size_in(warnings(status)["VolumeTooSmall"]) > other.stat().st_size + 13 * MODEL
+    assert other.exists()
     assert json.loads((job.out / "claims/epoch-00000002.json").read_text())["owner"]
 
 
@@ -281,7 +268,7 @@ def test_a_damaged_checkpoint_does_not_count_as_the_trained_state(job_on):
 
 
 def test_a_job_that_is_continued_replaces_its_earlier_model(job_on):
-    job = job_on(4.5)
+    job = job_on(7.5)
     job.start().join().finish()
     job.aggregator.stop()
     status = job.start({"iterations": 8}).join().finish(2)
@@ -295,14 +282,7 @@ def test_a_limit_that_the_file_system_does_not_report_is_found_by_writing(job_on
     job.volume.reported = reported
     status = job.start().join().finish()
     assert (status.phase, job.model_iteration(), job.checkpoints) == ("Succeeded", ITERATIONS, left)
-    assert ("quota" in warnings(status).get("VolumeTooSmall", "")) == (len(left) < 3)
-
-
-def test_the_warning_about_a_quota_ends_when_it_is_raised(job_on):
-    job = job_on(7.5)
-    job.volume.reported = 1 << 40
-    job.volume.size = size_in(warnings(job.start().join().train(3))["VolumeTooSmall"])
-    assert job.train(1).remarks == ()
+    assert any("quota" in remark.message for remark in status.remarks) == (not left)
 
 
 def test_a_quota_without_room_for_checkpoint_0_fails_at_once(job_on):

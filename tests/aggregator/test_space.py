@@ -41,22 +41,15 @@ def names(deletions) -> list[str] | None:
     return None if deletions is None else [name for files in deletions for name in files.names]
 
 
-@pytest.mark.parametrize(
-    ("millions", "effect"),
-    [
-        (20, None),
-        (35, "keeps 2 checkpoints, although spec.checkpoint.keep is 3"),
-        (60, "only one checkpoint fits"),
-        (80, "checkpoints are skipped"),
-        (160, "checkpoints are skipped"),
-        (350, "no room for the final model (1.3Gi)"),
-    ],
-)
-def test_the_warning_says_what_the_job_does_on_1gi(millions, effect):
+def fits(sizes: FileSizes, usage: Usage) -> bool:
+    return space.shortage(sizes, usage, 3, STORAGE) is None
+
+
+@pytest.mark.parametrize(("millions", "size"), [(20, None), (35, None), (60, "4Gi"), (350, "20Gi")])
+def test_a_job_is_refused_on_1gi_unless_two_checkpoints_fit(millions, size):
     sizes = adam(millions)
-    warning = space.shortage_warning(sizes, volume(sizes, GI), 3, STORAGE)
-    assert space.models_fit(sizes, volume(sizes, GI)) == (millions < 350)
-    assert (warning is None) if effect is None else (effect in warning.fact)
+    problem = space.shortage(sizes, volume(sizes, GI), 3, STORAGE)
+    assert (problem is None) if size is None else mentions(problem, "two checkpoints", size)
 
 
 @pytest.mark.parametrize(
@@ -93,7 +86,6 @@ def test_the_only_trained_checkpoint_is_replaced_once_the_model_is_written():
     sizes = adam(60)
     full = volume(sizes, GI, 100, others=200 * MB)
     assert space.plan_model(sizes, full) is None
-    assert not space.models_fit(sizes, full)
     written = volume(sizes, GI, 100, model=StoredFiles(("model",), sizes.model))
     assert names(space.plan_checkpoint_after_model(sizes, written)) == ["100"]
 
@@ -101,7 +93,6 @@ def test_the_only_trained_checkpoint_is_replaced_once_the_model_is_written():
 def test_the_best_model_comes_before_checkpoints():
     sizes = adam(60, best=240 * MB)
     assert space.plan_checkpoint(sizes, volume(sizes, GI, 0)) is None
-    assert not space.models_fit(adam(160, best=640 * MB), volume(sizes, GI))
     large = adam(100, best=400 * MB)
     assert names(space.plan_best(large, volume(large, GI, 0, best=large.best))) == ["0"]
 
@@ -109,23 +100,27 @@ def test_the_best_model_comes_before_checkpoints():
 def test_an_earlier_model_makes_room_for_the_new_one_only_beside_a_trained_checkpoint():
     earlier = StoredFiles(("model",), adam(60).model)
     assert names(space.plan_model(adam(60), volume(adam(60), GI, 100, model=earlier))) == ["model"]
-    assert space.models_fit(adam(60), volume(adam(60), GI, 100, model=earlier))
     only_state = volume(adam(160), GI, model=StoredFiles(("model",), adam(160).model))
     assert space.plan_model(adam(160), only_state) is None
-    assert not space.models_fit(adam(160), only_state)
 
 
 def test_keep_1_needs_room_for_two_checkpoints():
     sizes = adam(60)
-    assert "later ones are skipped" in space.shortage_warning(sizes, volume(sizes, GI), 1, STORAGE).fact
-    assert space.shortage_warning(sizes, volume(sizes, 2 * sizes.checkpoint), 1, STORAGE) is None
+    assert space.shortage(sizes, volume(sizes, 2 * sizes.checkpoint - 1), 1, STORAGE)
+    assert space.shortage(sizes, volume(sizes, 2 * sizes.checkpoint), 1, STORAGE) is None
+
+
+def test_the_models_must_fit_beside_a_checkpoint():
+    sizes = FileSizes(checkpoint=10, first_checkpoint=10, model=15, best=15)
+    assert fits(sizes, volume(sizes, 40))
+    assert not fits(sizes, volume(sizes, 39))
 
 
 @pytest.mark.parametrize("more", [{"trace": 64 << 20}, {"starting_weights": 1 << 18}])
-def test_starting_weights_and_the_smallest_trace_come_before_the_model(more):
+def test_starting_weights_and_the_smallest_trace_come_before_the_checkpoints(more):
     sizes = adam(1, **more)
-    assert space.models_fit(sizes, volume(sizes, sizes.model + (1 << 18)))
-    assert not space.models_fit(sizes, volume(sizes, sizes.model + (1 << 18) - 1))
+    assert fits(sizes, volume(sizes, 2 * sizes.checkpoint + (1 << 18)))
+    assert not fits(sizes, volume(sizes, 2 * sizes.checkpoint + (1 << 18) - 1))
 
 
 def test_the_need_has_one_more_checkpoint_and_best_model_than_are_kept():
@@ -144,15 +139,16 @@ def test_the_size_to_ask_for_allows_for_other_files_and_the_file_system():
     assert space.size_to_ask_for(sizes, volume(sizes, GI), 3) == "20Gi"
     crowded = volume(sizes, 20 * GI, 100, others=15 * GI)
     assert space.size_to_ask_for(sizes, crowded, 3) == "38Gi"
-    warning = space.shortage_warning(sizes, crowded, 3, STORAGE)
-    assert mentions(warning.remedy, "spec.checkpoint.storage", "38Gi", "free 12Gi")
+    assert mentions(
+        space.shortage(sizes, crowded, 3, STORAGE), "spec.checkpoint.storage", "38Gi", "free 12Gi"
+    )
     assert space.size_to_ask_for(adam(1), volume(adam(1), 4 * MB), 3) == "59Mi"
 
 
-def test_without_a_field_the_warning_names_the_path():
-    warning = space.shortage_warning(adam(100), volume(adam(100), GI), 3, SizeSetting("/data/out"))
-    assert mentions(warning.remedy, "spec.checkpoint.path", "/data/out", "6Gi")
-    assert "free" not in warning.remedy, "nothing else is on the volume"
+def test_without_a_field_the_error_names_the_path():
+    problem = space.shortage(adam(100), volume(adam(100), GI), 3, SizeSetting("/data/out"))
+    assert mentions(problem, "spec.checkpoint.path", "/data/out", "6Gi")
+    assert "free" not in problem, "nothing else is on the volume"
 
 
 @pytest.mark.parametrize(
@@ -209,23 +205,20 @@ def run_job(sizes: FileSizes, usage: Usage, keep: int) -> Usage:
 
 
 @given(SIZES, st.integers(1, 5000), st.integers(1, 4))
-def test_a_job_that_may_start_can_write_its_models_and_keeps_all_checkpoints_unless_it_warns(
-    sizes, total, keep
-):
+def test_a_job_that_may_start_writes_every_checkpoint_and_its_models(sizes, total, keep):
     empty = volume(sizes, total * MB)
-    if space.models_fit(sizes, empty):
-        end = run_job(sizes, empty, keep)
-        is_complete = names(end.checkpoints) == [str(iteration) for iteration in range(6 - keep, 6)]
-        assert is_complete == (space.shortage_warning(sizes, empty, keep, STORAGE) is None)
+    if fits(sizes, empty):
+        assert run_job(sizes, empty, keep).newest.names == ("5",)
 
 
 @given(SIZES, st.integers(0, 5000), st.integers(1, 4))
-def test_the_size_to_ask_for_ends_the_warning_on_a_file_system_that_keeps_an_eighth(sizes, others, keep):
+def test_the_size_to_ask_for_keeps_all_checkpoints_on_a_file_system_that_keeps_an_eighth(sizes, others, keep):
     crowded = volume(sizes, (others + 1) * MB, others=others * MB)
     asked = int(parse_quantity(space.size_to_ask_for(sizes, crowded, keep)))
     grown = volume(sizes, asked * 7 // 8, others=others * MB)
     assert grown.free >= space.needed_bytes(sizes, keep)
-    assert space.shortage_warning(sizes, grown, keep, STORAGE) is None
+    assert fits(sizes, grown)
+    assert len(run_job(sizes, grown, keep).checkpoints) == keep
 
 
 def test_the_final_model_of_a_resumed_job_makes_room_for_a_better_best_model():
@@ -234,5 +227,4 @@ def test_the_final_model_of_a_resumed_job_makes_room_for_a_better_best_model():
     usage = Usage(
         total=55, free=5, newest=StoredFiles(("checkpoint",), 30), is_trained=True, model=model, best=10
     )
-    assert space.models_fit(sizes, usage)
     assert space.plan_best(sizes, usage) == (model,)

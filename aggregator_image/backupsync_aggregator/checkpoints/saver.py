@@ -34,6 +34,9 @@ from backupsync_aggregator.telemetry.metrics import Metrics
 MOST_CANCELLED_WRITES: Final = 3
 """How many background checkpoint writes in a row may be cancelled because a shard moved or failed. The next
 checkpoint is then written while training waits, because such a write survives a shard's failover."""
+SUSPENSION_RETRY_SECONDS: Final = 30.0
+"""The time between checkpoints once that of a suspension has failed, so that the job stops soon after the
+cause is removed."""
 Progress = dict[str, Any]
 Checkpoints = CheckpointDirectory | CheckpointStore
 _SLOW_SECONDS: Final = 10.0
@@ -124,6 +127,9 @@ class Saver:
         checkpoint that succeeded."""
         self.lacked_space = False
         """Whether the last checkpoint failed because the volume had no room for it."""
+        self.blocks_suspension = False
+        """Whether the checkpoint of a suspension has failed, and none has succeeded since."""
+        self._failed_at = 0.0
         self.volume: Volume | None = None
         """Frees space on the checkpoint volume before each write. None if the checkpoints go to an object
         store."""
@@ -191,7 +197,8 @@ class Saver:
         is_multiple = is_due and self.interval.has_passed_multiple(iteration)
         if self._running is not None and not is_multiple:
             return
-        if is_due and self._due_since is None:
+        must_retry = self.blocks_suspension and time.monotonic() - self._failed_at >= SUSPENSION_RETRY_SECONDS
+        if (is_due or must_retry) and self._due_since is None:
             self._due_since = time.monotonic()
         if self._due_since is not None:
             self._save_periodic(iteration, model, may_postpone=not is_multiple)
@@ -360,6 +367,7 @@ class Saver:
     def _record_failure(self, iteration: int, error: CheckpointError) -> None:
         self.problem = f"checkpoint at iteration {iteration} {NOT_WRITTEN}{error}"
         self.lacked_space = isinstance(error, NoSpace)
+        self._failed_at = time.monotonic()
         self._metrics.checkpoint_failures.inc()
         _log.error("%s", self.problem)
 
@@ -371,6 +379,7 @@ class Saver:
         self._is_outdated = False
         self.problem = ""
         self.lacked_space = False
+        self.blocks_suspension = False
         if iteration == 0:
             self.checkpoint_time = CheckpointTime(seconds * self.growth_after_first, is_estimate=True)
         else:

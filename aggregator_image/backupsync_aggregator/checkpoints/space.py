@@ -8,9 +8,6 @@ import math
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from backupsync import reasons
-from backupsync.formatting import format_count
-from backupsync.reasons import Remark
 from backupsync.trace.files import MIN_TRACE_BYTES
 
 USABLE_SHARE: Final = 0.85
@@ -95,16 +92,13 @@ class Usage:
 
 
 class SizeSetting(NamedTuple):
-    """Where the user sets the checkpoint volume's size, for the advice in a warning that it is too small."""
+    """Where the user sets the checkpoint volume's size, for the advice in an error that it is too small."""
 
     path: str
     """The path of the job's checkpoint directory, which the advice on a larger volume may name."""
     field: str | None = None
     """The manifest field that sets the checkpoint volume's size; None for a local directory, or a volume that
     the user provides."""
-    has_sparse_series: bool = False
-    """Whether `checkpoint.keepEverySeconds` is set. The job then keeps a second series of checkpoints,
-    further apart in time, so twice as many need room."""
 
 
 Deletions = tuple[StoredFiles, ...] | None
@@ -158,12 +152,6 @@ def expendable_for_model(usage: Usage) -> tuple[StoredFiles, ...]:
     return usage.expendable
 
 
-def models_fit(sizes: FileSizes, usage: Usage) -> bool:
-    """Whether the final and the best model can be written, if need be without any further checkpoint."""
-    room = _free(sizes, usage) + _size_of(usage.expendable)
-    return room >= _room_for_models(sizes, usage, has_trained_checkpoint=usage.is_trained)
-
-
 def needed_bytes(sizes: FileSizes, keep: int) -> int:
     """Return the bytes of volume space with which a job can keep `keep` checkpoints and all its models.
 
@@ -191,30 +179,20 @@ def size_to_ask_for(sizes: FileSizes, usage: Usage, keep: int) -> str:
     return _quantity((usage.other_files + needed_bytes(sizes, keep)) / USABLE_SHARE)
 
 
-def shortage_warning(sizes: FileSizes, usage: Usage, keep: int, setting: SizeSetting) -> Remark | None:
-    """Return a warning if the volume cannot hold `keep` checkpoints and the job's models, or else None."""
-    kept = _checkpoints_beside_models(sizes, usage)
+def shortage(sizes: FileSizes, usage: Usage, keep: int, setting: SizeSetting) -> str | None:
+    """Return an error message if the job could not replace one checkpoint by the next, and save its models.
+
+    The size in the message has room for `keep` checkpoints.
+    """
     can_replace = _room(sizes, usage) - _missing_best(sizes, usage) >= 2 * sizes.checkpoint
-    if not models_fit(sizes, usage):
-        effect = _describe_missing_room(sizes, usage)
-    elif kept < 1:
-        effect = "checkpoints are skipped to leave room for the model, so a restart loses what was trained"
-    elif not can_replace:
-        effect = "only one checkpoint fits, so later ones are skipped, and a restart goes back to that one"
-    elif kept < keep and setting.has_sparse_series:
-        effect = (
-            f"it keeps {format_count(kept, 'checkpoint')}, although spec.checkpoint.keep and "
-            f"spec.checkpoint.keepEverySeconds ask for up to {keep}"
-        )
-    elif kept < keep:
-        effect = f"it keeps {format_count(kept, 'checkpoint')}, although spec.checkpoint.keep is {keep}"
-    else:
+    if can_replace and _checkpoints_beside_models(sizes, usage) >= 1:
         return None
-    fact = (
+    return (
         f"the job needs a checkpoint volume of {size_to_ask_for(sizes, usage, keep)}, but has room for "
-        f"only {format_bytes(usage.free + usage.own)}: {effect}"
+        f"only {format_bytes(usage.free + usage.own)}, which is too little for two checkpoints of "
+        f"{format_bytes(sizes.checkpoint)} and its other files; "
+        f"{shortage_remedy(sizes, usage, keep, setting)}"
     )
-    return Remark(reasons.VOLUME_TOO_SMALL, fact, shortage_remedy(sizes, usage, keep, setting))
 
 
 def shortage_remedy(sizes: FileSizes, usage: Usage, keep: int, setting: SizeSetting) -> str:
@@ -225,22 +203,14 @@ def shortage_remedy(sizes: FileSizes, usage: Usage, keep: int, setting: SizeSett
     remedy = _ask_for(size_to_ask_for(sizes, usage, keep), setting)
     missing = needed_bytes(sizes, keep) - usage.own - usage.free
     if 0 < missing <= usage.other_files:
-        return f"{remedy}, or free {_quantity(missing)} on the present one"
+        return f"{remedy}, or free {_quantity(missing)} on the present one, such as the files of earlier jobs"
     return remedy
 
 
-def quota_warning(sizes: FileSizes, keep: int, setting: SizeSetting) -> Remark:
-    """Return the warning that a write found no space on a volume that seemed to have room (a quota).
-
-    It recommends a size with room for `keep` checkpoints and the job's other files.
-    """
+def quota_remedy(sizes: FileSizes, keep: int, setting: SizeSetting) -> str:
+    """Return the advice after a write found no space on a volume that seemed to have room (a quota)."""
     size = _quantity(needed_bytes(sizes, keep) / USABLE_SHARE)
-    fact = (
-        f"the job needs a checkpoint volume of {size} for its own files, and a write ran out of space "
-        "although the file system did not show that it was full"
-    )
-    remedy = f"raise its quota, or {_ask_for(size, setting)} plus what other files take there"
-    return Remark(reasons.VOLUME_TOO_SMALL, fact, remedy)
+    return f"raise the volume's quota, or {_ask_for(size, setting)} plus what other files take there"
 
 
 def format_bytes(size: int) -> str:
@@ -250,19 +220,6 @@ def format_bytes(size: int) -> str:
             digits = 1 if size < 10 * unit else 0
             return f"{size / unit:.{digits}f}".removesuffix(".0") + suffix
     return f"{math.ceil(size / 1024)}Ki"
-
-
-def _describe_missing_room(sizes: FileSizes, usage: Usage) -> str:
-    models = "the final and the best model" if sizes.best else "the final model"
-    text = f"there is no room for {models} ({format_bytes(sizes.model + sizes.best)})"
-    staying = {
-        "the latest checkpoint": usage.is_trained,
-        "the earlier model": usage.model is not None and not usage.is_trained,
-        "the starting weights": sizes.starting_weights > 0,
-        "the trace": sizes.trace > 0,
-    }
-    names = " and ".join(name for name, stays in staying.items() if stays)
-    return f"{text} beside {names}" if names else text
 
 
 def _ask_for(size: str, setting: SizeSetting) -> str:
@@ -302,7 +259,7 @@ def _room(sizes: FileSizes, usage: Usage) -> int:
 
 
 def _checkpoints_beside_models(sizes: FileSizes, usage: Usage) -> int:
-    room = _room(sizes, usage) - _room_for_models(sizes, usage, has_trained_checkpoint=True)
+    room = _room(sizes, usage) - _room_for_models(sizes, usage)
     return room // sizes.checkpoint
 
 
@@ -310,11 +267,10 @@ def _missing_best(sizes: FileSizes, usage: Usage) -> int:
     return max(0, sizes.best - usage.best)
 
 
-def _room_for_models(sizes: FileSizes, usage: Usage, *, has_trained_checkpoint: bool) -> int:
+def _room_for_models(sizes: FileSizes, usage: Usage) -> int:
     """Return the free bytes needed to write the best and the final model.
 
-    The best model's file stays on the volume while its replacement or the final model is written. If a
-    trained checkpoint exists, an earlier final model can be deleted, so its space counts as available.
+    The best model's file stays on the volume while its replacement or the final model is written. Beside
+    a trained checkpoint, an earlier final model can be deleted, so its space counts as available.
     """
-    replaced = usage.model_size if has_trained_checkpoint else 0
-    return _missing_best(sizes, usage) + max(0, max(sizes.best, sizes.model) - replaced)
+    return _missing_best(sizes, usage) + max(0, max(sizes.best, sizes.model) - usage.model_size)

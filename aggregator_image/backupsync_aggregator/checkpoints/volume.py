@@ -10,7 +10,6 @@ from typing import Final
 
 from backupsync.checkpoints.layout import ABANDONED, AVERAGED, BEST, EVALUATING, MODEL, MODELS, CheckpointKey
 from backupsync.checkpoints.retention import Retention
-from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints import space
@@ -30,7 +29,7 @@ _log = logging.getLogger(__name__)
 
 
 class Volume:
-    """Manages the space on the checkpoint volume: deletes old files before writes, and warns if it is small.
+    """Manages the space on the checkpoint volume: refuses one that is too small, and deletes old files.
 
     Call `check` before the first write. Writes raise CheckpointError, or Fenced if a newer aggregator has
     taken over.
@@ -44,9 +43,6 @@ class Volume:
         `field` names the manifest field that sets its size, if any. `trace` is the job's trace file, whose
         size is taken into account if it is on the same volume.
         """
-        self.warning: Remark | None = None
-        """The warning that the checkpoint volume is too small, as of the last write; None if it is large
-        enough."""
         self.expects_model = True
         """Whether room is kept for the final model. It is not once the job has failed, so that the last
         checkpoint may take that room."""
@@ -54,12 +50,11 @@ class Volume:
         self._spec = spec
         retention = Retention(spec.checkpoint.keep, spec.checkpoint.keep_every_seconds)
         self._keep = retention.most_checkpoints
-        self._setting = SizeSetting(str(directory.path), field, retention.keep_every_seconds is not None)
+        self._setting = SizeSetting(str(directory.path), field)
         self._trace = trace if trace is not None and _same_volume(trace.path, directory.path) else None
         self._schema: Schema | None = None
         self._sizes = FileSizes(checkpoint=0, first_checkpoint=0, model=0)
         self._has_model = False
-        self._quota_warning: Remark | None = None
 
     @property
     def has_checkpoint(self) -> bool:
@@ -67,17 +62,17 @@ class Volume:
         return any(CheckpointKey.of(folder.name) for folder in self._directory.path.glob("checkpoint-*"))
 
     def check(self, schema: Schema, starting_weights: int = 0) -> None:
-        """Check that the checkpoint volume is large enough for the job, and set `warning` if it is not.
+        """Raise NoSpace unless the volume has room for two checkpoints, and for one beside the models.
 
-        Raises NoSpace if not even the final and the best model fit. `schema` lists the model's tensors.
-        `starting_weights` is the size in bytes of the warm-start weights that the job is about to save.
+        `schema` lists the model's tensors. `starting_weights` is the size in bytes of the warm-start weights
+        that the job is about to save.
         """
         self._update_expected_sizes(schema)
         sizes = replace(self._sizes, starting_weights=starting_weights)
         usage = self._measure()
-        self._assess(sizes, usage)
-        if self.warning is not None and not space.models_fit(sizes, usage):
-            raise NoSpace(f"{self.warning.fact}; {self.warning.remedy}")
+        self._limit_trace(sizes, usage)
+        if problem := space.shortage(sizes, usage, self._keep, self._setting):
+            raise NoSpace(problem)
 
     def write_starting_weights(self, write: Write) -> None:
         """Call `write` to save the job's starting weights, for which `check` has already found room."""
@@ -93,7 +88,7 @@ class Volume:
     def write_checkpoint(self, write: Write, schema: Schema, iteration: int) -> None:
         """Make room on the volume, and call `write` to save the checkpoint of `iteration`.
 
-        Its size is estimated from `schema`, the list of the model's tensors. Raises Skipped if it would need
+        Its size is estimated from `schema`, the list of the model's tensors. Raises NoSpace if it would need
         the space reserved for the final and the best model, or the space of the checkpoint to resume from. A
         checkpoint from iteration 0 is not protected in this way.
         """
@@ -102,28 +97,26 @@ class Volume:
         if self._has_model:
             deletions = space.plan_checkpoint_after_model(self._sizes, usage)
         else:
-            self._assess(self._sizes, usage)
+            self._limit_trace(self._sizes, usage)
             sizes = self._sizes if self.expects_model else replace(self._sizes, model=0)
             deletions = space.plan_checkpoint(sizes, usage, is_first=iteration == 0)
         if deletions is None:
             size = self._sizes.checkpoint if iteration else self._sizes.first_checkpoint
             remedy = space.shortage_remedy(self._sizes, usage, self._keep, self._setting)
-            raise Skipped(f"the volume has no room for its {space.format_bytes(size)}; {remedy}")
+            raise NoSpace(f"the volume has no room for its {space.format_bytes(size)}; {remedy}")
         # Under a quota, checkpoint 0 stays until a newer one fits, as the model may need its room.
-        if self._write(write, deletions, lambda usage: usage.older) and self._quota_warning is not None:
-            self._quota_warning = None
-            self._assess(self._sizes, usage)
+        self._write(write, deletions, lambda usage: usage.older)
 
     def write_best(self, write: Write) -> None:
         """Make room on the volume, and call `write` to save the best model, even if it seems not to fit."""
         usage = self._measure()
-        self._assess(self._sizes, usage)
+        self._limit_trace(self._sizes, usage)
         self._write(write, space.plan_best(self._sizes, usage), space.expendable_for_model)
 
     def write_model(self, write: Write) -> None:
         """Make room on the volume, and call `write` to save the final model, even if it seems not to fit."""
         usage = self._measure()
-        self._assess(self._sizes, usage)
+        self._limit_trace(self._sizes, usage)
         self._write(write, space.plan_model(self._sizes, usage), space.expendable_for_model)
         self._has_model = True
 
@@ -133,8 +126,8 @@ class Volume:
 
     def _write(
         self, write: Write, deletions: Deletions, expendable: Callable[[Usage], tuple[StoredFiles, ...]]
-    ) -> bool:
-        """Delete the files in `deletions`, and call `write`; return whether its first try succeeded.
+    ) -> None:
+        """Delete the files in `deletions`, and call `write`.
 
         `expendable` returns the further files that may be deleted, given the volume's usage. Each time
         `write` runs out of space, the next of them is deleted, and it is tried again. Raises NoSpace when
@@ -147,28 +140,27 @@ class Volume:
                 write()
             except NoSpace as error:
                 usage = self._measure()
-                remedy = self._note_full_volume(usage, was_expected=deletions is None)
                 remaining = list(expendable(usage)) if remaining is None else remaining
                 if not remaining:
-                    raise NoSpace(f"{error}; {remedy}") from error
+                    raise NoSpace(f"{error}; {self._remedy(usage)}") from error
                 self._delete((remaining.pop(0),))
             else:
-                return remaining is None
+                return
 
-    def _note_full_volume(self, usage: Usage, *, was_expected: bool) -> str:
-        """Update the warning about the volume's size after a write ran out of space; return advice on a fix.
-
-        Unless the failure `was_expected` from the measured free space, a quota is taken to be its cause.
-        """
-        quota_warning = space.quota_warning(self._sizes, self._keep, self._setting)
-        if not was_expected:
-            self._quota_warning = quota_warning
-        self._assess(self._sizes, usage)
-        return (self.warning or quota_warning).remedy
+    def _remedy(self, usage: Usage) -> str:
+        """Return how to make room. If the volume seems to have enough, a quota is taken to be the cause."""
+        if usage.free + usage.own >= space.needed_bytes(self._sizes, self._keep):
+            return space.quota_remedy(self._sizes, self._keep, self._setting)
+        return space.shortage_remedy(self._sizes, usage, self._keep, self._setting)
 
     def _delete(self, deletions: tuple[StoredFiles, ...]) -> None:
         for files in deletions:
-            _log.info("deleting %s to make room on the checkpoint volume", ", ".join(files.names))
+            _log.warning(
+                "deleting %s to make room on the checkpoint volume; to keep %d checkpoints, %s",
+                ", ".join(files.names),
+                self._keep,
+                self._remedy(self._measure()),
+            )
             self._directory.delete(files.names)
 
     def _update_expected_sizes(self, schema: Schema) -> None:
@@ -181,8 +173,7 @@ class Volume:
             trace = 0 if self._trace is None else self._trace.asked
             self._sizes = replace(file_sizes(self._spec, schema), trace=trace)
 
-    def _assess(self, sizes: FileSizes, usage: Usage) -> None:
-        self.warning = space.shortage_warning(sizes, usage, self._keep, self._setting) or self._quota_warning
+    def _limit_trace(self, sizes: FileSizes, usage: Usage) -> None:
         if self._trace is not None:
             self._trace.reserved = space.reserved_bytes(sizes, usage, self._keep)
 
@@ -219,10 +210,6 @@ class Volume:
             *(StoredFiles((name,), _bytes_in(path / name)) for name in folders),
             *(StoredFiles((name,), _bytes_of(path / name)) for name in models),
         ]
-
-
-class Skipped(NoSpace):
-    """Raised instead of writing a checkpoint that would not fit on the checkpoint volume."""
 
 
 def _disk_space(path: Path) -> tuple[int, int]:

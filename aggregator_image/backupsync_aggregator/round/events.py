@@ -42,6 +42,9 @@ class DesiredState:
     """How long a job that is being suspended waits for its current iteration to complete. It overrides
     `runPolicy.suspendGraceSeconds` in the aggregator's copy of the manifest, which an edit may have outdated.
     None means that the copy applies."""
+    saves_first: bool = False
+    """Whether a suspension only pauses training, because its checkpoint has yet to be written. The next
+    desired state then completes or withdraws it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,8 +76,7 @@ def load_checkpoint(
     if loaded is None and must_resume:
         raise BackupSyncError(
             f"after a restart, aggregator attempt {launch.epoch} {NO_CHECKPOINT} {path}, so it stops "
-            "instead of training again from iteration 0. If a VolumeTooSmall warning came before, no "
-            "checkpoint had room there. Otherwise use the directory that the previous aggregator "
+            "instead of training again from iteration 0. Use the directory that the previous aggregator "
             "wrote to, or start a new job. For checkpoints that are stored elsewhere, "
             "spec.checkpoint.resumeFrom continues the training on a cluster, and spec.checkpoint.from takes "
             "only the weights"

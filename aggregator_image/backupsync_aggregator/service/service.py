@@ -14,7 +14,7 @@ import msgspec
 import torch
 
 from backupsync.best_and_mean_metrics import Best
-from backupsync.checkpoints.layout import BEST, NOT_WRITTEN
+from backupsync.checkpoints.layout import BEST
 from backupsync.checkpoints.object_store import StoreError
 from backupsync.control_api import CheckpointIntervals, LiveSettings
 from backupsync.errors import BackupSyncError, CheckpointError
@@ -43,7 +43,7 @@ from backupsync_aggregator.checkpoints.migration import MAY_LACK_BUFFERS, with_b
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker
 from backupsync_aggregator.checkpoints.rollback import abandoned_best_warning
 from backupsync_aggregator.checkpoints.saver import Checkpoints, SaveHooks, Saver
-from backupsync_aggregator.checkpoints.volume import Skipped, Volume
+from backupsync_aggregator.checkpoints.volume import Volume
 from backupsync_aggregator.checkpoints.warm_start import (
     StartingWeights,
     choice_warning,
@@ -475,10 +475,9 @@ class Service:
         return store
 
     def _check_volume(self, store: Store, starting_weights: int = 0) -> None:
-        """Warn if the checkpoint volume is too small for the job's checkpoints and models.
+        """Raise CannotWrite if the checkpoint volume is too small for the job's checkpoints and models.
 
-        Raises CannotWrite if not even the model files fit. `starting_weights` is the size in bytes of a file
-        of initial weights that is about to be written.
+        `starting_weights` is the size in bytes of a file of initial weights that is about to be written.
         """
         if self._saver.volume is not None:
             try:
@@ -496,8 +495,6 @@ class Service:
                 else:
                     volume.write_starting_weights(self._weights.save)
             store.save_initial()
-        except Skipped as error:  # the model still fits, as it can be smaller than its master weights
-            self._saver.problem = f"checkpoint at iteration 0 {NOT_WRITTEN}{error}"
         except CheckpointError as error:
             raise CannotWrite(str(error)) from error
 

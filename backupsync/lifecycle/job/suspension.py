@@ -1,6 +1,7 @@
 """Suspending a job, by its spec, a queue or Ctrl-C, and resuming it from the checkpoint.
 
-A suspension that has started always completes, because the aggregator has already released its workers.
+A suspension that has started completes, because the aggregator has already released its workers, unless its
+checkpoint fails.
 """
 
 from typing import Final
@@ -19,7 +20,7 @@ from backupsync.lifecycle.types.status import Halt
 SUSPEND_REFUSED: Final = (
     "spec.runPolicy.suspend is true, but training continues, because suspending would delete the "
     "checkpoints with the aggregator's pod. To stop the job, delete it; to make the next one suspendable, "
-    "set spec.checkpoint.storage"
+    "keep its checkpoints on a volume (spec.checkpoint.storage) instead of an emptyDir"
 )
 
 
@@ -65,11 +66,14 @@ def suspend_if_requested(draft: PlanBuilder) -> bool:
 def _accept_or_refuse_suspension(draft: PlanBuilder, wanted: Halt) -> Halt:
     """Return the suspension `wanted`, or "" with a warning if the job could not resume from it.
 
-    A stop by the user and an eviction by a queue are always honoured.
+    An eviction by a queue is always honoured, and so is a stop by the user unless its checkpoint fails.
     """
+    is_unsaved = bool(_checkpoint_problem(draft)) and not draft.observed.evicted
+    if is_unsaved:
+        draft.update(halting_since=None, halt="")
     in_progress = draft.status.halting_since is not None or draft.status.phase == "Suspended"
     allowed = draft.kind.suspension.allowed(draft) or draft.observed.evicted
-    refused = wanted == "Suspended" and not in_progress and not allowed
+    refused = bool(wanted) if is_unsaved else wanted == "Suspended" and not in_progress and not allowed
     if refused and not draft.status.suspend_refused:
         draft.emit_event("Warning", reasons.SUSPEND_REFUSED, why_refused(draft))
     draft.update(suspend_refused=refused)
@@ -78,8 +82,22 @@ def _accept_or_refuse_suspension(draft: PlanBuilder, wanted: Halt) -> Halt:
     return "" if refused else wanted
 
 
+def _checkpoint_problem(draft: PlanBuilder) -> str:
+    """Return why the aggregator trains on although it was asked to suspend the job; else ""."""
+    agg = draft.aggregator
+    if agg is None or not agg.is_training or draft.status.phase == "Suspended":
+        return ""
+    return agg.suspension_problem
+
+
 def why_refused(draft: PlanBuilder) -> str:
-    """Return why the job is not suspended although its spec requests it."""
+    """Return why the job is not suspended although that is requested."""
+    if problem := _checkpoint_problem(draft):
+        discard = "press Ctrl-C again" if draft.observed.stop_requested else "delete the job"
+        return (
+            f"the job keeps its state and trains on, because the {problem}. It stops as soon as a checkpoint "
+            f"succeeds; to stop without one, {discard}"
+        )
     if losing := draft.observed.checkpoint_loss_cause:
         return f"spec.runPolicy.suspend is true, but training continues: {losing}"
     return SUSPEND_REFUSED
@@ -179,8 +197,7 @@ def request_suspension(draft: PlanBuilder) -> None:
 
     After Ctrl-C, it is also asked to exit.
     """
-    stopped = draft.status.halt == "Stopped"
-    request_shutdown(draft, suspend=not stopped, stop=stopped)
+    request_shutdown(draft, suspend=True, stop=draft.status.halt == "Stopped")
 
 
 def _wait_for_aggregator(draft: PlanBuilder, since: float) -> None:
@@ -188,7 +205,8 @@ def _wait_for_aggregator(draft: PlanBuilder, since: float) -> None:
     agg = draft.last_aggregator_status
     until = since + draft.spec.run_policy.suspend_grace_seconds
     runs = draft.aggregator_id in {replica.id for replica in draft.running_replicas("aggregator")}
-    if agg is not None and agg.phase == "Suspended":
+    # Only an eviction by a queue gets here after its checkpoint has failed.
+    if agg is not None and (agg.phase == "Suspended" or _checkpoint_problem(draft)):
         lost_iterations = agg.iteration - (agg.checkpoint_iteration or 0)
         finish_suspending(draft, _describe_checkpoint(agg, lost_iterations), lossless=not lost_iterations)
     elif not draft.has_responded:

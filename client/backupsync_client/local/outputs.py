@@ -7,7 +7,6 @@ from pathlib import Path
 
 from msgspec import structs
 
-from backupsync import reasons
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report import Report, from_trace
@@ -139,10 +138,7 @@ class Outputs:
         The trace may lack the outcome, because an aggregator that was told to stop does not know why.
         """
         status = self._directory.read_status()
-        last_remarks = () if status.progress is None else status.progress.remarks
-        # The trace has no line for this warning, which ends when the volume grows.
-        shortage = [remark for remark in last_remarks if remark.reason == reasons.VOLUME_TOO_SMALL]
-        report = structs.replace(report, remarks=[*report.remarks, *shortage, *status.remarks])
+        report = structs.replace(report, remarks=[*report.remarks, *status.remarks])
         final_condition = next(
             (c for c in status.conditions if c.type in FINISHED and c.status == "True"), None
         )

@@ -66,6 +66,28 @@ def test_a_suspension_reports_lost_iterations(make_world):
     assert "No space left on device" in event.message
 
 
+@pytest.mark.parametrize("ctrl_c", [False, True])
+def test_a_job_whose_checkpoint_fails_trains_on_until_one_succeeds(make_world, ctrl_c):
+    world = make_world(suspendGraceSeconds=20).up()
+    world.train(10)
+    running = world.alive()
+    world.stop_requested = ctrl_c
+    suspend(world, not ctrl_c)
+    assert world.reconcile().status.desired.suspend
+    world.aggregator.suspension_problem = "checkpoint at iteration 11 could not be written: no space"
+    for _ in range(3):
+        world.reconcile()
+        world.now += 20
+    assert (world.status.phase, world.alive()) == ("Running", running)
+    assert not (world.status.desired.suspend or world.status.desired.stop)
+    (event,) = world.events("SuspendRefused")
+    assert mentions(event.message, "keeps its state", "no space", "Ctrl-C" if ctrl_c else "delete the job")
+    assert world.condition("Suspended").reason == "SuspendRefused"
+    world.aggregator.suspension_problem = ""
+    world.settle()
+    assert world.status.phase == "Suspended"
+
+
 def test_suspension_waits_no_longer_than_its_grace(make_world, actions_of):
     world = make_world(suspendGraceSeconds=20).up()
     suspend(world)

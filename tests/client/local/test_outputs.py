@@ -1,16 +1,11 @@
 """The trace and the report of a finished run."""
 
 import os
-import shutil
 from pathlib import Path
 
 import pytest
 
-from backupsync import reasons
-from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
-from backupsync.lifecycle.types import JobStatus
-from backupsync.reasons import Remark
 from backupsync_client.local.events import NullObserver
 from backupsync_client.local.outputs import Outputs, TraceLinker
 from backupsync_client.local.state_directory import JobDirectory
@@ -31,16 +26,6 @@ def test_a_corrupt_trace_loses_only_the_report_and_the_error_names_the_line(home
     outputs.finish()
     assert outputs.report is None
     assert outputs.problem.startswith(f"the report was not written: {home.trace_file}:1: ")
-
-
-def test_the_report_has_the_last_warning_about_the_volume_although_the_trace_has_none(home):
-    shortage = Remark(reasons.VOLUME_TOO_SMALL, "the job needs a checkpoint volume of 7Gi", "give it that")
-    progress = AggregatorStatus(job="outputs", uid="u", epoch=1, phase="Succeeded", remarks=(shortage,))
-    home.write_status(JobStatus(progress=progress))
-    shutil.copyfile(DATA / "trace-1.jsonl", home.trace_file)
-    outputs = Outputs(home, None, None)
-    outputs.finish()
-    assert shortage in outputs.report.remarks
 
 
 def test_the_trace_is_copied_even_if_the_report_fails(home, tmp_path):

@@ -38,6 +38,7 @@ class Aggregator:
         self.fewest_workers = 0
         self.remarks: tuple[Remark, ...] = ()
         self.reason = self.message = self.evaluation_problem = ""
+        self.suspension_problem = ""
         self.members: dict[tuple[int, int], MemberStatus] = {}
         self.floor: dict[int, int] = {}
         """The lowest admitted attempt of each rank; earlier ones are fenced for good."""
@@ -199,6 +200,7 @@ class Aggregator:
             iteration=self.iteration,
             iterations_total=self.total,
             evaluation_problem=self.evaluation_problem,
+            suspension_problem=self.suspension_problem,
             remarks=self.remarks,
             left_out=self.left_out,
             timing=self.timing,
