@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from support.api import Api, name_of
+from support.api import Api
 from support.cli import Cli
 from support.cpu_throttling import Throttler
 from support.diagnostics import collect
@@ -50,8 +50,7 @@ def pytest_runtest_call(item: pytest.Function) -> Generator[None, None, None]:
     yield
     if isinstance(ns := item.funcargs.get("ns"), Namespace):
         allowed = {reason for marker in item.iter_markers("allow_warnings") for reason in marker.args}
-        claims = [name_of(claim) for claim in ns.api.list("claim", ns.name)]
-        if found := unexpected(ns.api.list("event", ns.name), claims, allowed):
+        if found := unexpected(ns.api.list("event", ns.name), allowed):
             pytest.fail("\n".join(["warnings that no allow_warnings marker lists:", *found]), pytrace=False)
 
 

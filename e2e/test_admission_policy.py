@@ -1,8 +1,7 @@
-"""`kubectl apply` warns about the same jobs as the operator: a lost model, and changed permissions."""
+"""`kubectl apply` warns about the same jobs as `backupsync validate`: those that may change permissions."""
 
 import json
 from collections.abc import Iterator
-from functools import partial
 
 import pytest
 
@@ -20,11 +19,8 @@ from support.waiting import wait
 pytestmark = [pytest.mark.full, pytest.mark.usefixtures("operator")]
 
 POLICY = f"{RELEASE}.{NAMESPACE}"
-CLAIM = {"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}
 VOLUMES: dict[str, Object] = {
     "kept": {"persistentVolumeClaim": {"claimName": "mine"}},
-    "empty": {"emptyDir": {}},
-    "ephemeral": {"ephemeral": {"volumeClaimTemplate": CLAIM}},
 }
 SCRIPT: Object = {
     "program": {"entrypoint": None, "script": "train.py"},
@@ -49,36 +45,6 @@ SIDECAR = {
     "image": "sidecar",
     "volumeMounts": [{"name": "kept", "mountPath": CHECKPOINT_DIRECTORY}],
 }
-WITH_SIDECAR = {"spec": {"containers": [SIDECAR], "volumes": [{"name": "kept", **VOLUMES["kept"]}]}}
-KEPT: dict[str, Object] = {
-    "storage": STORAGE,
-    "claim": {"checkpoint": {"volumeClaimTemplate": CLAIM}},
-    "store": {"checkpoint": {"path": "s3://models/run"}},
-    "volume": IN_DATA | mounting("aggregator", kept="/data"),
-    "default-directory": mounting("aggregator", kept=CHECKPOINT_DIRECTORY),
-    "deeper-volume": IN_DATA | mounting("aggregator", empty="/data", kept="/data/run/"),
-    "similar-name": IN_DATA | mounting("aggregator", kept="/data", empty="/data/ru"),
-    "unrelated-empty": STORAGE | mounting("aggregator", empty="/scratch"),
-    "ddp-storage": DDP | STORAGE,
-    "ddp-volume": DDP | IN_DATA | mounting("worker", kept="/data"),
-}
-LOST: dict[str, Object] = {
-    "no-templates": {"checkpoint": None, "worker": None, "aggregator": None},
-    "relative-path": {"checkpoint": {"path": "out/run"}},
-    "empty": IN_DATA | mounting("aggregator", empty="/data"),
-    "ephemeral": IN_DATA | mounting("aggregator", ephemeral="/data"),
-    "deeper-empty": IN_DATA | mounting("aggregator", kept="/data", empty="/data/run"),
-    "untidy-path": {"checkpoint": {"path": "/data/./run//a"}}
-    | mounting("aggregator", kept="/data", empty="/data/run/"),
-    "empty-over-storage": {"checkpoint": {"storage": "1Gi", "path": "/data"}}
-    | mounting("aggregator", empty="/data"),
-    "unrelated-volume": mounting("aggregator", kept="/data"),
-    "workers-volume": mounting("worker", kept=CHECKPOINT_DIRECTORY),
-    "sidecars-volume": {"aggregator": {"template": WITH_SIDECAR}},
-    "ddp-empty": DDP | IN_DATA | mounting("worker", empty="/data"),
-    "ddp": DDP,
-    "ddp-aggregators-volume": DDP | mounting("aggregator", kept=CHECKPOINT_DIRECTORY),
-}
 KEEPS: Object = {"annotations": {PERMISSIONS_ANNOTATION: KEEP}}
 CHANGES: Object = {"annotations": {PERMISSIONS_ANNOTATION: "Change"}}
 WRITES = mounting("worker", kept="/data")
@@ -100,7 +66,7 @@ def writes_to(**claim: object) -> Object:
 
 
 UNCHANGED: dict[str, Object] = {
-    "no-templates": LOST["no-templates"],
+    "no-templates": {"checkpoint": None, "worker": None, "aggregator": None},
     "reads": READS,
     "read-only-claim": writes_to(claimName="mine", readOnly=True),
     "own": STORAGE | writes_to(claimName="own-checkpoint"),
@@ -115,7 +81,7 @@ UNCHANGED: dict[str, Object] = {
 CHANGED: dict[str, Object] = {
     "writes": WRITES,
     "with-a-backup": WRITES | {"aggregation": {"workers": 1, "backupWorkers": 1}},
-    "with-a-store": WRITES | KEPT["store"],
+    "with-a-store": WRITES | {"checkpoint": {"path": "s3://models/run"}},
     "other-user": writes_with(spec={"securityContext": {"runAsUser": 1000}}),
     "init-container": merged(READS, {"worker": {"template": {"spec": {"initContainers": [SIDECAR]}}}}),
     "checkpoints": READS | IN_DATA | mounting("aggregator", kept="/data"),
@@ -131,7 +97,7 @@ def suspended(name: str, sections: Object) -> Object:
 
 
 def warnings(
-    api: Api, namespace: str, manifest: Object, policy: str = POLICY, about: str = "its model"
+    api: Api, namespace: str, manifest: Object, policy: str = POLICY, about: str = "shared claim mine"
 ) -> list[str]:
     """Return a policy's warnings on one subject, from a dry run of a manifest that must succeed."""
     output = api.kubectl("-n", namespace, "apply", "--dry-run=server", "-f", "-", text=json.dumps(manifest))
@@ -141,32 +107,7 @@ def warnings(
 
 def wait_until_it_warns(ns: Namespace, policy: str = POLICY) -> None:
     """The API server loads a new policy in the background."""
-    wait(lambda: warnings(ns.api, ns.name, suspended("probe", {}), policy))
-
-
-@pytest.mark.allow_warnings(reasons.MODEL_NOT_KEPT, reasons.CONTAINER_MISNAMED, reasons.VOLUME_PERMISSIONS)
-def test_kubectl_and_the_operator_warn_about_the_same_jobs(ns: Namespace) -> None:
-    wait_until_it_warns(ns)
-    manifests = {name: suspended(name, sections) for name, sections in (KEPT | LOST).items()}
-
-    printed = {name: warnings(ns.api, ns.name, manifest) for name, manifest in manifests.items()}
-    assert {name for name, lines in printed.items() if lines} == LOST.keys()
-    for name in LOST:
-        (line,) = printed[name]
-        assert "spec.checkpoint.storage" in line
-
-    jobs = [ns.start(name, manifest) for name, manifest in manifests.items()]
-    for job in jobs:
-        job.wait(partial(job.holds, "Accepted"))
-
-    def not_kept() -> set[str]:
-        events = [
-            event for event in ns.api.list("event", ns.name) if event["reason"] == reasons.MODEL_NOT_KEPT
-        ]
-        return {event["involvedObject"]["name"] for event in events}
-
-    wait(lambda: not_kept() >= LOST.keys(), explain=lambda: f"no event for {LOST.keys() - not_kept()}")
-    assert not_kept() == LOST.keys()
+    wait(lambda: warnings(ns.api, ns.name, suspended("probe", WRITES), policy))
 
 
 def test_kubectl_and_validate_warn_about_the_same_claims(ns: Namespace) -> None:
@@ -175,17 +116,18 @@ def test_kubectl_and_validate_warn_about_the_same_claims(ns: Namespace) -> None:
     manifests["annotated-job"] = merged(suspended("annotated-job", WRITES), {"metadata": KEEPS})
 
     for name, manifest in manifests.items():
-        printed = warnings(ns.api, ns.name, manifest, about="shared claim mine")
+        printed = warnings(ns.api, ns.name, manifest)
         validated = list(permission_warnings(BackupSyncJob.model_validate(manifest)))
         assert bool(printed) == bool(validated) == (name in CHANGED), name
 
 
+@pytest.mark.allow_warnings(reasons.VOLUME_PERMISSIONS)
 def test_changes_and_jobs_of_other_controllers_get_no_warning(ns: Namespace) -> None:
     wait_until_it_warns(ns)
-    foreign = job_manifest("foreign", runPolicy={"managedBy": "example.com/other"})
+    foreign = job_manifest("foreign", **WRITES, runPolicy={"managedBy": "example.com/other"})
     assert warnings(ns.api, ns.name, foreign) == []
 
-    ns.start("changed", suspended("changed", {}))
+    ns.start("changed", suspended("changed", WRITES))
     for change in (
         ("scale", "bsj/changed", "--replicas=3"),
         ("label", "bsj/changed", "team=a"),
@@ -250,7 +192,7 @@ def test_a_second_release_warns_in_its_namespaces_until_that_is_turned_off(
     policy = f"second-backupsync.{ns.name}"
     helm(ns.api, "install", "second", str(CHART), *second_release)
     wait_until_it_warns(ns, policy)
-    assert warnings(ns.api, "default", suspended("elsewhere", {}), policy) == []
+    assert warnings(ns.api, "default", suspended("elsewhere", WRITES), policy) == []
 
     helm(ns.api, "upgrade", "second", str(CHART), *second_release)
     assert has_policy(ns)

@@ -43,7 +43,7 @@ def test_a_deleted_aggregator_resumes_from_its_checkpoint(ns: Namespace) -> None
 def test_without_a_durable_checkpoint_the_job_fails_instead_of_restarting(ns: Namespace) -> None:
     job = ns.start("forgetful", **endless())
     job.wait(lambda: (job.status.get("progress") or {}).get("iteration", 0) > 0)
-    assert "emptyDir" in job.condition("Accepted")["message"], "the user was warned earlier"
+    assert "deleted with the aggregator's pod" in job.condition("Accepted")["message"]
     pod = job.aggregator()
     assert pod is not None
     ns.api.delete("pod", ns.name, name_of(pod))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.cli import Cli
-from support.manifest import endless, job_manifest, merged
+from support.manifest import endless, job_manifest
 from support.namespace import SOURCES, Namespace
 from support.warning_events import LOST_AGGREGATOR, LOST_WORKER
 from support.wheels import wheel_of
@@ -138,7 +138,7 @@ def test_a_suspended_job_gets_its_project_and_keeps_it_when_all_pods_are_lost(
         "aggregation": {"workers": 1, "backupWorkers": 0},
         "checkpoint": {"volumeClaimTemplate": {"spec": {"resources": {"requests": {"storage": "1Gi"}}}}},
     }
-    manifest = cli.write(merged(job_manifest("held", **endless()), {"spec": spec}))
+    manifest = cli.write(job_manifest("held", **endless(), **spec))
     interrupted = cli.start("submit", manifest, "--program", ".")
     interrupted.wait_for_line("waiting for")
     interrupted.interrupt()

@@ -55,7 +55,6 @@ def test_the_first_example_succeeds(ns: Namespace, tmp_path: Path) -> None:
     assert "Succeeded" in shown
     # Events are written after the status.
     job.wait(lambda: job.has_event("Running") and job.has_event("Completed"))
-    assert "ModelNotKept" not in {event.reason for event in job.events()}
 
     job.wait(lambda: all(pod["status"]["phase"] != "Running" for pod in job.pods()))
     done = get_model(ns, tmp_path)
@@ -67,12 +66,11 @@ def test_the_first_example_succeeds(ns: Namespace, tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_job_without_a_pvc_warns_that_its_model_is_lost(ns: Namespace, tmp_path: Path) -> None:
+def test_a_job_with_an_empty_dir_gets_no_volume_and_loses_its_model(ns: Namespace, tmp_path: Path) -> None:
     job = ns.start("digits")
     job.wait_until_succeeded()
 
-    assert "ModelNotKept" in {event.reason for event in job.events()}
-    assert "the model was not kept" in job.condition("Succeeded")["message"]
+    assert ns.api.list("claim", ns.name) == []
     job.wait(lambda: all(pod["status"]["phase"] != "Running" for pod in job.pods()))
     assert "the model is gone" in get_model(ns, tmp_path).stderr
 

@@ -10,10 +10,11 @@ from backupsync.kube.checkpoint_storage import (
     warm_start_problem,
 )
 from backupsync.kube.names import QUEUE_LABEL, SHARD_CONTROL_PORT
+from backupsync.kube.shared_claims import writable_claims
 from backupsync.kube.template_validation import container_of, pod_spec_of, template_problems
 from backupsync.lifecycle.types import Role
 from backupsync.spec import BackupSyncJob
-from backupsync.spec.defaults import Backend, resolved_job
+from backupsync.spec.defaults import VOLUME_SIZE, Backend, resolved_job
 
 _PLACEMENT_FIELDS: Final = (
     "affinity",
@@ -26,7 +27,13 @@ _PLACEMENT_FIELDS: Final = (
 )
 
 
-def cluster_backend(job: BackupSyncJob, *, has_prometheus: bool = True, is_queued: bool = False) -> Backend:
+def cluster_backend(
+    job: BackupSyncJob,
+    *,
+    has_prometheus: bool = True,
+    is_queued: bool = False,
+    volume_size: str = VOLUME_SIZE,
+) -> Backend:
     """Return the backend of a job whose templates are well-formed; by default, as the chart installs it."""
     return Backend(
         is_cluster=True,
@@ -34,6 +41,7 @@ def cluster_backend(job: BackupSyncJob, *, has_prometheus: bool = True, is_queue
         is_queued=is_queued,
         suits_shards=_suits_shards(job),
         keeps_checkpoints=lambda resolved: checkpoint_location(resolved, "").durable,
+        volume_size="" if _has_place_for_results(job) else volume_size,
         problems=storage_problems,
     )
 
@@ -66,3 +74,10 @@ def _sets_resources(job: BackupSyncJob, role: Role) -> bool:
 
 def _sets_placement(job: BackupSyncJob, role: Role) -> bool:
     return any(pod_spec_of(job, role).get(field) for field in _PLACEMENT_FIELDS)
+
+
+def _has_place_for_results(job: BackupSyncJob) -> bool:
+    """Whether the manifest says where the job's results go, even if that is an emptyDir."""
+    if job.spec.is_ddp and writable_claims(pod_spec_of(job, "worker")):
+        return True
+    return checkpoint_location(job, "").kind != "Scratch"

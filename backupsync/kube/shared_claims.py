@@ -30,7 +30,7 @@ def attach_read_only(pod_spec: dict[str, Any]) -> None:
 
     The kubelet then does not apply the pod's `fsGroup` to the files.
     """
-    read_only = _mounted_claims(pod_spec) - _writable_claims(pod_spec)
+    read_only = _mounted_claims(pod_spec) - writable_claims(pod_spec)
     for volume in pod_spec["volumes"]:
         if _claim_of(volume) in read_only:
             volume["persistentVolumeClaim"] = volume["persistentVolumeClaim"] | {"readOnly": True}
@@ -124,9 +124,9 @@ def _claims_at_risk(job: BackupSyncJob, role: Role) -> set[str]:
     """Return the names of the user's PVCs whose file permissions a role's default `fsGroup` could change."""
     if _sets_fs_group(job, role):
         return set()
-    claims = _writable_claims(pod_spec_of(job, role))
+    claims = writable_claims(pod_spec_of(job, role))
     if _inherits_fs_group(job, role):  # the user has chosen it only for the claims of the other role
-        claims -= _writable_claims(pod_spec_of(job, checkpoint_location(job, "").role))
+        claims -= writable_claims(pod_spec_of(job, checkpoint_location(job, "").role))
     if checkpoint_location(job, "").kind == "Claim":
         claims.discard(names.claim_name(job.metadata.name))
     return claims
@@ -155,7 +155,8 @@ def _mounted_claims(pod_spec: Mapping[str, Any]) -> set[str]:
     return {claim for claim, _ in _claim_mounts(pod_spec)}
 
 
-def _writable_claims(pod_spec: Mapping[str, Any]) -> set[str]:
+def writable_claims(pod_spec: Mapping[str, Any]) -> set[str]:
+    """Return the names of the PVCs that a pod mounts for writing."""
     return {claim for claim, is_read_only in _claim_mounts(pod_spec) if not is_read_only}
 
 

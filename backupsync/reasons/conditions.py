@@ -7,8 +7,7 @@ ACCEPTED = groups.ACCEPTED.declare(
     "The job is accepted. The message says where checkpoints are stored, and whether they outlive the "
     "aggregator's pod.",
     remedy="If the checkpoints are deleted with the pod and you need the result, run the job again with a "
-    "volume, such as `checkpoint.storage: 10Gi`; see "
-    "[volumes](../guide/operations.md#checkpoints-and-volumes).",
+    "[volume](../guide/operations.md#checkpoints-and-volumes).",
 )
 UPLOAD_PENDING = groups.ACCEPTED.declare(
     "UploadPending",

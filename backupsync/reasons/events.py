@@ -2,13 +2,6 @@
 
 from backupsync.reasons import groups
 
-MODEL_NOT_KEPT = groups.EVENTS.declare(
-    "ModelNotKept",
-    "The job is accepted, but its checkpoints and its model are written to an `emptyDir`, so they are lost "
-    "when the job ends.",
-    remedy="Delete the job, and run it with a volume, such as `checkpoint.storage: 10Gi`, or an [object "
-    "store](../advanced/object-stores.md). While it trains, `get-model` fetches its latest checkpoint.",
-)
 SPEED_SETTINGS_UNSET = groups.EVENTS.declare(
     "SpeedSettingsUnset",
     "A new job could use `shards: Auto`, `adaptiveWait` or `overlapForward`, and its manifest does not set "

@@ -111,8 +111,8 @@ NO_CHECKPOINT = groups.FAILED.declare(
     "The aggregator exited in the middle of training, and there is no checkpoint: they were stored in the "
     "pod, deleted, or [not restored](../advanced/restore-a-job.md). With `checkpoint.resumeFrom`: the job "
     "with that UID has left no checkpoint here. A job never silently restarts from iteration 0.",
-    remedy="Give the next job a [volume](../guide/operations.md#checkpoints-and-volumes), such as "
-    "`checkpoint.storage: 10Gi`. If the checkpoints exist elsewhere, name them in its `checkpoint.from`.",
+    remedy="Give the next job a [volume](../guide/operations.md#checkpoints-and-volumes) instead of an "
+    "`emptyDir`. If the checkpoints exist elsewhere, name them in its `checkpoint.from`.",
 )
 NOTHING_TRAINED = groups.FAILED.declare(
     "NothingTrained",

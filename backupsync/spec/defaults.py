@@ -20,6 +20,10 @@ Value = str | int | float | bool
 Defaults = Mapping[str, Value]
 """Values for unset fields, by their path below `spec`."""
 NO_DEFAULTS: Final[Defaults] = MappingProxyType({})
+VOLUME_SIZE: Final = "25Gi"
+"""The chart's default for `jobs.checkpointStorage`, which holds 350 M parameters with AdamW."""
+CHECKPOINT_SECONDS: Final = 300
+"""A crash loses little, and a checkpoint that takes ten seconds costs at most 3 % of the time."""
 
 
 class Backend(NamedTuple):
@@ -35,6 +39,8 @@ class Backend(NamedTuple):
     """Whether shards would be pods that get what the job's templates give the aggregator."""
     keeps_checkpoints: Callable[[BackupSyncJob], bool] = lambda _: True
     """Returns whether the job's checkpoints outlive the process that writes them."""
+    volume_size: str = ""
+    """The size of the volume for a job that has no other place for its results; else empty."""
     problems: Callable[[BackupSyncJob], Sequence[str]] = lambda _: ()
     """Returns why the backend refuses a valid manifest."""
 
@@ -52,12 +58,12 @@ class Rule(NamedTuple):
     outlives_resume: bool = False
 
 
-def _storage(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
-    return None
+def _storage(_job: BackupSyncJob, backend: Backend) -> Value | None:
+    return backend.volume_size or None
 
 
-def _every_seconds(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
-    return None
+def _every_seconds(_job: BackupSyncJob, _backend: Backend) -> Value | None:
+    return CHECKPOINT_SECONDS
 
 
 def _dropped_batches(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001

@@ -24,8 +24,7 @@ SIZE_PATTERN: Final = "^(0*[1-9][0-9]*([.][0-9]+)?|0*[.]0*[1-9][0-9]*)([KMGTPE]i
 """Matches a valid `checkpoint.storage`: a positive quantity with a unit, such as 10Gi. Kubernetes would read
 10 as ten bytes, and 10m as a hundredth of one."""
 DEFAULT_EVERY_ITERATIONS: Final = 100
-"""The default of `everyIterations`. It applies only without `everySeconds`, so the model fills it in, and the
-API server does not."""
+"""The interval of a job that has neither field, not even by default, as in a stored trace or status."""
 
 
 class WarmStartSpec(SpecModel):
@@ -33,7 +32,7 @@ class WarmStartSpec(SpecModel):
 
     job: JobName | None = None
     """Name of a job whose last checkpoint is used.
-    On a cluster, that job must be in this namespace and have `storage` or a volumeClaimTemplate; it may have
+    On a cluster, that job must be in this namespace and have its checkpoints on its own claim; it may have
     been deleted since. The new job waits while it is still training."""
     claim: str | None = Field(default=None, min_length=1, max_length=253)
     """On a cluster, a PersistentVolumeClaim in this namespace that holds checkpoints or a model."""
@@ -89,13 +88,14 @@ class CheckpointSpec(SpecModel):
     Each value applies only once, so a restart or a later resume continues from the latest checkpoint. On a
     cluster it needs `resumeFrom`. `backupsync checkpoints` lists the iterations."""
     every_seconds: float | None = Field(default=None, gt=0)
-    """Seconds between checkpoints, counted from the end of the previous one. The current iteration completes
-    first. If the aggregator fails, at most about this much training is lost, plus the time to write two
-    checkpoints in the background. It can be edited while the job runs."""
+    """Seconds between checkpoints, counted from the end of the previous one; by default 300, unless
+    `everyIterations` is set. The current iteration completes first. If the aggregator fails, at most about
+    this much training is lost, plus the time to write two checkpoints in the background. It can be edited
+    while the job runs."""
     every_iterations: int | None = Field(default=None, ge=1, validate_default=True)
-    """Iterations between checkpoints; by default 100, unless `everySeconds` is set. With both fields,
-    whichever comes first applies. If the aggregator fails, at most this many are lost, or twice as many
-    during a background write. It can be edited while the job runs."""
+    """Iterations between checkpoints. With `everySeconds` as well, whichever comes first applies. If the
+    aggregator fails, at most this many are lost, or twice as many during a background write. It can be edited
+    while the job runs."""
     keep: int = Field(default=3, ge=1)
     """Number of most recent checkpoints to keep."""
     keep_every_seconds: float | None = Field(default=None, gt=0)
@@ -109,8 +109,8 @@ class CheckpointSpec(SpecModel):
     storage: str | None = Field(default=None, max_length=32)
     """On a cluster, the size of the volume that keeps the checkpoints and the model, such as `10Gi`. It is
     short for a volumeClaimTemplate in the default StorageClass, which is ReadWriteOnce, or ReadWriteMany with
-    program.resumes. Without either field, an object store or a volume at `path`, the model is lost with the
-    job's pods. It can be raised at any time, which expands the volume if its StorageClass allows that. A
+    program.resumes. A job that has no other place for its results gets the chart's `jobs.checkpointStorage`,
+    25Gi by default. It can be raised at any time, which expands the volume if its StorageClass allows that. A
     local run ignores it."""
     volume_claim_template: dict[str, Any] | None = None
     """On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints. Use it

@@ -4,6 +4,7 @@ from typing import Any, Final
 
 from cluster_setup import ROOT, BenchCluster
 
+from backupsync.kube.names import CHECKPOINT_DIRECTORY
 from support.job import Job
 
 PROGRAM: Final = "digits-program"
@@ -40,6 +41,12 @@ def in_namespace(env: BenchCluster, namespace: str, name: str) -> Job:
 def _manifest(
     name: str, workers: int, backup: int, iterations: int, worker: dict[str, Any], aggregator: dict[str, Any]
 ) -> dict[str, Any]:
+    # Without a volume, so that the figures do not depend on a storage driver.
+    mount = {"name": "unkept", "mountPath": CHECKPOINT_DIRECTORY}
+    aggregator = aggregator | {
+        "containers": [{"name": "aggregator", "volumeMounts": [mount]}],
+        "volumes": [{"name": "unkept", "emptyDir": {}}],
+    }
     return {
         "apiVersion": "backupsync.dev/v1alpha1",
         "kind": "BackupSyncJob",

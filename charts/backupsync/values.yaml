@@ -87,6 +87,9 @@ shard:
         memory: 256Mi
 
 jobs:
+  # -- Size of the volume that a job gets if it has no other place for its checkpoints and its model. The claim is in the
+  # default StorageClass, and outlives its job. With "", such a job loses its model when it ends.
+  checkpointStorage: 25Gi
   # -- Image pull policy for jobs that do not set one.
   imagePullPolicy: IfNotPresent
   # -- Defaults for all job pods, used where neither the job nor its pod template sets a value: labels, annotations,
@@ -134,10 +137,10 @@ rbac:
   aggregate: true
 
 admissionPolicy:
-  # -- Create a ValidatingAdmissionPolicy that makes `kubectl apply` warn about a job that will not keep its model, or
-  # that may change the permissions of shared data: true, false or auto. It never refuses a job. With auto, a new
-  # release has it if it also creates ClusterRoles, and an upgrade neither adds nor removes it. Set false if you may
-  # not create such policies.
+  # -- Create a ValidatingAdmissionPolicy that makes `kubectl apply` warn about a job that may change the permissions of
+  # shared data: true, false or auto. It never refuses a job. With auto, a new release has it if it also creates
+  # ClusterRoles, and an upgrade neither adds nor removes it. Set false if you may not create such policies. With
+  # `openshift`, there is none.
   enabled: auto
 
 # -- Labels of the operator's pods.

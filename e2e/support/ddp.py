@@ -6,7 +6,15 @@ from typing import Any
 
 from support.api import Object
 from support.job import Job
-from support.manifest import LONG, PROGRAMS, job_manifest, merged, spread, worker_template
+from support.manifest import (
+    LONG,
+    PROGRAMS,
+    job_manifest,
+    merged,
+    spread,
+    without_default_volume,
+    worker_template,
+)
 from support.namespace import Namespace
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "ddp_digits.py"
@@ -25,7 +33,7 @@ def ddp_manifest(ns: Namespace, name: str, **sections: Any) -> Object:
         checkpoint={"everyIterations": None, "volumeClaimTemplate": claim},
         worker={"template": worker_template(spread(name))},
     )
-    return merged(manifest, {"spec": sections})
+    return manifest | {"spec": without_default_volume(merged(manifest["spec"], sections))}
 
 
 def training_job(ns: Namespace, name: str, **sections: Any) -> Job:

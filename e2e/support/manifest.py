@@ -1,8 +1,10 @@
 """Job manifests for tests, with defaults that train within seconds."""
 
+import copy
 from typing import Any
 
 from backupsync.kube import names
+from backupsync.spec.pods import list_at, value_at
 from support.api import Object
 
 PROGRAMS = "programs"
@@ -25,7 +27,10 @@ def merged(base: Object, changes: Object) -> Object:
 
 
 def job_manifest(name: str, **changes: Any) -> Object:
-    """Return a manifest; `changes` are sections of the spec, merged into the defaults."""
+    """Return a manifest; `changes` are sections of the spec, merged into the defaults.
+
+    The test cluster has few volumes, so a job whose `changes` name no place for its checkpoints gets none.
+    """
     spec = {
         "program": {"entrypoint": "linear:Linear", "args": {}},
         "aggregation": {
@@ -50,8 +55,26 @@ def job_manifest(name: str, **changes: Any) -> Object:
         "apiVersion": f"{names.GROUP}/{names.VERSION}",
         "kind": "BackupSyncJob",
         "metadata": {"name": name},
-        "spec": merged(spec, changes),
+        "spec": without_default_volume(merged(spec, changes)),
     }
+
+
+def without_default_volume(spec: Object) -> Object:
+    """Mount an emptyDir where the checkpoints would be, unless they have a place or there is no template."""
+    checkpoint = spec.get("checkpoint") or {}
+    path = str(checkpoint.get("path") or "")
+    if checkpoint.get("storage") or checkpoint.get("volumeClaimTemplate") or path[:1] == "/" or "://" in path:
+        return spec
+    role = "worker" if spec.get("program", {}).get("ddp") else "aggregator"
+    spec = copy.deepcopy(spec)
+    pod = value_at(spec, role, "template", "spec")
+    for container in list_at(pod, "containers"):
+        mounts = list_at(container, "volumeMounts")
+        is_mounted = any(mount.get("mountPath") == names.CHECKPOINT_DIRECTORY for mount in mounts)
+        if container.get("name") == role and not is_mounted:
+            container["volumeMounts"] = [*mounts, {"name": "unkept", "mountPath": names.CHECKPOINT_DIRECTORY}]
+            pod["volumes"] = [*list_at(pod, "volumes"), {"name": "unkept", "emptyDir": {}}]
+    return spec
 
 
 def endless(step_seconds: float = 0.05) -> Object:

@@ -4,7 +4,6 @@ from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 from backupsync import reasons
-from backupsync.kube import names
 from backupsync.reasons import groups
 
 BUSY_MACHINE: Final = (
@@ -76,10 +75,8 @@ STUCK_POD: Final = (
 LOSSY_SUSPENSION: Final = (*LOST_WORKER, reasons.SUSPENDING, reasons.SUSPENDED, reasons.RESUMED)
 
 
-def unexpected(
-    events: Iterable[dict[str, Any]], claims: Collection[str], allowed: Collection[str]
-) -> list[str]:
-    """Describe the unexpected warnings among a namespace's events; `claims` are the names of its PVCs.
+def unexpected(events: Iterable[dict[str, Any]], allowed: Collection[str]) -> list[str]:
+    """Describe the unexpected warnings among a namespace's events.
 
     Kubernetes's own events about pods do not count, because a starting pod can always miss a probe.
     """
@@ -88,14 +85,12 @@ def unexpected(
         for event in events
         if (event.get("type"), event["involvedObject"].get("kind")) == ("Warning", "BackupSyncJob")
         and event["reason"] not in allowed
-        and not _fits_a_healthy_job(event, claims)
+        and not _fits_a_healthy_job(event)
     ]
 
 
-def _fits_a_healthy_job(event: dict[str, Any], claims: Collection[str]) -> bool:
+def _fits_a_healthy_job(event: dict[str, Any]) -> bool:
     reason = event["reason"]
-    if reason == reasons.MODEL_NOT_KEPT:
-        return names.claim_name(event["involvedObject"]["name"]) not in claims
     if reason == reasons.OBSERVATION_LIMITED:  # the test image's torch records only NCCL's collectives
         return "flight recorder has no records" in event["message"]
     return reason in BUSY_MACHINE or any(part in event["message"] for part in SLOW_START.get(reason, ()))

@@ -11,6 +11,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from backupsync import __version__
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import Role
+from backupsync.spec.storage import SIZE_PATTERN
 from backupsync_operator.k8s.nodes import CORDON, TERMINATION_TAINTS
 from backupsync_operator.render.pod_defaults import PodDefaults
 
@@ -66,6 +67,8 @@ class Settings(BaseModel):
     """Defaults for aggregator pods, as a JSON object."""
     shard_pods: _Pods = PodDefaults()
     """Defaults for shard pods, which each hold a part of the parameters, as a JSON object."""
+    checkpoint_storage: str = Field(default="", pattern=f"^$|{SIZE_PATTERN}")
+    """Size of the volume for a job that has no other place for its results; empty gives it none."""
     annotate_nodes: bool = False
     """Annotate the nodes that jobs find slow, for jobs that request it; requires watching the whole
     cluster."""

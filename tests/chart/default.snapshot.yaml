@@ -393,6 +393,8 @@ spec:
           value: '{"annotations":{"cluster-autoscaler.kubernetes.io/safe-to-evict":"false","karpenter.sh/do-not-disrupt":"true"},"resources":{"requests":{"cpu":"100m","memory":"256Mi"}}}'
         - name: BACKUPSYNC_WORKER_PODS
           value: '{"topologySpreadConstraints":[{"maxSkew":1,"topologyKey":"kubernetes.io/hostname","whenUnsatisfiable":"ScheduleAnyway"}]}'
+        - name: BACKUPSYNC_CHECKPOINT_STORAGE
+          value: 25Gi
         - name: BACKUPSYNC_IMAGE_PULL_POLICY
           value: IfNotPresent
         - name: BACKUPSYNC_LEASE_NAME

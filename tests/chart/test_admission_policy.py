@@ -33,6 +33,7 @@ def rendered(helm):
         pytest.param({"rbac": {"create": False}}, SERVED, False, id="without any roles"),
         pytest.param({}, (), False, id="for an unknown cluster"),
         pytest.param(OFF, SERVED, False, id="turned off"),
+        pytest.param(ON | {"openshift": True}, SERVED, False, id="on OpenShift"),
         pytest.param(ON | {"rbac": {"create": False}}, (), True, id="turned on"),
     ],
 )
@@ -60,7 +61,6 @@ def test_it_only_warns_and_only_about_new_jobs(rendered):
 def test_its_constants_are_the_operators(rendered):
     spec = rendered.one(POLICY)["spec"]
     expressions = " ".join(part["expression"] for part in spec["matchConditions"] + spec["variables"])
-    assert f"'{names.CHECKPOINT_DIRECTORY}'" in expressions
     assert f"'{MANAGER}'" in expressions
 
 

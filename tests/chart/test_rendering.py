@@ -9,6 +9,7 @@ from helm import Refused
 
 from backupsync import __version__
 from backupsync.kube import names
+from backupsync.spec.defaults import VOLUME_SIZE
 from backupsync_operator.settings import Settings
 
 EVERYTHING = yaml.safe_load((Path(__file__).parent / "everything.yaml").read_text())
@@ -141,6 +142,10 @@ def test_role_defaults_override_job_defaults(everything):
             "BACKUPSYNC_AGGREGATOR_IMAGE",
             f"localhost/backupsync-aggregator@{DIGEST}",
         ),
+        ({}, "BACKUPSYNC_CHECKPOINT_STORAGE", VOLUME_SIZE),
+        ({"jobs": {"checkpointStorage": None}}, "BACKUPSYNC_CHECKPOINT_STORAGE", VOLUME_SIZE),
+        ({"jobs": {"checkpointStorage": "1Ti"}}, "BACKUPSYNC_CHECKPOINT_STORAGE", "1Ti"),
+        ({"jobs": {"checkpointStorage": ""}}, "BACKUPSYNC_CHECKPOINT_STORAGE", ""),
         ({"jobs": {"imagePullPolicy": "Never"}}, "BACKUPSYNC_IMAGE_PULL_POLICY", "Never"),
         (
             {

@@ -13,8 +13,6 @@ from support.warning_events import unexpected
         ({"involvedObject": {"kind": "Pod", "name": "kept-worker-0-1"}}, False),
         ({"reason": "ShardReplaced"}, False),
         ({"reason": "ExchangeBottleneck"}, False),
-        ({"reason": "ModelNotKept"}, True),
-        ({"reason": "ModelNotKept", "involvedObject": {"kind": "BackupSyncJob", "name": "other"}}, False),
         ({"reason": "Unschedulable", "message": "pod has unbound immediate PersistentVolumeClaims"}, False),
         ({"reason": "Unschedulable", "message": "Insufficient cpu"}, True),
     ],
@@ -22,4 +20,4 @@ from support.warning_events import unexpected
 def test_a_jobs_warning_fails_unless_it_is_allowed_or_fits_a_healthy_job(changes, fails):
     job = {"kind": "BackupSyncJob", "name": "kept"}
     event = {"type": "Warning", "reason": "PeerRefused", "message": "too old", "involvedObject": job}
-    assert bool(unexpected([event | changes], {"kept-checkpoint"}, {"ShardReplaced"})) is fails
+    assert bool(unexpected([event | changes], {"ShardReplaced"})) is fails

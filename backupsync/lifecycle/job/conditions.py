@@ -50,7 +50,7 @@ short-lived one, such as that of an evaluation, would cause an API write each ti
 def set_accepted(draft: PlanBuilder) -> None:
     """Set the job's condition Accepted, which is False if the API server refuses to create its objects.
 
-    It also warns of settings that have no effect, and of a model or checkpoints that will be lost.
+    It also warns of settings that have no effect, and of checkpoints that will be lost.
     """
     rejections = _permanent_rejections(draft)
     accepted = draft.find_condition("Accepted")
@@ -60,12 +60,6 @@ def set_accepted(draft: PlanBuilder) -> None:
         return None  # keep it until a create succeeds or is rejected again
     if draft.observed.checkpoint_loss_cause and draft.status.begun and not draft.finished:
         return _warn_checkpoints_lost(draft, accepted)
-    if draft.observed.durable is False and (accepted is None or accepted.status != "True"):
-        owner = draft.kind.checkpoint_owner
-        message = (
-            f"the model will be deleted with the {owner}'s pod when the job ends; {draft.kind.keep_model}"
-        )
-        draft.emit_event("Warning", reasons.MODEL_NOT_KEPT, message)
     place = f"; {draft.observed.place}" if draft.observed.place else ""
     message = f"the manifest is valid and the job was accepted{place}"
     problems = list(ineffective_settings(draft))

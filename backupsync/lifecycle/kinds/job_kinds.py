@@ -272,5 +272,4 @@ _DDP: Final = JobKind(
     aggregator_origin="the workers' next iteration, and until then they skip no backward pass",
     shutdown_request="complete the trace",
     download_command="get-files",
-    keep_model="set spec.checkpoint.storage to a size such as 10Gi",
 )

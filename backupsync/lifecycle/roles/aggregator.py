@@ -124,8 +124,8 @@ def check_resumable(draft: PlanBuilder, why: str = "") -> bool:
     if _can_replace(draft):
         return True
     remedy = draft.observed.checkpoint_loss_cause or (
-        "set spec.checkpoint.path (or spec.checkpoint.storage on a cluster), then delete this job and run "
-        "it again"
+        "set spec.checkpoint.path (on a cluster, spec.checkpoint.storage instead of an emptyDir), then "
+        "delete this job and run it again"
     )
     message = (
         f"the aggregator stopped at iteration {draft.iteration} and there is no checkpoint to resume from; "

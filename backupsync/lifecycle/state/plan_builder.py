@@ -456,8 +456,6 @@ class PlanBuilder:
 
     def succeed(self, reason: reasons.Reason, message: str) -> None:
         """Mark the job as Succeeded."""
-        if self.observed.durable is False:
-            message = f"{message}; the model was not kept; to keep it next time, {self.kind.keep_model}"
         self._finish("Succeeded", reason, message)
         self.emit_event("Normal", reason, f"the job has succeeded: {message}")
 
@@ -548,9 +546,6 @@ class JobKind:
     resumes from a checkpoint."""
     shutdown_request: str = SAVE_AND_EXIT
     download_command: str = "get-model"
-    keep_model: str = (
-        "set spec.checkpoint.storage to a size such as 10Gi, or spec.checkpoint.path to an s3:// URL"
-    )
 
     @property
     def checkpoint_owner(self) -> Role:

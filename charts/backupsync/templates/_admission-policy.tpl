@@ -6,7 +6,9 @@
 {{- define "backupsync.hasAdmissionPolicy" -}}
 {{- $enabled := toString (.Values.admissionPolicy).enabled -}}
 {{- $served := .Capabilities.APIVersions.Has "admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy" -}}
-{{- if eq $enabled "true" -}}
+{{- if .Values.openshift -}}
+  {{- /* Pods get no default fsGroup there, so there is nothing to warn about. */ -}}
+{{- else if eq $enabled "true" -}}
 true
 {{- else if and (ne $enabled "false") $served -}}
   {{- $installed := lookup "apps/v1" "Deployment" .Release.Namespace (include "backupsync.fullname" .) -}}
@@ -23,11 +25,6 @@ true
 {{/* Policies have no namespace, and releases in different namespaces may have the same name. */}}
 {{- define "backupsync.admissionPolicyName" -}}
 {{- printf "%s.%s" (include "backupsync.fullname" .) .Release.Namespace -}}
-{{- end -}}
-
-{{/* CEL that normalizes an absolute path, and ends it with a slash. */}}
-{{- define "backupsync.celDirectory" -}}
-'/' + string({{ . }}).split('/').filter(part, part != '' && part != '.').map(part, part + '/').join('')
 {{- end -}}
 
 {{/* CEL for the claims of a pod that have a mount `m` of a volume `v` with a condition: (list POD-SPEC CONDITION). */}}

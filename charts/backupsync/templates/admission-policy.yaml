@@ -1,9 +1,8 @@
 {{- if include "backupsync.hasAdmissionPolicy" . }}
 {{- $name := include "backupsync.admissionPolicyName" . }}
-{{- /* The expressions follow checkpoint_location in backupsync/kube/checkpoint_storage.py and
-       permission_warnings in backupsync/kube/shared_claims.py, and e2e/test_admission_policy.py compares them. */}}
-# Warns whoever creates a job that will not keep its model, or that may change the permissions of shared data. It never
-# refuses a job.
+{{- /* The expressions follow permission_warnings in backupsync/kube/shared_claims.py, and e2e/test_admission_policy.py
+       compares them. */}}
+# Warns whoever creates a job that may change the permissions of shared data. It never refuses a job.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -24,35 +23,6 @@ spec:
     # The schema does not describe pod templates, so their fields have no static types.
     - name: spec
       expression: dyn(object.spec)
-    - name: inObjectStore
-      expression: object.spec.?checkpoint.?path.orValue('').contains('://')
-    - name: writer
-      expression: "variables.spec.program.?ddp.orValue(false) ? 'worker' : 'aggregator'"
-    - name: writerPod
-      expression: dyn(variables.spec[?variables.writer].?template.?spec.orValue({}))
-    - name: mounts
-      expression: |-
-        (variables.writerPod.?containers.orValue([])
-          .filter(c, c.name == variables.writer && has(c.volumeMounts) && c.volumeMounts != null)
-          .map(c, c.volumeMounts) + [dyn([])])[0]
-    - name: volumes
-      expression: variables.writerPod.?volumes.orValue([])
-    - name: path
-      expression: |-
-        variables.spec.?checkpoint.?path.orValue('').startsWith('/') ?
-        variables.spec.checkpoint.path : '/var/run/backupsync/checkpoint'
-    - name: directory
-      expression: |-
-        {{- include "backupsync.celDirectory" "variables.path" | nindent 8 }}
-    - name: mountsAbove
-      expression: |-
-        variables.mounts.map(m, {
-          'volume': string(m.name),
-          'directory': {{ include "backupsync.celDirectory" "m.mountPath" }}
-        }).filter(m, variables.directory.startsWith(m.directory))
-    - name: deepestMounts
-      expression: |-
-        variables.mountsAbove.filter(m, variables.mountsAbove.all(other, size(other.directory) <= size(m.directory)))
     - name: hasOwnClaim
       expression: |-
         variables.spec.?checkpoint.?storage.hasValue() || variables.spec.?checkpoint.?volumeClaimTemplate.hasValue()
@@ -77,18 +47,6 @@ spec:
           claim in variables.workersClaims &&
           !(variables.hasOwnClaim && claim == object.metadata.name + '-checkpoint'))
   validations:
-    - expression: variables.inObjectStore || variables.hasOwnClaim || size(variables.mountsAbove) > 0
-      message: >-
-        this job is allowed, but its model will be deleted when it ends. To keep the model, create the job with
-        spec.checkpoint.storage, such as 10Gi
-    - expression: |-
-        variables.inObjectStore || !variables.deepestMounts.exists(m,
-          variables.volumes.exists(v, v.name == m.volume && (has(v.emptyDir) || has(v.ephemeral))))
-      message: >-
-        this job is allowed, but its model will be deleted when it ends, because its pod template puts the checkpoints
-        on an emptyDir or ephemeral volume. To keep the model, create the job without that mount and
-        spec.checkpoint.path, and with spec.checkpoint.storage, such as 10Gi
-    {{- if not .Values.openshift }}
     - expression: size(variables.changedSharedClaims) == 0
       messageExpression: >-
         'this job is allowed, but it mounts the shared claim ' + string(variables.changedSharedClaims[0]) +
@@ -97,7 +55,6 @@ spec:
         Otherwise, give the job the annotation `backupsync.dev/volume-permissions: Keep` (for all jobs, in the chart
         value jobs.podDefaults.annotations), and add the group of the files to securityContext.supplementalGroups in
         the template. If the same pod writes the checkpoints, also set spec.checkpoint.path to a directory on that claim'
-    {{- end }}
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -72,6 +72,9 @@ spec:
             - name: BACKUPSYNC_{{ $role }}_PODS
               value: {{ merge (deepCopy (default dict $values.podDefaults)) (default dict $.Values.jobs.podDefaults) | toJson | quote }}
             {{- end }}
+            {{- /* `helm upgrade --reuse-values` lacks a value that the installed chart did not have. */}}
+            - name: BACKUPSYNC_CHECKPOINT_STORAGE
+              value: {{ dig "checkpointStorage" "25Gi" .Values.jobs | quote }}
             - name: BACKUPSYNC_IMAGE_PULL_POLICY
               value: {{ .Values.jobs.imagePullPolicy }}
             - name: BACKUPSYNC_LEASE_NAME

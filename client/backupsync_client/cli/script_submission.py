@@ -13,6 +13,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.kube.template_validation import template_problems
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import suggestions
+from backupsync.spec.defaults import VOLUME_SIZE
 from backupsync.spec.manifest import parse_manifest_file
 from backupsync.spec.overrides import Override, Overrides
 from backupsync_client.cli.job_source import JobSource
@@ -28,9 +29,9 @@ from backupsync_client.cluster.project_upload.project_selection import (
 from backupsync_client.cluster.references import Reference, references_in
 from backupsync_client.cluster.submission import Submission, read_submission
 
-DEFAULT_STORAGE: Final = "10Gi"
 _GPU: Final = "nvidia.com/gpu"
 _STORAGE_FIELD: Final = ("spec", "checkpoint", "storage")
+_TEMPLATE_FIELD: Final = ("spec", "checkpoint", "volumeClaimTemplate")
 _pod_option: Final = partial(typer.Option, rich_help_panel="Pods that run your code")
 _upload_option: Final = partial(typer.Option, rich_help_panel="Files to upload")
 
@@ -113,7 +114,7 @@ class PodOptions(NamedTuple):
         _pod_option(
             metavar="SIZE",
             help="With a script, the size of the volume that holds its working directory. With "
-            f"--script-resumes, it is ReadWriteMany. (default: {DEFAULT_STORAGE})",
+            "--script-resumes, it is ReadWriteMany. (default: the operator's)",
         ),
     ] = None
 
@@ -126,7 +127,7 @@ class PodOptions(NamedTuple):
         for option, value in (("--image", self.image), ("--storage", self.storage)):
             if value is not None and not value.strip():  # such as an unset shell variable
                 raise BackupSyncError(f"{option} {value!r}: is empty; give a value, or omit the option")
-        requests = {"storage": self.storage or DEFAULT_STORAGE}
+        requests = {"storage": self.storage or VOLUME_SIZE}
         mode = "ReadWriteMany" if shared_volume else "ReadWriteOnce"
         claim = {"spec": {"accessModes": [mode], "resources": {"requests": requests}}}
         sections: dict[str, Any] = {"checkpoint": {"volumeClaimTemplate": claim}}
@@ -289,6 +290,8 @@ def submission_of(
                 "--storage and --set checkpoint.storage both size the volume; pass only one"
             )
         del sections["checkpoint"]  # the long form of that field
+    elif _takes_default_volume(source, pods):
+        del sections["checkpoint"]
     text = source.text(**sections)
     changes = _with_options(source, text, pods, pip, selection)
     job = parse_manifest_file(text, str(source.manifest), changes).job
@@ -334,6 +337,17 @@ def _with_options(
         fields["program.script"] = script and script.as_posix()
     added = (Override.of(field, value) for field, value in fields.items() if value)
     return source.changes._replace(settings=(*source.changes.settings, *added))
+
+
+def _takes_default_volume(source: JobSource, pods: PodOptions) -> bool:
+    """Whether a script's manifest can leave its volume to the operator.
+
+    With a writable claim it would get none, although the script may write to its working directory.
+    """
+    paths = (setting.path for setting in source.changes.settings)
+    edits_template = any(path[: len(_TEMPLATE_FIELD)] == _TEMPLATE_FIELD for path in paths)
+    has_writable_claim = any(not mount.endswith(":ro") for mount in pods.mounts or ())
+    return not (pods.storage or edits_template or has_writable_claim)
 
 
 def _locate_script(source: JobSource, selection: Selection, image: str | None) -> tuple[JobSource, Selection]:

@@ -45,7 +45,7 @@ they affect where the volume can be mounted."""
 _READY_SECONDS: Final = 180.0
 EMPTY_DIR_GONE: Final = (
     "its checkpoints were in an emptyDir that was deleted with the aggregator's pod, so the model is gone. "
-    "Set spec.checkpoint.storage to keep it"
+    "Set spec.checkpoint.storage instead of that emptyDir to keep it"
 )
 _GONE_WITH_SCRIPT: Final = {
     "worker": "the script's files were in an emptyDir of a pod that is no longer running. Set "

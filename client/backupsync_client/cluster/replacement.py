@@ -216,6 +216,9 @@ def _require_usable_claim(connection: Connection, submission: Submission, claim:
     job = submitted_job(submission.job)
     if checkpoint_location(job, "").kind != "Claim":
         return
+    is_default = job.is_default("checkpoint.storage")
+    if is_default and not job.spec.program.resumes:  # it takes the claim as it is
+        return
     wanted = job.spec.claim_template or {}
     what = f"{option}: the claim {claim['metadata']['name']}"
     modes = claim["spec"].get("accessModes") or []
@@ -226,7 +229,7 @@ def _require_usable_claim(connection: Connection, submission: Submission, claim:
         )
     size = size_of(claim)
     wanted_size = requested_size(wanted)
-    if parse_quantity(wanted_size) <= parse_quantity(size):
+    if is_default or parse_quantity(wanted_size) <= parse_quantity(size):
         return
     try:  # only a dry run, because the operator expands it
         _patch(connection, claim, {"spec": {"resources": {"requests": {"storage": wanted_size}}}}, _DRY_RUN)

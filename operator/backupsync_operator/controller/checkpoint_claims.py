@@ -5,6 +5,7 @@ The operator expands a claim if it can, and never deletes one; it reports any ot
 """
 
 from collections.abc import Iterator, Mapping
+from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
@@ -14,6 +15,7 @@ from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import KIND
 from backupsync.spec.quantities import parse_quantity
 from backupsync.spec.storage import WarmStartSpec
+from backupsync_operator import render
 from backupsync_operator.k8s.api import Api, ApiError, Invalid
 from backupsync_operator.k8s.kinds import CLAIMS, JOBS
 from backupsync_operator.render import JobContext
@@ -29,6 +31,33 @@ class ClaimProblem(NamedTuple):
 
     reason: reasons.Reason
     message: str
+
+
+def required_claim(context: JobContext) -> Object | None:
+    """Return what an existing checkpoint PVC must provide; None if the job has no PVC.
+
+    A job with the default volume takes an earlier job's PVC as it is, unless its workers must share it.
+    """
+    wanted = render.claim(context)
+    if wanted is None or not context.job.is_default("checkpoint.storage"):
+        return wanted
+    modes = [mode for mode in wanted["spec"]["accessModes"] if mode != "ReadWriteOnce"]
+    return wanted | {"spec": {"accessModes": modes}}
+
+
+def explain_refusal(error: Invalid, context: JobContext) -> Invalid:
+    """Return the API server's refusal of the checkpoint PVC, with a remedy if it is the default volume."""
+    if error.code != HTTPStatus.FORBIDDEN or not context.job.is_default("checkpoint.storage"):
+        return error
+    elsewhere = "a volume of the workers" if context.job.spec.is_ddp else "an object store or a volume"
+    # The API server's words come last, because the amounts of a quota are parsed from them.
+    return Invalid(
+        error.code,
+        error.reason,
+        f"the job's default volume of {context.job.spec.checkpoint.storage} cannot be created; have it "
+        "allowed, or create the job with a smaller spec.checkpoint.storage, or with spec.checkpoint.path on "
+        f"{elsewhere}. The API server says: {error}",
+    )
 
 
 def deletion_message(existing: Object, uid: str) -> str:
@@ -69,11 +98,11 @@ def claim_problem(
     return ClaimProblem(DIFFERS, _mismatch_message(existing, differences, resumes)) if differences else None
 
 
-def needs_expansion(existing: Object, wanted: Object, uid: str) -> bool:
+def needs_expansion(existing: Object, wanted: Object, uid: str, *, has_trained: bool) -> bool:
     """Whether an existing PVC is smaller than `wanted`, but otherwise usable by the job with this `uid`."""
     differences = dict(_differences(existing, wanted))
     is_own = (existing["metadata"].get("labels") or {}).get(names.UID_LABEL) == uid
-    return "storage" in differences and (is_own or len(differences) == 1)
+    return "storage" in differences and (is_own or has_trained or len(differences) == 1)
 
 
 def _differences(existing: Object, wanted: Object) -> Iterator[tuple[str, str]]:

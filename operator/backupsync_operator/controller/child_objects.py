@@ -74,15 +74,24 @@ class ChildObjects:
         await check_claim_exists(self._api, context)
         check_only_writer(self._store, context)
         budgets = render.budgets(context)
+        wanted = (*render.services(context, memory.aggregator.attempt), *budgets)
         # Once the job has checkpoints, a new, empty claim could only hide that they were deleted.
-        claim = None if memory.begun else render.claim(context)
-        wanted = (claim, *render.services(context, memory.aggregator.attempt), *budgets)
+        steps = [] if memory.begun else [self.ensure_claim(record, context)]
         # The steps are independent, so they run concurrently.
-        steps = [self.ensure(record, body) for body in wanted if body is not None]
+        steps += [self.ensure(record, body) for body in wanted]
         steps.append(self.drop_budgets(record, keep={budget["metadata"]["name"] for budget in budgets}))
         for failure in await asyncio.gather(*steps, return_exceptions=True):
             if isinstance(failure, BaseException):
                 raise failure
+
+    async def ensure_claim(self, record: JobRecord, context: render.JobContext) -> None:
+        """Create the job's checkpoint PVC, if it has one. Raises ApiError."""
+        if (claim := render.claim(context)) is None:
+            return
+        try:
+            await self.ensure(record, claim)
+        except Invalid as error:
+            raise checkpoint_claims.explain_refusal(error, context) from None
 
     def check_claim(self, record: JobRecord, context: render.JobContext) -> None:
         """Raise UnusableClaim if the job's existing checkpoint PVC does not suit it, or is being deleted.
@@ -90,7 +99,7 @@ class ChildObjects:
         A job that has already started keeps its claim unless the claim is being deleted.
         """
         begun = context.status.begun or context.status.aggregator.attempt > 1
-        wanted = render.claim(context)
+        wanted = checkpoint_claims.required_claim(context)
         name = names.claim_name(context.name)
         existing = self._store.children(CLAIMS, record.key).get(name)
         if wanted is None or existing is None or not _belongs_to_job(CLAIMS, existing, record):

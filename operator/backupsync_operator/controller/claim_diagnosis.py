@@ -92,7 +92,8 @@ def _diagnose(claim: Object, events: list[Object], job: Object, now: float) -> D
         return None
     event = max(reversed(provisioning_events), key=_significance)
     began = min(_first_seen(each) for each in provisioning_events)
-    if now >= began + SETTLING_SECONDS and (cause := _provisioning_failure(claim, event, job)):
+    is_certain = now >= began + SETTLING_SECONDS or (_has_default(job) and _refuses_sharing(claim, event))
+    if is_certain and (cause := _provisioning_failure(claim, event, job)):
         return Diagnosis(f"{not_bound} {cause}", is_stuck=True)
     return Diagnosis(f"PVC {claim['metadata']['name']}: {_message(event)}", is_stuck=False)
 
@@ -143,7 +144,7 @@ def _provisioning_failure(claim: Object, event: Object, job: Object) -> str:
         )
     if event.get("type") != "Warning" or _STILL_CREATING.search(message):
         return ""
-    if "ReadWriteMany" in (claim["spec"].get("accessModes") or ()) and _MODE_REFUSED.search(message):
+    if _refuses_sharing(claim, event):
         remedy = _change_class(claim, job, _SHARED_CLASS)
         return (
             f"{storage_class} refuses ReadWriteMany; {remedy}, with accessModes [ReadWriteMany]. The driver "
@@ -152,10 +153,17 @@ def _provisioning_failure(claim: Object, event: Object, job: Object) -> str:
     return f"of an error: {message}; correct that{_continue_or_change_class(claim, job)}"
 
 
+def _refuses_sharing(claim: Object, event: Object) -> bool:
+    is_shared = "ReadWriteMany" in (claim["spec"].get("accessModes") or ())
+    return is_shared and event.get("type") == "Warning" and _MODE_REFUSED.search(_message(event)) is not None
+
+
 def _describe_claim(claim: Object, job: Object) -> str:
     name = claim["metadata"]["name"]
     if name != names.claim_name(job["metadata"]["name"]):
         return f"PVC {name}"
+    if _has_default(job):
+        return f"PVC {name}, the job's default volume,"
     return f"PVC {name} of {_STORAGE if _has_short_form(job) else _TEMPLATE}"
 
 
@@ -180,3 +188,7 @@ def _change_class(claim: Object, job: Object, new_class: str) -> str:
 
 def _has_short_form(job: Object) -> bool:
     return value_at(job, "spec", "checkpoint", "storage") is not None
+
+
+def _has_default(job: Object) -> bool:
+    return value_at(job, "status", "defaults", "checkpoint.storage") is not None and not _has_short_form(job)

@@ -11,7 +11,7 @@ from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import requested_size, size_of
 from backupsync_operator import render
 from backupsync_operator.clock import loop_time
-from backupsync_operator.controller.checkpoint_claims import needs_expansion
+from backupsync_operator.controller.checkpoint_claims import needs_expansion, required_claim
 from backupsync_operator.k8s.api import Api, ApiError, Invalid
 from backupsync_operator.k8s.event_recorder import EventRecorder
 from backupsync_operator.k8s.informer_cache import InformerCache, Object
@@ -38,7 +38,7 @@ class ClaimUpdater:
 
         After a failure, this returns the seconds until the next try, and otherwise None.
         """
-        wanted = render.claim(context)
+        wanted = required_claim(context)
         existing = self._cache.children(CLAIMS, record.key).get(names.claim_name(context.name))
         if wanted is None or existing is None or "deletionTimestamp" in existing["metadata"]:
             return None
@@ -85,7 +85,8 @@ class ClaimUpdater:
         size = requested_size(wanted)
         has_ended = context.status.phase in ("Succeeded", "Failed")
         is_bound = existing["status"].get("phase") == "Bound"
-        if has_ended or not is_bound or not needs_expansion(existing, wanted, record.uid):
+        is_too_small = needs_expansion(existing, wanted, record.uid, has_trained=context.status.begun)
+        if has_ended or not is_bound or not is_too_small:
             return
         name = existing["metadata"]["name"]
         change = f"PVC {name} from {size_of(existing)} to {size}"

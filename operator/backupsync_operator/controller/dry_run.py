@@ -15,6 +15,7 @@ from backupsync.kube import names
 from backupsync.kube.template_validation import suggest_field_at, template_of
 from backupsync.lifecycle.types import JobStatus, Rejection, ReplicaId
 from backupsync_operator import render
+from backupsync_operator.controller.checkpoint_claims import explain_refusal
 from backupsync_operator.controller.child_objects import MAX_REJECTION_LENGTH, rejection
 from backupsync_operator.k8s.api import AlreadyExists, Api, Invalid, Object
 from backupsync_operator.k8s.informer_cache import InformerCache
@@ -155,7 +156,8 @@ class DryRunValidator:
         except Invalid as error:
             unknown = unknown_fields(str(error))
             if not unknown:
-                return None if _NO_DRY_RUN in str(error) else rejection(error, replica)
+                refusal = explain_refusal(error, context) if replica is None else error
+                return None if _NO_DRY_RUN in str(error) else rejection(refusal, replica)
             problems = list(dict.fromkeys(_user_field_errors(context, replica, body, unknown)))
             if problems:
                 return Rejection(

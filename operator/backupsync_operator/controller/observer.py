@@ -184,7 +184,8 @@ class JobObserver:
 
     def _checkpoint_loss(self, record: JobRecord, place: CheckpointLocation) -> str:
         """Return a message if the job's checkpoint PVC was deleted or is about to be; otherwise empty."""
-        if place.kind != "Claim" or not record.memory.begun:
+        # A suspended job that has trained without a volume gets its first one when it resumes.
+        if place.kind != "Claim" or not record.memory.begun or record.memory.aggregator.durable is False:
             return ""
         name = names.claim_name(record.key.name)
         claim = self._cache.children(CLAIMS, record.key).get(name)

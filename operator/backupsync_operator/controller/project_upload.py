@@ -94,6 +94,7 @@ class ProjectUploads:
                 await checkpoint_claims.check_warm_start(self._api, context)
             await check_claim_exists(self._api, context)
             await self._claims.update(record, context)
+            await self._children.ensure_claim(record, context)
             for claim in claims:
                 await self._children.ensure(record, claim)
                 self._children.check_claim(record, context)

@@ -47,6 +47,7 @@ async def start_record(
         backend = cluster_backend(
             job,
             has_prometheus=bool(settings.prometheus_url),
+            volume_size=settings.checkpoint_storage,
             is_queued=settings.kueue and bool(queue_of(resource)),
         )
         earlier = {} if is_new else stored.defaults or {}

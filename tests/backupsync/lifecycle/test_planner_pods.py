@@ -334,15 +334,3 @@ def test_a_lost_status_never_causes_an_attempt_to_be_reused(world):
     result = world.reconcile()
     assert result.status.aggregator.attempt == 2
     assert [m.attempt for m in result.status.members] == [3, 2, 2]
-
-
-@pytest.mark.parametrize("durable", [True, False])
-def test_a_job_whose_model_is_deleted_with_its_pod_warns_at_start_and_end(make_world, durable):
-    world = make_world()
-    world.pods, world.durable = True, durable
-    world.up()
-    assert world.announced().count("ModelNotKept") == (not durable)
-    world.finish("Succeeded")
-    world.reconcile()
-    assert ("the model was not kept" in world.condition("Succeeded").message) == (not durable)
-    assert world.announced().count("ModelNotKept") == (not durable)

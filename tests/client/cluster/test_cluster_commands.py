@@ -51,10 +51,9 @@ def event(name, reason, **fields):
 def test_submit_prints_the_namespace_and_a_next_step(call, fake):
     answer = call("submit", "job.yaml")
     assert answer.exit_code == 0, answer.stderr
-    advice, *_, where, note = answer.stderr.splitlines()
+    advice, *_, where = answer.stderr.splitlines()
     assert mentions(advice, "note", "shards: Auto", "adaptiveWait: true", "overlapForward: true")
     assert mentions(where, "submitted", "namespace team", "digits.py", "18 bytes", "ConfigMap digits-program")
-    assert mentions(note, "checkpoints", "emptyDir", "deleted")
     assert "`backupsync logs digits --all -f -n team`" in answer.stdout
     again = call("submit", "job.yaml")
     assert again.exit_code == 2

@@ -196,10 +196,13 @@ def test_a_template_that_brings_its_program_is_left_alone(folder):
 
 
 def test_a_model_that_will_not_outlive_its_pod_causes_a_warning(folder):
-    assert "emptyDir" in read_submission(folder / "job.yaml", None, "team").note
-    kept = "\n  checkpoint: {volumeClaimTemplate: {spec: {}}}\n"
-    (folder / "job.yaml").write_text(MANIFEST.rstrip() + kept)
     assert read_submission(folder / "job.yaml", None, "team").note == ""
+    container = (
+        "{name: aggregator, volumeMounts: [{name: unkept, mountPath: /var/run/backupsync/checkpoint}]}"
+    )
+    pod = f"{{containers: [{container}], volumes: [{{name: unkept, emptyDir: {{}}}}]}}"
+    (folder / "job.yaml").write_text(f"{MANIFEST.rstrip()}\n  aggregator: {{template: {{spec: {pod}}}}}\n")
+    assert "deleted with the aggregator's pod" in read_submission(folder / "job.yaml", None, "team").note
 
 
 def test_a_custom_image_provides_the_program_unless_one_is_given(folder):

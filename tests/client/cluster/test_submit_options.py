@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import yaml
 from documents import manifest_text
 from kubernetes_fakes.api_errors import status
 from message_facts import mentions
@@ -13,10 +14,11 @@ from typer.testing import CliRunner
 from backupsync.checkpoints.layout import ClaimOwner
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location
+from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location, requested_size
+from backupsync.spec.defaults import defaults_of
 from backupsync_client.cli.app import app
 from backupsync_client.cluster import replacement, resume
-from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job
+from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job, submitted_job
 
 from .cluster_objects import JOBS
 
@@ -34,13 +36,16 @@ def submit(options="", target="train.py"):
     return CliRunner().invoke(app, ["submit", *options.split(), target])
 
 
+def started(fake, status):
+    """Give the job this status, with the defaults that the operator records."""
+    job = fake.objects[JOB]
+    return fake.put(JOB, job | {"status": status | {"defaults": defaults_of(submitted_job(job))}})
+
+
 def earlier_job(fake, options="", state="Succeeded", *, owns_claim=False):
     assert submit(options).exit_code == 0
-    job = fake.put(JOB, fake.objects[JOB] | {"status": {"state": state}})
-    fake.put(
-        CLAIM,
-        job["spec"]["checkpoint"]["volumeClaimTemplate"] | {"metadata": owned_by(job) if owns_claim else {}},
-    )
+    job = started(fake, {"state": state})
+    fake.put(CLAIM, parse_job(job).spec.claim_template | {"metadata": owned_by(job) if owns_claim else {}})
     Path("train.py").write_text("edited")
     return parse_job(job)
 
@@ -133,7 +138,7 @@ def test_a_replacement_runs_the_new_code_in_the_same_directory(fake, kind):
     before = earlier_job(fake, kind)
     assert "--replace" in submit(kind).stderr
     assert submit(f"--replace {kind}").exit_code == 0
-    after = parse_job(fake.objects[JOB])
+    after = submitted_job(fake.objects[JOB])
     assert checkpoint_location(after, "new") == checkpoint_location(before, "uid-train")
     assert fake.objects[f"{CORE}/configmaps/train-program"]["data"] == {"train.py": "edited"}
     if "resumes" in kind:
@@ -182,7 +187,29 @@ def test_a_replacement_compares_its_storage_with_the_claim(fake):
 
 def test_replace_also_submits_the_first_job(fake):
     assert submit("--replace").exit_code == 0
-    assert "runDirectory" not in fake.objects[JOB]["spec"]["checkpoint"]
+    assert "runDirectory" not in fake.objects[JOB]["spec"].get("checkpoint", {})
+
+
+def test_a_replacement_with_the_default_volume_takes_a_smaller_claim_as_it_is(fake):
+    earlier_job(fake, "--storage 2Gi")
+    assert submit("--replace").exit_code == 0
+    assert fake.objects[JOB]["spec"]["checkpoint"] == {"runDirectory": "uid-train"}
+    assert fake.objects[CLAIM]["spec"]["resources"]["requests"] == {"storage": "2Gi"}
+
+
+@pytest.mark.parametrize(
+    ("options", "has_template"),
+    [
+        ("", False),
+        ("--mount data:/data:ro", False),
+        ("--mount data:/data", True),
+        ("--set checkpoint.volumeClaimTemplate.spec.storageClassName=fast", True),
+    ],
+)
+def test_a_script_always_gets_a_volume_for_its_working_directory(options, has_template):
+    *_, job = yaml.safe_load_all(submit(f"--dry-run {options}").stdout)
+    assert ("checkpoint" in job["spec"]) == has_template
+    assert requested_size(submitted_job(job).spec.claim_template) == "25Gi"
 
 
 def test_a_replacement_may_ask_for_more_if_the_claim_can_be_expanded(fake):
@@ -198,7 +225,7 @@ def failed_job(fake, options, target="train.py"):
     """Leave a job that has failed after it trained, and its claim."""
     Path("job.yaml").write_text(manifest_text("workers: 1"))
     assert submit(options, target).exit_code == 0
-    job = parse_job(fake.put(JOB, fake.objects[JOB] | {"status": TRAINED}))
+    job = parse_job(started(fake, TRAINED))
     if job.spec.claim_template:
         fake.put(CLAIM, job.spec.claim_template | {"metadata": {}})
     return job
@@ -210,8 +237,9 @@ def failed_job(fake, options, target="train.py"):
         (ON_CLAIM, "job.yaml"),
         ("--name train --set checkpoint.path=s3://bucket/run", "job.yaml"),
         ("--script-resumes", "train.py"),
+        ("--name train", "job.yaml"),
     ],
-    ids=["claim", "object store", "ddp"],
+    ids=["claim", "object store", "ddp", "default volume"],
 )
 def test_a_job_is_resumed_again_and_again_in_its_first_directory(fake, options, target):
     before = failed_job(fake, options, target)
@@ -220,8 +248,11 @@ def test_a_job_is_resumed_again_and_again_in_its_first_directory(fake, options, 
         assert result.exit_code == 0 and mentions(result.stderr, "resumes", "uid-train")
         resumed = fake.objects[JOB]
         assert resumed["spec"]["checkpoint"]["resumeFrom"] == "uid-train"
-        assert checkpoint_location(parse_job(resumed), successor) == checkpoint_location(before, "uid-train")
-        fake.put(JOB, resumed | {"metadata": resumed["metadata"] | {"uid": successor}, "status": TRAINED})
+        assert checkpoint_location(submitted_job(resumed), successor) == checkpoint_location(
+            before, "uid-train"
+        )
+        fake.put(JOB, resumed | {"metadata": resumed["metadata"] | {"uid": successor}})
+        started(fake, TRAINED)
 
 
 def suspending_job(fake, **status):
@@ -285,22 +316,20 @@ def test_a_refused_resume_changes_nothing(fake, change, facts):
 
 
 @pytest.mark.parametrize(
-    ("earlier", "later", "target", "fact"),
-    [
-        ("--name train", ON_CLAIM, "job.yaml", "kept no checkpoints"),
-        ("", "", "train.py", "--script-resumes"),
-    ],
+    ("target", "fact"), [("job.yaml", "kept no checkpoints"), ("train.py", "--script-resumes")]
 )
-def test_a_job_that_could_only_start_over_is_not_resumed(fake, earlier, later, target, fact):
-    failed_job(fake, earlier, target)
+def test_a_job_that_could_only_start_over_is_not_resumed(fake, target, fact):
+    failed_job(fake, "--name train", target)
+    if target == "job.yaml":  # as under an operator that gives no default volume
+        fake.put(JOB, fake.objects[JOB] | {"status": TRAINED})
     before = fake.objects
-    assert mentions(submit(f"--resume {later}", target).stderr, fact) and fake.objects == before
+    assert mentions(submit("--resume --name train", target).stderr, fact) and fake.objects == before
 
 
 def test_a_job_that_has_not_trained_starts_over_and_says_so(fake):
     earlier_job(fake, state="Failed")
     assert mentions(submit("--resume").stderr, "had not trained")
-    assert "resumeFrom" not in fake.objects[JOB]["spec"]["checkpoint"]
+    assert "resumeFrom" not in fake.objects[JOB]["spec"].get("checkpoint", {})
 
 
 def test_a_deleted_job_is_resumed_from_the_annotation_on_its_claim(fake):

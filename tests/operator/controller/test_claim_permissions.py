@@ -36,7 +36,7 @@ def test_the_event_depends_on_the_access_mode_and_the_installation(run, mode, se
 
         async with cluster.operator(**settings):
             await start_job(cluster, mode)
-            await cluster.until("a later event", lambda: reasons.MODEL_NOT_KEPT in reported())
+            await cluster.until("a later event", lambda: reasons.RUNNING in reported())
             assert (reasons.VOLUME_PERMISSIONS in reported()) is warns
 
     run(body)

@@ -9,7 +9,12 @@ from message_facts import mentions
 from backupsync.lifecycle.roles.pending_pods import SETTLING_SECONDS
 from backupsync_operator.controller.claim_diagnosis import diagnose, explained
 from backupsync_operator.k8s.api import ApiError
-from backupsync_operator.k8s.claim_observer import MAX_CLAIMS_PER_READ, SELECTED_NODE, PendingClaims
+from backupsync_operator.k8s.claim_observer import (
+    MAX_CLAIMS_PER_READ,
+    SELECTED_NODE,
+    PendingClaim,
+    PendingClaims,
+)
 from backupsync_operator.k8s.informer_cache import strip_unused_fields
 from backupsync_operator.k8s.kinds import PODS
 from backupsync_operator.k8s.pod_observer import EVENT_READ_SECONDS, replicas
@@ -166,6 +171,16 @@ def test_a_missing_driver_is_named_while_the_pod_has_its_message_from_before_a_s
 def test_a_refused_access_mode_is_not_hidden_by_the_events_of_the_next_try(text):
     replica = Storage([failure("InvalidArgument", text), PROVISIONING, EXTERNAL]).observe(pod(CONFLICT))
     assert mentions(replica.message, "gp2", "refuses ReadWriteMany", "storageClassName", "standard-rwx", text)
+
+
+@pytest.mark.parametrize(
+    ("newest", "cause"), [(NO_CLASS_SET, "no default StorageClass"), (REFUSED, "refuses ReadWriteMany")]
+)
+def test_a_default_volume_that_cannot_be_bound_says_at_once_what_to_set(newest, cause):
+    resource = job() | {"status": {"defaults": {"checkpoint.storage": "25Gi"}}}
+    diagnosis = diagnose([PendingClaim(claim(), [newest | {"metadata": {}}])], resource, now=0.0)
+    assert diagnosis.is_stuck
+    assert mentions(diagnosis.message, "default volume", cause, "volumeClaimTemplate.spec.storageClassName")
 
 
 @pytest.mark.parametrize(("error", "mode"), [(NO_QUOTA, "ReadWriteMany"), (REFUSED, "ReadWriteOnce")])

@@ -43,7 +43,7 @@ def test_a_job_with_explicit_values_gets_no_event(run, shards, is_on):
         manifest["spec"]["aggregation"] |= {"shards": shards, "adaptiveWait": is_on, "overlapForward": is_on}
         async with cluster.operator():
             await cluster.api.put("backupsyncjobs", manifest)
-            await cluster.until("a later event", lambda: events(cluster, reasons.MODEL_NOT_KEPT))
+            await cluster.until("a later event", lambda: events(cluster, reasons.RUNNING))
         assert not events(cluster, reasons.SPEED_SETTINGS_UNSET)
 
     run(body)
