@@ -40,7 +40,7 @@ def cluster_backend(
         has_prometheus=has_prometheus,
         is_queued=is_queued,
         suits_shards=_suits_shards(job),
-        keeps_checkpoints=lambda resolved: checkpoint_location(resolved, "").durable,
+        keeps_checkpoints=_keeps_checkpoints,
         volume_size="" if _has_place_for_results(job) else volume_size,
         problems=storage_problems,
     )
@@ -78,6 +78,13 @@ def _sets_placement(job: BackupSyncJob, role: Role) -> bool:
 
 def _has_place_for_results(job: BackupSyncJob) -> bool:
     """Whether the manifest says where the job's results go, even if that is an emptyDir."""
-    if job.spec.is_ddp and writable_claims(pod_spec_of(job, "worker")):
-        return True
-    return checkpoint_location(job, "").kind != "Scratch"
+    return _script_has_claim(job) or checkpoint_location(job, "").kind != "Scratch"
+
+
+def _keeps_checkpoints(job: BackupSyncJob) -> bool:
+    place = checkpoint_location(job, "")
+    return place.durable or (place.kind == "Scratch" and _script_has_claim(job))
+
+
+def _script_has_claim(job: BackupSyncJob) -> bool:
+    return job.spec.is_ddp and bool(writable_claims(pod_spec_of(job, "worker")))

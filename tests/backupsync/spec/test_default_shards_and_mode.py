@@ -23,6 +23,12 @@ def without_volume(role):
     return template(role, mount, volumes=[{"name": "scratch", "emptyDir": {}}]) | {"checkpoint": {}}
 
 
+def with_own_claim():
+    mount = {"volumeMounts": [{"name": "results", "mountPath": "/results"}]}
+    volume = {"name": "results", "persistentVolumeClaim": {"claimName": "results"}}
+    return template("worker", mount, volumes=[volume]) | {"checkpoint": {}}
+
+
 def job_with(spec):
     return BackupSyncJob.model_validate(
         job_document({}, {"checkpoint": {"volumeClaimTemplate": SHARED_CLAIM}} | spec)
@@ -38,6 +44,7 @@ def on_cluster(spec, **facts):
     ("spec", "expected"),
     [
         ({}, "Auto"),
+        ({"checkpoint": {}}, "Auto"),
         (template("worker", MEMORY, **POOL), "Auto"),
         (template("aggregator", {"image": "mine:1"}), "Auto"),
         (template("aggregator", MEMORY), None),
@@ -65,6 +72,7 @@ def test_shards(spec, expected):
         ({"aggregation": {"workers": 8, "mode": "Async"}}, "Observe"),
         ({"program": DDP | {"savesOnSigterm": True}, "training": {}}, "Enforce"),
         ({"program": DDP | {"savesOnSigterm": True}, "training": {}} | without_volume("worker"), "Observe"),
+        ({"program": DDP | {"savesOnSigterm": True}, "training": {}} | with_own_claim(), "Enforce"),
         ({"program": DDP, "training": {}, "stragglers": {"rule": "BreakEven"}}, "Observe"),
     ],
 )
