@@ -6,7 +6,6 @@ modules in `sys.stdlib_module_names`.
 """
 
 import re
-import signal
 import sys
 from collections.abc import Iterable, Iterator
 from typing import Final, Self
@@ -57,15 +56,6 @@ def list_no_modules() -> None:
 def strip_module_list(text: str) -> str:
     """Remove the list of extension modules that `faulthandler` prints at the end of a crash report."""
     return _MODULES.sub("", text)
-
-
-def true_exit_code(code: int, text: str) -> int:
-    """Return SIGABRT's exit code if `code` is SIGSEGV's but the output `text` shows an abort; else `code`.
-
-    In PID 1, `abort()` ends with SIGSEGV, and the worker is PID 1 in images of earlier versions.
-    """
-    aborted = code == 128 + signal.SIGSEGV and f"{FATAL_PREFIX}Aborted" in text
-    return 128 + signal.SIGABRT if aborted else code
 
 
 def parse_frames(text: str) -> list[tuple[str, int, str]]:

@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from backupsync.kube import names, pod_status
 from backupsync.lifecycle.types import ReplicaId
-from backupsync.runtime.crash_output import FATAL_PREFIX, summarize_crash, true_exit_code
+from backupsync.runtime.crash_output import FATAL_PREFIX, summarize_crash
 from backupsync.runtime.exit_codes import killed_by
 from backupsync.runtime.termination_message import OUT_OF_MEMORY, decode_final_status
 from backupsync_client.cluster import paths
@@ -121,7 +121,7 @@ def _problems(replica: ReplicaId, status: dict[str, Any], *, started: bool) -> I
 def _describe_exit(terminated: pod_status.Status) -> str:
     ending = decode_final_status(str(terminated.get("message") or "").strip())
     text = pod_status.termination_message(terminated) if ending is None else ending.message
-    code = true_exit_code(int(terminated["exitCode"]), text)
+    code = int(terminated["exitCode"])
     reason = terminated.get("reason")
     if FATAL_PREFIX in text:
         last = [summarize_crash(text[text.index(FATAL_PREFIX) :])]

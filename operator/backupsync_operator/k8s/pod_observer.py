@@ -16,7 +16,6 @@ from backupsync.kube.names import replica_named
 from backupsync.lifecycle.types import NODE_RESTARTED, Replica
 from backupsync.memory_needs import ContainerMemory
 from backupsync.runtime.clean_stop import process_exit_code
-from backupsync.runtime.crash_output import true_exit_code
 from backupsync.runtime.exit_codes import Exit, ExitKind, kind_of
 from backupsync.runtime.termination_message import OUT_OF_MEMORY, decode_final_status
 from backupsync.spec.quantities import cpu_limit_of
@@ -134,7 +133,7 @@ def _exited(base: Replica, ended: Part, status: Part) -> Replica:
     code = int(ended.get("exitCode") or 0)
     reason = str(ended.get("reason") or "")
     text = pod_status.termination_message(ended)
-    code = true_exit_code(process_exit_code(code, text), text)
+    code = process_exit_code(code, text)
     kind = kind_of(code)
     if reason == "OOMKilled":
         kind = ExitKind.OUT_OF_MEMORY

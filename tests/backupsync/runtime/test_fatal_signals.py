@@ -96,7 +96,7 @@ def test_a_program_sees_stdlib_module_names_unchanged(monkeypatch):
         "\n.sparse._lib, scipy.linalg._fblas (total: 155)",
     ],
 )
-def test_the_module_list_of_an_older_worker_is_stripped(modules):
+def test_the_module_list_is_stripped(modules):
     assert strip_module_list(STACK + modules).rstrip() == STACK
 
 

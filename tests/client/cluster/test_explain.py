@@ -344,7 +344,7 @@ def test_pods_of_an_earlier_job_and_their_late_events_are_left_out(client, fake)
             '{"job":"d","uid":"u","epoch":1,"phase":"Failed","message":"diverged"}',
             "(exit code 1): diverged",
         ),
-        (139, 'Fatal Python error: Aborted\n  File "a.py", line 2 in loss', "(SIGABRT)"),
+        (134, 'Fatal Python error: Aborted\n  File "a.py", line 2 in loss', "(SIGABRT)"),
     ],
 )
 def test_an_exit_is_described_with_its_message_and_signal(code, message, expected):

@@ -395,11 +395,6 @@ def test_a_completed_pod_whose_script_was_only_stopped_has_not_succeeded():
     assert (replica.exit, replica.exit_code) == (ExitKind.ASKED, 75)
 
 
-def test_an_abort_of_an_older_image_is_no_segmentation_fault():
-    assert replica_of(pod(terminated(139, message="Fatal Python error: Aborted\n"))).exit_code == 134
-    assert replica_of(pod(terminated(139, message="Fatal Python error: Segmentation fault"))).exit_code == 139
-
-
 def test_a_json_log_becomes_text_wherever_the_kubelet_truncated_it():
     lines = formatter("json", "worker", {"job": "digits", "rank": 1, "attempt": 2})
     error = (ValueError, ValueError('a "bad"\nbatch'), None)
