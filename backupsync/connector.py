@@ -14,7 +14,6 @@ import zmq
 from msgspec.msgpack import Decoder
 
 from backupsync import errors
-from backupsync.runtime.exit_codes import SAME_VERSION, VERSION_REMEDY
 from backupsync.spec import WireSpec
 from backupsync.wire.auth import AnyHello, Signed, aggregator_proof, matches, worker_proof
 from backupsync.wire.frames import Buffer
@@ -189,8 +188,8 @@ def expect(
     if isinstance(message, Refused):
         if message.code is RefusalCode.NOT_JOINED:  # it has dropped the challenge
             raise ConnectionLost(message.detail)
-        lacks_remedy = message.code is RefusalCode.PROTOCOL and SAME_VERSION not in message.detail
-        detail = f"{message.detail}; {VERSION_REMEDY}" if lacks_remedy else message.detail
+        lacks_remedy = message.code is RefusalCode.PROTOCOL and errors.SAME_VERSION not in message.detail
+        detail = f"{message.detail}; {errors.VERSION_REMEDY}" if lacks_remedy else message.detail
         raise errors.Refused(message.code, detail)
     if not isinstance(message, kind):
         raise ConnectionLost(f"the aggregator answered with an unexpected {type(message).__name__} message")

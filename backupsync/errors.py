@@ -1,5 +1,14 @@
 """User-facing errors, which are shown without a traceback and name the field, value and remedy."""
 
+from typing import Final
+
+SAME_VERSION: Final = "all pods of a job need the same version of BackupSync"
+"""Part of the message about an image whose BackupSync does not fit the job, which no retry can change."""
+VERSION_REMEDY: Final = (
+    f"{SAME_VERSION}: rebuild your own image with the operator's version, set spec.worker.installBackupSync "
+    "to true in place of a worker's own BackupSync, or remove the image from the pod's template"
+)
+
 
 class BackupSyncError(Exception):
     """Base class of the errors that a user can act on."""

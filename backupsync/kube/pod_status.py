@@ -5,9 +5,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
+from backupsync.errors import VERSION_REMEDY
 from backupsync.lifecycle.types import Role
 from backupsync.runtime.crash_output import strip_module_list
-from backupsync.runtime.exit_codes import VERSION_REMEDY
 from backupsync.runtime.logs import as_text, without_routine_lines
 
 Status = Mapping[str, Any]

@@ -10,12 +10,6 @@ NO_CHECKPOINT: Final = "finds no checkpoint in"
 """Part of the message of an aggregator that exits with BAD_INPUT because the checkpoints are gone."""
 NO_DEBUGGER: Final = "but this worker has no terminal for a debugger"
 """Part of the message of a worker that exits with BAD_INPUT because its program has reached a breakpoint."""
-SAME_VERSION: Final = "all pods of a job need the same version of BackupSync"
-"""Part of the message about an image whose BackupSync does not fit the job, which no retry can change."""
-VERSION_REMEDY: Final = (
-    f"{SAME_VERSION}: rebuild your own image with the operator's version, set spec.worker.installBackupSync "
-    "to true in place of a worker's own BackupSync, or remove the image from the pod's template"
-)
 UNUSABLE_GPU: Final = "the pod was given a GPU, but cannot use it"
 """Part of the error message of a process that exits with the code NO_GPU, as torch cannot use its GPU."""
 GPU_ACCESS_DENIED: Final = "access to the GPU is denied"

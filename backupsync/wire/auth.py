@@ -11,7 +11,7 @@ from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from backupsync.runtime.exit_codes import VERSION_REMEDY
+from backupsync.errors import VERSION_REMEDY
 from backupsync.wire.ddp_messages import RankHello
 from backupsync.wire.frames import Rejected
 from backupsync.wire.messages import PROTOCOL, Challenge, Hello, RefusalCode

@@ -11,13 +11,8 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from backupsync.runtime.exit_codes import (
-    GPU_ACCESS_DENIED,
-    NO_CHECKPOINT,
-    NO_DEBUGGER,
-    SAME_VERSION,
-    UNUSABLE_GPU,
-)
+from backupsync.errors import SAME_VERSION
+from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED, NO_CHECKPOINT, NO_DEBUGGER, UNUSABLE_GPU
 from backupsync.runtime.termination_message import LOST_PEER, SAVE_FAILED, STOPPED_WITH_OTHERS
 
 _CACHED_MESSAGES: Final = 1024

@@ -4,7 +4,8 @@ import pytest
 from msgspec import structs
 from simulations.simulated_backend import World
 
-from backupsync.runtime.exit_codes import VERSION_REMEDY, Exit
+from backupsync.errors import VERSION_REMEDY
+from backupsync.runtime.exit_codes import Exit
 
 CONFLICT = f"the aggregator speaks protocol 18, but a worker speaks protocol 17; {VERSION_REMEDY}"
 
