@@ -60,8 +60,7 @@ class Header(_Line, tag="header", frozen=True, kw_only=True):
     """Mini-batches per epoch; None if the dataset has no length."""
     versions: dict[str, str] = {}
     """Versions of backupsync, Python, torch and numpy, and the CPU capability, for bit-exact replay.
-    `data_loading` and `redistribution` are the versions of the rules by which workers read their data, and
-    compute for missing workers; each is 1 if omitted."""
+    `data_loading` is the version of the rules by which workers read their data; it is 1 if omitted."""
     threads: int
     """Intra-op threads of every worker."""
     aggregator_threads: int = 1

@@ -93,7 +93,7 @@ def test_the_trace_starts_with_the_digest_of_the_initial_parameters_and_the_vers
     assert isinstance(header, Header)
     assert len(header.initial_digest) == 64
     libraries = {"backupsync", "python", "torch", "numpy"}
-    assert set(header.versions) == libraries | {"cpu_capability", "data_loading", "redistribution"}
+    assert set(header.versions) == libraries | {"cpu_capability", "data_loading"}
     assert header.manifest["spec"]["aggregation"]["workers"] == 2
 
 

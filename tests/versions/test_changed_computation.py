@@ -54,7 +54,7 @@ def replay_of(job, monkeypatch):
         ("trace-1.jsonl", 8, "read some datasets"),
         ("seeded-stream/trace.jsonl", 10, "read some datasets"),
         ("linear-int8/trace.jsonl", 8, "Int8"),
-        ("f588b6e8/redistributed/writes.jsonl", 4, "missing workers"),
+        ("f588b6e8/redistributed/writes.jsonl", 4, None),
         ("f588b6e8/traces/trace-2.jsonl", 8, None),
     ],
 )
@@ -62,12 +62,12 @@ def test_a_trace_gives_its_report_and_says_what_was_computed_differently(trace, 
     report = from_trace(read_trace(DATA / trace))
     assert (report.outcome, report.iterations) == ("Succeeded", iterations)
     history = History.read(read_trace(DATA / trace))
-    found = changed_computation(history.header, history.gradients, history.iterations)
+    found = changed_computation(history.header, history.gradients)
     assert found is None if cause is None else cause in found
 
 
 def test_traces_that_cannot_be_replayed_are_plotted(tmp_path):
-    traces = (LINEAR_INT8 / "trace.jsonl", REDISTRIBUTED / "writes.jsonl")
+    traces = (LINEAR_INT8 / "trace.jsonl", DATA / "seeded-stream" / "trace.jsonl")
     result = CliRunner().invoke(app, ["plot", *map(str, traces), "-o", str(tmp_path / "plot.svg")])
     assert result.exit_code == 0, result.output
     assert (tmp_path / "plot.svg").stat().st_size
@@ -98,8 +98,9 @@ def test_the_replay_of_linear_int8_is_refused_with_the_cause_and_a_remedy(replay
 
 
 @pytest.mark.integration
-def test_redistributed_updates_of_f588b6e8_replay_bit_for_bit(replay_of, capsys):
-    assert replay_of(REDISTRIBUTED / "plain.yaml", REDISTRIBUTED / "plain.jsonl") == 0
+@pytest.mark.parametrize("name", ["plain", "writes"])
+def test_redistributed_updates_of_f588b6e8_replay_bit_for_bit(name, replay_of, capsys):
+    assert replay_of(REDISTRIBUTED / f"{name}.yaml", REDISTRIBUTED / f"{name}.jsonl") == 0
     assert "bit for bit" in capsys.readouterr().err
 
 

@@ -22,7 +22,7 @@ from backupsync.run_warnings import RunCounters
 from backupsync.spec import JobSpec
 from backupsync.spec.resume import FixedSettings
 from backupsync.trace import Header
-from backupsync.trace.migration import DATA_LOADING, RULE_VERSIONS
+from backupsync.trace.migration import DATA_LOADING, DATA_LOADING_VERSION
 from backupsync.wire.frames import Buffer, Rejected
 from backupsync.wire.messages import RefusalCode
 from backupsync.wire.schema import Schema
@@ -132,7 +132,7 @@ def migrate_progress(
             warnings.append(ESTIMATED_POSITIONS)
     # A dataset with a length has the same examples under both versions of data loading.
     may_be_in_stream = stored.get("batches_per_epoch") is None and _finished_batches(stored) > 0
-    if may_be_in_stream and stored.get(DATA_LOADING) != RULE_VERSIONS[DATA_LOADING]:
+    if may_be_in_stream and stored.get(DATA_LOADING) != DATA_LOADING_VERSION:
         warnings.append(_OTHER_EXAMPLES)
     return MigratedProgress(progress, warnings)
 

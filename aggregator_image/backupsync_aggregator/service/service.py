@@ -32,7 +32,7 @@ from backupsync.spec.job import AUTO_SHARDS_LABEL
 from backupsync.spec.pods import value_at
 from backupsync.spec.resume import FixedSettings, check_fixed_settings
 from backupsync.trace import Header, Noticed, Resumed, read_trace
-from backupsync.trace.migration import DATA_LOADING, RULE_VERSIONS
+from backupsync.trace.migration import DATA_LOADING, DATA_LOADING_VERSION
 from backupsync.waiting.parameter_server import GradientWaits
 from backupsync.wire.auth import derive_key
 from backupsync.wire.shared_memory import AVAILABLE
@@ -621,7 +621,7 @@ class Service:
             "membership": sorted(list(member) for member in self._handshake.desired),
             "batches_per_epoch": self._current_batches(),
             **self._order.saved(),
-            DATA_LOADING: RULE_VERSIONS[DATA_LOADING],
+            DATA_LOADING: DATA_LOADING_VERSION,
             **self._saved_batching(),
             **self._saved_evaluations(),
             "initial_digest": self._initial_digest,
@@ -668,7 +668,7 @@ class Service:
         header = header_of(self._launch, self._real_clock.started)
         return msgspec.structs.replace(
             header,
-            versions=header.versions | {name: str(version) for name, version in RULE_VERSIONS.items()},
+            versions=header.versions | {DATA_LOADING: str(DATA_LOADING_VERSION)},
             initial_digest=self._initial_digest,
             batches_per_epoch=self._batches_per_epoch,
             pace=self._schedule.pace,
