@@ -33,7 +33,7 @@ class Patch(Enum):
     MISSING_JOIN = "autograd.backward register_optimizer_step_post_hook"
     MODEL_CHANGES = """register_module_parameter_registration_hook register_module_buffer_registration_hook
         register_module_module_registration_hook"""
-    OVERLAP = "os.register_at_fork sys.settrace"
+    OVERLAP = "os.register_at_fork sys.settrace Module.__call__"
     IGNORED_CODE = """Optimizer.add_param_group Optimizer.state_dict register_optimizer_step_pre_hook
         LRScheduler.step GradScaler.scale clip_grad_norm_ clip_grad_value_"""
     DDP_RANKS = "init_process_group DistributedSampler.__init__"

@@ -1,7 +1,6 @@
 """With `overlapForward`, data code that uses the model trains the same bits as without the field."""
 
 import pytest
-from message_facts import mentions
 from training_cases.held_back import phases_of_arrival
 from training_cases.overlapping_programs import (
     ITERATIONS,
@@ -52,9 +51,8 @@ def test_data_code_that_does_not_use_the_model_waits_for_no_parameter(jobs):
     assert phases_of_arrival(job) == {"compute"}
 
 
-def test_a_mini_batch_that_nan_makes_unreadable_is_read_again_without_overlap(jobs):
-    (warning,) = warnings(train_both_ways(jobs, KeptView))
-    assert mentions(warning, "before it had arrived", "computed again")
+def test_a_parameter_that_a_dataset_reads_through_a_kept_view_is_loaded_first(jobs):
+    assert not warnings(train_both_ways(jobs, KeptView))
 
 
 def test_one_failed_read_is_not_blamed_on_the_overlap(jobs):

@@ -1,5 +1,6 @@
 """`overlapForward` on a GPU, where the copies to the device overlap too."""
 
+from training_cases.checked_programs import InThread, Stateful
 from training_cases.overlapping_programs import (
     Cell,
     Mining,
@@ -26,3 +27,12 @@ def test_a_large_copy_overlaps_until_the_guard_has_cost_as_much(jobs):
     job = jobs("wide")
     train(job, WideCell, device="cuda")
     assert all(2 * CALLS_PER_CHECK < calls < 6 * CALLS_PER_CHECK for calls in intercepted_calls(job))
+
+
+def test_the_extra_pass_of_a_check_leaves_no_trace(jobs):
+    assert not warnings(train_both_ways(jobs, Stateful, device="cuda"))
+
+
+def test_a_read_in_another_thread_turns_the_overlap_off(jobs):
+    (warning,) = warnings(train_both_ways(jobs, InThread, is_safe=False, device="cuda"))
+    assert "another thread" in warning

@@ -3,7 +3,6 @@
 from importlib.util import find_spec
 
 import pytest
-from message_facts import mentions
 from parity_row import check_row
 from parity_zoo import ARCHITECTURES, HIDDEN_READS, UNGUARDED
 from training_cases.held_back import overlapped
@@ -39,12 +38,9 @@ def test_every_architecture_has_the_bits_of_a_plain_loop(job, architecture, shar
 
 
 @pytest.mark.parametrize("architecture", HIDDEN_READS)
-def test_a_read_that_passes_the_guard_is_computed_again_without_overlap(job, architecture):
+def test_a_read_that_passes_the_guard_finds_the_current_values(job, architecture):
     check_row(job, architecture, PLAIN | {"shards": 2})
-    assert [line.ticket for line in job.lines(Gradient) if line.outcome == "accepted"] == list(range(10))
-    assert [line.reason for line in job.lines(Gradient) if line.outcome != "accepted"] == ["abandoned"]
-    (warning,) = warnings(job)
-    assert mentions(warning, "before it had arrived", "computed again")
+    assert [line.outcome for line in job.lines(Gradient)] == ["accepted"] * 10
 
 
 @pytest.mark.parametrize(("architecture", "cause"), UNGUARDED.items())

@@ -41,7 +41,7 @@ NOT_IN_EVERY_SOURCE = """_get_sequence_number_for_group _Options _raw_saved_ _du
     _dump_nccl_trace _saved_other"""
 """Names that only compiled code defines, or that we use only in the versions that have them."""
 PYTHON = """_asdict _clear _current_exceptions _current_frames _exit _fields _forkserver _forkserver_pid
-    _getframe _inst _make _parent_process _replace _run_exitfuncs _threading_atexits"""
+    _getframe _Pointer _inst _make _parent_process _replace _run_exitfuncs _threading_atexits"""
 OTHERS = "_backupsync_scaled _backupsync_unseeded _request_timeout"
 """Names that we set on other objects, and a documented argument of the Kubernetes client."""
 

@@ -26,11 +26,6 @@ def test_only_the_missing_bytes_of_a_range_read_as_zeros(section):
     assert read(section, 1, 7) == b"b\0\0ef\0"
 
 
-def test_missing_bytes_can_be_taken_from_the_previous_iteration(section):
-    section.or_previous = True
-    assert read(section, 1, 7) == b"b--ef-"
-
-
 def test_a_range_has_arrived_only_with_all_its_bytes(section):
     assert section.has([Piece(AGGREGATOR, 0, 2), Piece(AGGREGATOR, 4, 2)])
     assert not section.has([Piece(AGGREGATOR, 0, 5)])

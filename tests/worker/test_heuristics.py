@@ -6,6 +6,7 @@ from backupsync.errors import ProgramError
 from backupsync_worker.data.readers import ShardPosition
 from backupsync_worker.training.forward_overlap import is_worth_overlapping
 from backupsync_worker.training.loss_weights import WeightValidator
+from backupsync_worker.training.overlap_check import next_check
 from backupsync_worker.training.step_progress import FinishEstimate
 
 
@@ -67,3 +68,18 @@ def test_a_worker_can_repeat_the_mini_batches_of_its_four_newest_tickets():
         position.take(ticket)
     position.lost([1, 2])
     assert position.take(6) == (2, 6)
+
+
+@pytest.mark.parametrize("check_iterations", [0.0, 0.01, 1 / 3, 5.0, 300.0])
+def test_the_checks_of_the_overlap_cost_about_half_a_percent(check_iterations):
+    checks = [2]
+    while len(checks) < 10:
+        checks.append(next_check(checks[-1], check_iterations, 1.0))
+    lost_overlap = 1 / 3
+    assert 0.002 < (check_iterations + lost_overlap) / (checks[-1] - checks[-2]) < 0.0052
+
+
+def test_workers_check_the_overlap_in_the_same_iterations():
+    assert {next_check(iteration, 0.1, 1.0) for iteration in (2, 3, 50)} == {128}
+    assert next_check(1000, 0.1, 1.0) == 1152
+    assert next_check(2, 1.0, 1.0) % 128 == 0

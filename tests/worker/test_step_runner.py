@@ -96,22 +96,6 @@ def test_a_task_computes_until_its_last_micro_batch_is_sent(aggregator, start):
     assert phases == [TaskPhase.COMPUTING, TaskPhase.SENT]
 
 
-def test_a_repeated_task_keeps_its_phase_and_asks_for_its_ticket_again(aggregator, start):
-    def body(session):
-        session.attach(nn.Linear(2, 1), line_data())
-        for _ in session:
-            session.steps.repeat_without_overlap()
-            assert session.steps.current_task("repeat").phase is TaskPhase.REPEAT_REQUESTED
-
-    worker = start(body=body)
-    aggregator.welcome()
-    aggregator.receive(Ready)
-    aggregator.parameters(0)
-    aggregator.assign(0, 3)
-    assert aggregator.receive(Abandoned).repeat is True
-    finish(aggregator, worker)
-
-
 def test_a_failed_task_raises_again_although_the_program_caught_its_error(aggregator, start):
     def body(session):
         session.attach(nn.Linear(2, 1), line_data())

@@ -179,15 +179,13 @@ def train(session: Session, program: Program) -> None:
     KEPT_GENERATORS.collect(program=program)
     for _ in session:
         try:
-            session.push(*loss_and_weight(program.loss(model, session.batch())))
+            session.push(*loss_and_weight(session.steps.forward(program.loss, model, session.batch())))
         except ForwardAbandoned:
             continue
         except Exception as error:
-            if session.steps.may_have_read_early:  # perhaps from the NaN in a parameter that had not arrived
-                session.steps.repeat_without_overlap()
-            elif session.steps.give_up_share(error):
+            if session.steps.give_up_share(error):
                 continue
-            elif not session.steps.leave_out_if_too_short(error, partial(program.loss, model)):
+            if not session.steps.leave_out_if_too_short(error, partial(program.loss, model)):
                 raise
 
 
@@ -255,11 +253,6 @@ def _exit_code_for_error(error: BaseException) -> int:
     message = f"the program raised {type(error).__name__}"
     if session is not None:
         message += session.short_batch_note
-    if session is not None and session.attached and session.steps.may_have_read_early:
-        message += (
-            " while parameters were still arriving; if it reads them outside torch operations, it has found "
-            "NaN, and aggregation.overlapForward must be removed"
-        )
     return _fail(code, message, error)
 
 

@@ -332,6 +332,8 @@ class Session:
         Raises:
             ProgramError: A value is not a single number, or there are more than 64 names.
         """
+        if not compiler.is_compiling() and self._steps is not None and self._steps.in_extra_pass:
+            return
         self._logged.append(metrics)
         if not compiler.is_compiling():  # in a compiled loss the values exist only after the graph has run
             self._logged.flush()
@@ -357,6 +359,8 @@ class Session:
         """
         if self._loop is None:
             raise ProgramError("finish() was called before attach(model): there is no job to end yet")
+        if self.steps.in_extra_pass:
+            return
         self._loop.finish(str(why))
         if self._member.outside_loop:
             self._loop.report_loop_exit()

@@ -46,7 +46,7 @@ class Plain(backupsync.Program):
 
 
 class Mining(Plain):
-    """Keeps the half of each micro-batch with the highest scores. That choice would hide a NaN."""
+    """Keeps the half of each micro-batch with the highest scores."""
 
     def collate(self, examples):
         inputs = default_collate(examples)
@@ -83,7 +83,7 @@ class AttentionStream(Stream):
 
 
 class KeptView(Plain):
-    """Reads a parameter where no guard can see it, and raises an error if it finds NaN."""
+    """Reads a parameter where no guard can see it."""
 
     def model(self):
         self.view = super().model()[-1].weight.detach().numpy()
@@ -143,10 +143,12 @@ def own_loop():
 
 
 def train(job, program, *, overlaps=True, shards=1, **training):
-    """Run a job with this class or function of this module, and return its final weights."""
-    source = {"entrypoint": f"{__name__}:{program.__name__}"}
-    if program is own_loop:
-        (job.directory / "train.py").write_text(f"from {__name__} import own_loop\nown_loop()\n")
+    """Run a job with this `Program` or script function, and return its final weights."""
+    module = program.__module__
+    name = program.__name__
+    source = {"entrypoint": f"{module}:{name}"}
+    if not isinstance(program, type):
+        (job.directory / "train.py").write_text(f"from {module} import {name}\n{name}()\n")
         source = {"entrypoint": None, "script": "train.py"}
     wire = {"transport": "Tcp", "chunkBytes": 4096}
     job.write(
@@ -160,12 +162,12 @@ def train(job, program, *, overlaps=True, shards=1, **training):
     return load_file(job.directory / "out" / "model.safetensors")
 
 
-def train_both_ways(jobs, program, **settings):
-    """Check that a job overlaps and trains the same bits as without the field, and return it."""
+def train_both_ways(jobs, program, *, overlaps=True, is_safe=True, **settings):
+    """Check that a job trains the same bits as without the field, and overlaps if that `is_safe`."""
     job = jobs("overlapped")
     expected = train(jobs("waiting"), program, overlaps=False, **settings)
-    torch.testing.assert_close(train(job, program, **settings), expected, rtol=0, atol=0)
-    assert overlapped(job)
+    torch.testing.assert_close(train(job, program, overlaps=overlaps, **settings), expected, rtol=0, atol=0)
+    assert overlapped(job) == is_safe
     return job
 
 

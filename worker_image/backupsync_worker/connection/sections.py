@@ -69,10 +69,10 @@ class Version:
             begin += len(view)
         return True
 
-    def read(self, begin: int, end: int, *, or_previous: bool = False) -> Iterator[memoryview]:
+    def read(self, begin: int, end: int) -> Iterator[memoryview]:
         """Yield the received parameters' bytes from offset `begin` to `end`, in pieces.
 
-        Bytes that have not arrived are zeros or, with `or_previous`, those of the previous iteration.
+        Bytes that have not arrived are zeros.
         """
         while begin < end:
             if view := self._rest_of_chunk(begin):
@@ -81,10 +81,7 @@ class Version:
                 continue
             following = bisect_right(self.offsets, begin)
             gap_end = min(end, self.offsets[following]) if following < len(self.offsets) else end
-            if or_previous and self.previous is not None:
-                yield from self.previous.read(begin, gap_end)
-            else:
-                yield memoryview(bytes(gap_end - begin))
+            yield memoryview(bytes(gap_end - begin))
             begin = gap_end
 
     def _rest_of_chunk(self, begin: int) -> memoryview | None:
@@ -166,9 +163,6 @@ class ArrivingSection(ChunkedArray[_Bytes]):
         self._arrived: set[Piece] = set()
         """The byte ranges that are known to have arrived. They are cached, as `has` is called after every
         message."""
-        self.or_previous = False
-        """Whether reading parameters that have not arrived yet gives their bytes from the previous iteration,
-        instead of zeros."""
 
     @property
     def complete(self) -> bool:
@@ -219,7 +213,7 @@ class ArrivingSection(ChunkedArray[_Bytes]):
         if piece.shard is None:
             return [memoryview(bytes(piece.size))]
         version = self._versions[piece.shard]
-        return version.read(piece.offset, piece.offset + piece.size, or_previous=self.or_previous)
+        return version.read(piece.offset, piece.offset + piece.size)
 
     def _locate(self, begin: int, end: int) -> Iterator[Piece]:
         index = bisect_right(self._cuts, begin) - 1

@@ -4,7 +4,6 @@ Each micro-batch's loss is weighted by its share of the examples, so that the gr
 mini-batch (Chen et al., algorithm 3, line 4). The model's train or eval mode is left to the program.
 """
 
-import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -23,12 +22,6 @@ from backupsync_worker.tensors.seeding import seed_everything
 
 class Abandon(Exception):  # noqa: N818 -- a decision, not a fault
     """Raised to stop computing a gradient that is no longer needed, such as one that would be late."""
-
-
-def is_not_finite(loss: object) -> bool:
-    """Return whether `loss` is a tensor whose only element is NaN or infinite."""
-    value = loss.item() if isinstance(loss, Tensor) and loss.numel() == 1 else None
-    return isinstance(value, float) and not math.isfinite(value)
 
 
 @dataclass(frozen=True)

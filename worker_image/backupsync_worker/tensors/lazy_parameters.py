@@ -1,6 +1,5 @@
 """Loads parameters in buckets during the forward pass, each before the first operation that uses it."""
 
-import math
 import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
 from types import FrameType
@@ -92,8 +91,10 @@ class FirstUseGuard(TorchFunctionMode):
         self.calls = 0
         """The number of torch calls that this guard has intercepted."""
         self.changed_attention = False
-        """Whether an attention module ran in eval mode under this guard. Any `TorchFunctionMode` turns off
-        attention's fast path, so the results may differ from those without the guard."""
+        """Whether an attention module ran in eval mode under this guard, which could not leave in time. Any
+        `TorchFunctionMode` turns off attention's fast path, so the results may be rounded differently."""
+        self.left_for_attention = False
+        """Whether the guard was released, because an attention module could take its fast path."""
 
     def __enter__(self) -> Self:
         if not self._released:
@@ -114,11 +115,12 @@ class FirstUseGuard(TorchFunctionMode):
             if getattr(function, "__name__", "") in _RUNS_BACKWARD:
                 self._use(None)
             self._search((args, kwargs))
-        if self._check_arrival is not None and not self._released:
-            if function is Tensor.dim and _may_take_fast_path(sys._getframe(1)):
-                self._use(None)
-            elif self.calls % CALLS_PER_CHECK == 0:
-                self._check_arrival()
+        if not self._released and function is Tensor.dim and _may_take_fast_path(sys._getframe(1)):
+            self.left_for_attention = True
+            self._use(None)
+            self.release()
+        if not self._released and self._check_arrival is not None and self.calls % CALLS_PER_CHECK == 0:
+            self._check_arrival()
         result = function(*args, **kwargs)
         if self._released:
             self._leave_after_statement(sys._getframe(1))
@@ -222,28 +224,20 @@ class Bucket:
         self.size = sum(slot.size for slot, _ in self._parameters)
         """The bucket's size in bytes."""
         self._detector = WriteDetector({slot.entry.name: tensor for slot, tensor in self._parameters})
-        self._arrays: list[tuple[Bytes, int]] = []
-        self._regions: dict[torch.device, list[Region]] = {}
+        self.parameters = [parameter for _, parameter in self._parameters]
         self._copies: list[torch.cuda.Event] = []
         self._in_use = False
 
-    def clear(self) -> list[int]:
-        """Fill the parameters with NaN, so that any use before they are loaded shows in the result.
+    def fill(self, value: float) -> None:
+        """Overwrite the parameters, without changing the version counters that autograd checks."""
+        for parameter in self.parameters:
+            parameter.data.fill_(value)
 
-        Returns the addresses of their storages.
-        """
-        self._arrays = []
-        self._regions = {}
+    def prepare(self) -> None:
+        """Make the next `load` follow the kernels that were queued so far, which may read the old values."""
         self._in_use = False
-        for slot, parameter in self._parameters:
-            alias = parameter.data.fill_(math.nan)  # with a version counter of its own
-            if alias.is_cpu and alias.is_contiguous():
-                self._arrays.append((bytes_of(alias), slot.offset))
-            else:
-                self._regions.setdefault(alias.device, []).append(Region(alias, slot.offset, alias.dtype))
-        for device in self._regions.keys() & self._streams.keys():
+        for device in {parameter.device for parameter in self.parameters} & self._streams.keys():
             self._streams[device].wait_stream(torch.cuda.current_stream(device))
-        return [storage_of(parameter) or 0 for _, parameter in self._parameters]
 
     def load(self, source: ChunkedArray[Bytes]) -> None:
         """Copy the bucket's parameters from the received bytes in `source`.
@@ -251,9 +245,14 @@ class Bucket:
         On a GPU, the copies are only started, and `use` waits for them.
         """
         self._in_use = False
-        for array, offset in self._arrays:
-            fill(array, source, offset)
-        for device, regions in self._regions.items():
+        regions_by_device: dict[torch.device, list[Region]] = {}
+        for slot, parameter in self._parameters:
+            alias = parameter.data  # with a version counter of its own
+            if alias.is_cpu and alias.is_contiguous():
+                fill(bytes_of(alias), source, slot.offset)
+            else:
+                regions_by_device.setdefault(alias.device, []).append(Region(alias, slot.offset, alias.dtype))
+        for device, regions in regions_by_device.items():
             if (stream := self._streams.get(device)) is None:
                 upload(source, regions)
                 continue
@@ -269,12 +268,25 @@ class Bucket:
         if not self._in_use:
             while self._copies:
                 self._copies.pop().synchronize()
-            self._detector.snapshot()
+            self.watch_writes()
             self._in_use = True
+
+    def watch_writes(self) -> None:
+        """Take the parameters' current values as the loaded ones."""
+        self._detector.snapshot()
 
     def was_written(self) -> bool:
         """Whether the user's program has modified one of the bucket's parameters since they were loaded.
 
-        Writes are watched from the call of `use` on.
+        Writes are watched from the call of `use` or `watch_writes` on.
         """
         return bool(self._detector.written())
+
+
+def last_buckets(buckets: Sequence[Bucket]) -> dict[int, int]:
+    """Return for each parameter's storage, by address, how many buckets it takes to load all its values."""
+    return {
+        storage_of(parameter) or 0: count
+        for count, bucket in enumerate(buckets, 1)
+        for parameter in bucket.parameters
+    }

@@ -7,7 +7,7 @@ import random
 import sys
 import sysconfig
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -47,13 +47,16 @@ class Reference(NamedTuple):
 
 
 def reachable(
-    roots: Mapping[str, Any], ends: tuple[type, ...] = (), limit: int = MAX_OBJECTS
+    roots: Mapping[str, Any],
+    ends: tuple[type, ...] = (),
+    limit: int = MAX_OBJECTS,
+    follows: Callable[[Any], bool] | None = None,
 ) -> Iterator[Reference]:
     """Yield the values of `roots` and the objects that they refer to, directly or not, up to about `limit`.
 
     Each has an attribute path, which starts with its root's key or with a module's name. Strings, numbers,
     tensors and loggers are left out unless they are roots, and it does not look into arrays, random
-    generators or instances of `ends`.
+    generators or instances of `ends`. Beyond the roots, it looks only into what `follows` accepts.
 
     The items of large and nested containers come last, so that data does not use up the limit.
     """
@@ -62,13 +65,15 @@ def reachable(
     while waiting:
         siblings, _, reference = heapq.heappop(waiting)
         yield reference
-        path, value, _ = reference
+        path, value, holder = reference
+        if holder is not None and follows is not None and not follows(value):
+            continue
         if len(seen) >= limit or issubclass(type(value), (*ends, np.ndarray, *GENERATORS)):
             continue
         if issubclass(type(value), ModuleType):
             path = attributes_of(value).get("__name__", path)
         siblings *= max(1, sum(1 for _ in _items(value)))
-        for name, member in _members(value):
+        for name, member in members_of(value):
             if id(member) not in seen and not issubclass(type(member), _LEAVES):
                 seen[id(member)] = member
                 heapq.heappush(waiting, (siblings, len(seen), Reference(f"{path}.{name}", member, reference)))
@@ -83,7 +88,8 @@ def is_library(namespace: Mapping[str, Any]) -> bool:
     return file.startswith(_STANDARD_LIBRARY) or "/site-packages/" in file or "/dist-packages/" in file
 
 
-def _members(value: Any) -> _Members:
+def members_of(value: Any) -> _Members:
+    """Yield the names and values of the objects that `value` refers to directly."""
     kind = type(value)  # `isinstance` would make a lazy proxy load its target
     if issubclass(kind, ModuleType):
         yield from _variables(attributes_of(value), of_library=is_library(attributes_of(value)))

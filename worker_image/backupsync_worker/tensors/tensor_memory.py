@@ -79,8 +79,8 @@ def _memcmp(first: Bytes, second: Bytes) -> bool:
     return _load_memcmp()(first.ctypes.data, second.ctypes.data, len(first)) == 0
 
 
-def owns_storage(tensor: Tensor) -> bool:
-    """Whether no other tensor, view or array uses its memory; False if torch cannot tell."""
+def owns_storage(tensor: Tensor, others: int = 0) -> bool:
+    """Whether just so many other tensors, views or arrays use its memory; False if torch cannot tell."""
     count = getattr(torch._C, "_storage_Use_Count", None)
     storage = tensor.untyped_storage()
-    return count is not None and int(count(storage._cdata)) == _UNSHARED_USE_COUNT
+    return count is not None and int(count(storage._cdata)) == _UNSHARED_USE_COUNT + others

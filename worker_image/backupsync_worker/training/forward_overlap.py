@@ -2,15 +2,18 @@
 
 A worker's first forward pass shows whether the program compiles anything, and its second in which order it
 uses the parameters. Those that it was not seen to use may be read in other ways, so forward waits for them.
+The third is an `OverlapCheck`, which is repeated now and then.
 
 One guard covers all of the program's code that runs meanwhile: the dataset, collate and the forward pass.
 """
 
+import logging
 import os
 import sys
+import time
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -26,9 +29,17 @@ from backupsync_worker.connection.membership import Membership
 from backupsync_worker.connection.sections import ArrivingSection
 from backupsync_worker.runtime.signals_and_restart import Stopped
 from backupsync_worker.tensors.flat_model import FlatModel
-from backupsync_worker.tensors.lazy_parameters import Bucket, FirstUseGuard, in_buckets, storage_of
+from backupsync_worker.tensors.lazy_parameters import (
+    Bucket,
+    FirstUseGuard,
+    in_buckets,
+    last_buckets,
+    storage_of,
+)
+from backupsync_worker.tensors.tensor_memory import owns_storage
 from backupsync_worker.tensors.write_detection import WriteDetector
-from backupsync_worker.training.gradient_task import GradientTask, TaskPhase
+from backupsync_worker.training.gradient_task import GradientTask
+from backupsync_worker.training.overlap_check import OverlapCheck, next_check
 
 COPIED_PER_CALL: Final = 64 << 10
 """The bytes that can be copied to a GPU in the time that intercepting one torch call costs: 8 µs at 8 GB/s.
@@ -37,6 +48,8 @@ _MIN_LATE_SHARE: Final = 1 / 4
 """The fraction of the trainable bytes that a forward pass must be seen to use in torch calls, or
 `overlapForward` is turned off. Forward waits for all other parameters before it begins, so a smaller fraction
 leaves little to overlap."""
+
+_log = logging.getLogger(__name__)
 
 
 class ForwardAbandoned(BaseException):
@@ -60,26 +73,27 @@ class _Plan(NamedTuple):
     detector: WriteDetector
     """Detects writes to the trainable parameters that are loaded before the forward pass begins, rather than
     in a bucket during it."""
+    storages: list[list[Slot]]
+    """The parameters of the buckets, grouped by their storage."""
 
 
 class ForwardOverlap:
     """Lets a gradient's first forward pass begin while the new parameters are still arriving.
 
     Each parameter is loaded just before it is used. `WorkerLoop` creates it, and only the training thread
-    calls it. A gradient must never be computed from parameters that had not arrived: if the program may have
-    read one too early, the mini-batch is computed again without the overlap.
+    calls it. Until a parameter is loaded, it keeps its previous value.
     """
 
-    def __init__(self, member: Membership, flat: FlatModel, processes: int) -> None:
+    def __init__(self, member: Membership, flat: FlatModel, processes: int, *, is_default: bool) -> None:
+        """`is_default` means that the user has not asked for the overlap, and is not told if it is off."""
         assert flat.changes is not None
         self._member = member
         self._flat = flat
         self._changes = flat.changes
+        self._is_default = is_default
         self._enabled = True
         self._has_run = False
-        """Whether this worker has completed a forward pass, and at that time its connection supported
-        `overlapForward` (starting forward while parameters still arrive). That needs a recent enough
-        aggregator, and no shared memory."""
+        """Whether this worker has completed a forward pass, and did not use shared memory for it."""
         self._plan: _Plan | None = None
         self._ranges: list[list[Piece]] = []
         """For each group of tensors in the loading order, its byte ranges in what the aggregator or the
@@ -94,9 +108,14 @@ class ForwardOverlap:
         self._loaded_buckets = 0
         """How many buckets of parameters have been loaded so far for the current forward pass."""
         self._task: GradientTask | None = None
-        self._repeated_ticket: int | None = None
-        """The index of a mini-batch that is being computed again with all parameters loaded first, because it
-        failed or was not finite when its forward pass overlapped with their arrival; otherwise None."""
+        self.check: OverlapCheck | None = None
+        """The check of the current forward pass, if it has one."""
+        self._check_from = 0
+        """The iteration from which on no forward pass overlaps until another check has passed."""
+        self._began = (0, 0.0)
+        """The iteration and the monotonic time at which the overlap was last planned or checked."""
+        self._candidates: dict[int, list[Slot]] = {}
+        """The parameters whose first use a forward pass records, by their storage's address."""
         self._guard: FirstUseGuard | None = None
         self._used_storages: list[int | None] = []
         """The addresses of the parameters' storages, in the order in which a recorded forward pass first used
@@ -107,9 +126,6 @@ class ForwardOverlap:
         self._interruptible = False
         """Whether the program's running code may be interrupted with ForwardAbandoned if its remaining
         parameters cannot arrive. That is so only in a `Program`'s forward pass."""
-        self._failed_reads = 0
-        """How many times in a row reading a mini-batch has raised an error while parameters were still
-        arriving."""
         _call_before_fork(self._load_before_fork)
         if processes > 1:
             self._disable("each worker has several processes", "run one worker per GPU")
@@ -122,7 +138,9 @@ class ForwardOverlap:
         If necessary, it first asks for the parameters to be sent in the order of their use. Raises
         ConnectionLost.
         """
-        self._disable_if_unsafe()
+        dynamo = sys.modules.get("torch._dynamo.utils")
+        if self._has_run and dynamo is not None and dynamo.counters["stats"]["unique_graphs"]:
+            self._disable("the program uses torch.compile", "run it without torch.compile")
         self._arriving = None
         plan = self._plan
         inbox = self._member.inbox
@@ -138,34 +156,42 @@ class ForwardOverlap:
             self._member.request_order(arriving.orders(ranges_in_order))
             self._ordered_after = iteration
         copies_overlap = self._flat.device.type == "cuda"
-        may_overlap = (copies_overlap or not arriving.complete) and self._repeated_ticket is None
+        may_overlap = (copies_overlap or not arriving.complete) and iteration < self._check_from
         if may_overlap and iteration > self._ordered_after and arriving.has(self._ranges[0]):
-            self._arriving = arriving
+            self._arriving = None if any(map(self._has_view, plan.storages)) else arriving
         return self._arriving is not None
 
     def begin(self, task: GradientTask) -> None:
         """Prepare the model for a forward pass that may begin before all parameters have arrived.
 
-        It loads the parameters that are needed from the start, and fills the others with NaN. If the order of
-        their use is not known yet, it prepares to record that instead.
+        It loads the parameters that are needed from the start. If forward has to wait for all, it may instead
+        prepare to record the order of their use, or begin a check.
         """
         self._task = task
         self._guard = None
+        self._end_check()
+        iteration = task.assign.iteration
+        is_check_due = iteration >= self._check_from
+        if is_check_due and self._plan is not None and any(map(self._has_view, self._plan.storages)):
+            self._plan = None
         plan = self._plan
         if self._arriving is not None and plan is not None:
             self._flat.load_slots(self._arriving, plan.slots[0])
             plan.detector.snapshot()
-            self._last_bucket = {}
-            for count, bucket in enumerate(plan.buckets, 1):
-                for storage in bucket.clear():
-                    self._last_bucket[storage] = count
+            for bucket in plan.buckets:
+                bucket.prepare()
+            self._last_bucket = last_buckets(plan.buckets)
             self._guard = FirstUseGuard(self._last_bucket, self._on_use, self._check_arrival)
             self._loaded_buckets = 0
-            task.began_with_overlap = True
-            self._member.inbox.overlaps = task.assign.iteration
-        elif self._enabled and self._plan is None and self._has_run:
+            self._member.inbox.overlaps = iteration
+        elif plan is not None:
+            if is_check_due and (source := self._member.inbox.arriving(iteration)) is not None:
+                self.check = OverlapCheck(self._flat, plan.buckets, source, task.watch)
+        elif self._enabled and self._has_run:
+            self._began = (iteration, time.monotonic())
+            self._candidates = self._by_storage()
             self._used_storages = []
-            self._guard = FirstUseGuard(self._by_storage(), self._used_storages.append)
+            self._guard = FirstUseGuard(self._candidates, self._used_storages.append)
 
     @contextmanager
     def guard_reading(self) -> Iterator[None]:
@@ -174,21 +200,14 @@ class ForwardOverlap:
         Any parameter that it uses is loaded just before that use. If it raises an error, or the work on the
         mini-batch ends meanwhile, all remaining parameters are loaded.
         """
-        if self._arriving is None:
-            yield
-            return
-        assert self._guard is not None and self._task is not None
+        assert self._task is not None
         self._interruptible = False  # an exception would end a stream's generator for good
-        try:
-            with self._guard:
+        with ExitStack() as unless_continued:
+            unless_continued.callback(self._finish_pass)
+            with nullcontext() if self._arriving is None or self._guard is None else self._guard:
                 yield
-        except BaseException:
-            self._failed_reads += 1
-            self._finish_loading()
-            raise
-        self._failed_reads = 0
-        if self._task.has_ended:
-            self._finish_loading()
+            if not self._task.has_ended:
+                unless_continued.pop_all()
 
     def guard(self, step: ExitStack) -> None:
         """Intercept torch calls in a gradient's first forward pass, to load each parameter before its use.
@@ -196,32 +215,66 @@ class ForwardOverlap:
         The interception is entered on the exit stack `step`. Closing that ends it at the latest, and loads
         all remaining parameters.
         """
+        step.callback(self._finish_pass)
         if self._guard is not None:
             self._interruptible = not self._changes.custom_loop
-            step.callback(self._finish_loading)
             step.enter_context(self._guard)
 
-    def end_forward(self, step: ExitStack) -> None:
+    def end_forward(self, step: ExitStack, *, has_loss: bool) -> None:
         """After a forward pass, stop intercepting torch calls, and load the parameters it has not used.
 
-        This closes `step`, the exit stack that was passed to `guard`, if the pass was intercepted. If the
-        pass only recorded the order in which parameters are used, plan the loading order from it.
+        This closes `step`, the exit stack that was passed to `guard`. If the pass has recorded the order in
+        which parameters are used, plan the loading order from it. A pass without a loss shows nothing.
         """
         guard = self._guard
+        check = self.check
         self._guard = None
         self._has_run = self._member.gradient_memory is None
-        if guard is None or self._task is None:
-            return
-        guard.release()
+        if guard is not None:
+            guard.release()
         step.close()
-        if guard.changed_attention:
+        if self._task is None or not has_loss:
+            return
+        if check is not None:
+            self._conclude(check, self._task.assign.iteration)
+        if guard is None:
+            return
+        if guard.changed_attention or (guard.left_for_attention and self._plan is None):
             self._disable(
                 "an nn.MultiheadAttention runs in eval mode, and would not use its fast path",
                 "call torch.backends.mha.set_fastpath_enabled(False)",
             )
-            self._task.repeat()
+        elif self._plan is None and self._is_default and not self._task.taken:
+            self._disable("the script reads its data with its own loader", "use session.batch()")
         elif self._plan is None:
             self._plan_order()
+
+    def _finish_pass(self) -> None:
+        self._end_check()
+        self._finish_loading()
+
+    def _end_check(self) -> None:
+        if self.check is not None:
+            self.check.close()
+            self.check = None
+
+    def _conclude(self, check: OverlapCheck, iteration: int) -> None:
+        if check.obstacle is not None:
+            self._disable(check.obstacle, "remove that cause")
+        elif check.is_conclusive:
+            first_iteration, began = self._began
+            self._began = (iteration, time.monotonic())
+            training_seconds = time.monotonic() - began - check.seconds
+            iteration_seconds = training_seconds / max(1, iteration - first_iteration)
+            self._check_from = next_check(iteration, check.seconds, iteration_seconds)
+
+    def _has_view(self, slots: list[Slot]) -> bool:
+        """Whether the program keeps a view of these parameters, which share a storage on the CPU.
+
+        It may be a NumPy array, whose reads cannot wait.
+        """
+        first, *others = (tensor for slot in slots for tensor in self._flat.tensors(slot))
+        return first.is_cpu and not owns_storage(first, len(others))
 
     def _on_use(self, storage: int | None) -> None:
         assert self._plan is not None and self._guard is not None
@@ -310,15 +363,11 @@ class ForwardOverlap:
         return self._loaded_buckets
 
     def _load_missing(self, source: ArrivingSection | None = None) -> None:
-        """Fill the parameters that are not loaded yet, once the worker has stopped waiting for them.
-
-        They have held NaN since `begin`. Their values come from `source`, or by default from the last values
-        that were received.
-        """
-        assert self._plan is not None and self._arriving is not None
-        self._arriving.or_previous = True
-        for bucket in self._plan.buckets[self._loaded_buckets :]:
-            bucket.load(source or self._arriving)
+        """Stop waiting for the parameters that are not loaded yet, and load them from `source`, if any."""
+        assert self._plan is not None
+        if source is not None:
+            for bucket in self._plan.buckets[self._loaded_buckets :]:
+                bucket.load(source)
         self._loaded_buckets = len(self._plan.buckets)
         self._load(self._loaded_buckets)
 
@@ -338,28 +387,29 @@ class ForwardOverlap:
     def _by_storage(self) -> dict[int, list[Slot]]:
         """Return the parameters that may be loaded during forward, grouped by their storage's address.
 
-        These are the plain `nn.Parameter`s that only the optimizer changes. Each is given as a `Slot`, its
-        position in the flat array of the model's tensors.
+        These are the plain `nn.Parameter`s that only the optimizer changes, and of which the program keeps
+        no view.
         """
         slots_by_storage: dict[int, list[Slot]] = {}
         for slot in self._trainable():
             parameter = self._flat.parameter(slot.entry.name)
             if type(parameter) is nn.Parameter and (storage := storage_of(parameter)):
                 slots_by_storage.setdefault(storage, []).append(slot)
-        return slots_by_storage
+        return {storage: slots for storage, slots in slots_by_storage.items() if not self._has_view(slots)}
 
     def _trainable(self) -> list[Slot]:
         return [slot for slot in self._flat.schema.moving if slot.entry.role == "trainable"]
 
     def _plan_order(self) -> None:
         flat = self._flat
-        by_storage = self._by_storage()
-        used = [slot for storage in self._used_storages for slot in by_storage.get(storage or 0, ())]
+        storages = [self._candidates[storage] for storage in self._used_storages if storage is not None]
+        used = list(chain.from_iterable(storages))
         tensors = {slot: flat.parameter(slot.entry.name) for slot in self._trainable()}
         if not is_worth_overlapping(sum(slot.size for slot in used), sum(slot.size for slot in tensors)):
             self._disable(
-                "most parameters are unused, or are read by a CUDA graph, an extension or another thread",
-                "use the parameters in torch operations of the training thread",
+                "most parameters are unused, or are read by a kept view, a CUDA graph, an extension or "
+                "another thread",
+                "use the parameters only in torch operations of the training thread",
             )
             return
         gpus = {tensor.device for tensor in tensors.values() if tensor.is_cuda}
@@ -371,44 +421,22 @@ class ForwardOverlap:
             [[slot for slot in flat.schema.moving if slot not in late], *groups],
             [Bucket(((slot, tensors[slot]) for slot in slots), streams) for slots in groups],
             WriteDetector({slot.entry.name: tensor for slot, tensor in tensors.items() if slot not in late}),
+            storages,
         )
+        self._check_from = 0
         self._member.inbox.ordered = False
 
-    def _disable_if_unsafe(self) -> None:
-        """Turn `overlapForward` off, with a warning, if the last mini-batch has shown that it is unsafe.
-
-        For example, the program read a parameter before it had arrived, or it uses torch.compile.
-        """
-        task = self._task
-        self._task = None
-        if task is None or not self._has_run:
-            return
-        may_be_io_error = self._failed_reads == 1  # only a second failed read is blamed on the overlap
-        repeat_requested = task.phase is TaskPhase.REPEAT_REQUESTED and not task.has_overflowed
-        sent_finite_result = task.phase is TaskPhase.SENT and task.result_is_finite
-        if repeat_requested and not task.taken and not self._failed_reads:
-            self._disable(
-                "a result was not finite, and a mini-batch from the script's own loader cannot be computed "
-                "again to find out why; it was left out",
-                "read the data with session.batch()",
-            )
-        elif task.assign.ticket == self._repeated_ticket and sent_finite_result and not may_be_io_error:
-            self._disable(
-                "the program read a parameter before it had arrived, outside the torch operations of the "
-                "training thread; that mini-batch was computed again",
-                "do not read parameters in scripted functions, in other threads, or through kept NumPy views",
-            )
-        self._repeated_ticket = task.assign.ticket if repeat_requested else None
-        dynamo = sys.modules.get("torch._dynamo.utils")
-        if dynamo is not None and dynamo.counters["stats"]["unique_graphs"]:
-            self._disable("the program uses torch.compile", "run it without torch.compile")
-
     def _disable(self, cause: str, remedy: str) -> None:
-        if self._enabled:
-            self._enabled = False
+        if not self._enabled:
+            return
+        self._enabled = False
+        fact = f"the forward pass waits for all parameters, because {cause}"
+        if self._is_default:
+            _log.info("%s", fact)
+        else:
             self._member.notice(
                 reasons.FORWARD_NOT_OVERLAPPED,
-                f"the forward pass waits for all parameters, because {cause}",
+                fact,
                 f"training is correct; remove aggregation.overlapForward, or {remedy}",
             )
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from itertools import accumulate, pairwise
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from msgspec import UNSET, UnsetType
@@ -38,7 +38,6 @@ from backupsync_worker.tensors.accumulation import (
     Accumulation,
     ComputedGradient,
     clip_scale,
-    is_not_finite,
 )
 from backupsync_worker.tensors.device import count_elements
 from backupsync_worker.tensors.device_quantization import quantize
@@ -77,8 +76,8 @@ class TaskPhase(Enum):
     """The gradient was given up, for example because it would be late, its data was unreadable, the
     connection was lost, or the worker is stopping."""
     REPEAT_REQUESTED = auto()
-    """The gradient was given up, and the worker has asked to compute the same mini-batch again. Either
-    float16 overflowed, or forward may have used parameters that had not arrived."""
+    """The gradient has overflowed in float16, and the worker has asked to compute the same mini-batch
+    again."""
     FAILED = auto()
     """The task raised `GradientTask.error`, which ends training even if the program catches it."""
 
@@ -112,15 +111,6 @@ class GradientTask:
         self.error: BaseException | None = None
         """The exception with which this gradient's computation has failed; None unless the phase is
         FAILED."""
-        self.result_is_finite = True
-        """Whether the complete gradient and its loss are free of NaN and infinity. It is set even if sending
-        then fails."""
-        self.has_overflowed = False
-        """Whether the gradient overflowed in float16, so that the mini-batch is computed again with a smaller
-        loss scale."""
-        self.began_with_overlap = False
-        """Whether the forward pass began before all parameters were loaded (`overlapForward`). It stays true
-        after they have arrived, and after the task has ended."""
         self.estimate: FinishEstimate | None = None
         """Predicts when this gradient will be complete, for the aggregator's `adaptiveWait`; None if the
         aggregator needs no prediction."""
@@ -437,9 +427,6 @@ class GradientTask:
         self._restore_gradients()
         self._pushed += 1
         last = self._pushed == self.count and self._is_last_batch
-        is_first = self._pushed == 1 and self.is_first_batch
-        if self.began_with_overlap and is_first and weight != 0 and is_not_finite(loss):
-            self._repeat()
         self._has_loss = self._has_loss or loss is not None
         if self.is_share and self._pushed == self.count and not self._has_loss:
             self.leave_out(SKIPPED_BATCH)  # so that the aggregator finds the mini-batch, and replaces it
@@ -457,26 +444,11 @@ class GradientTask:
             self.leave_out(SKIPPED_BATCH)
             return False
         computed = self._accumulation.finish()
-        if self.began_with_overlap and not computed.finite:
-            self._repeat()
         if self.estimate is not None and not self.watch.injected:
             self.estimate.finished(self.watch.compute)
         self._member.enter("push")
         self._commit(computed, done_with_parameters)
         return True
-
-    def repeat(self) -> None:
-        """Give up this gradient, and ask the aggregator for the same mini-batch again.
-
-        It is used when a forward pass that began before all parameters had arrived may have a wrong result.
-        """
-        if not self.has_ended:
-            self._guarded(self._repeat)
-
-    def _repeat(self) -> NoReturn:
-        self.phase = TaskPhase.REPEAT_REQUESTED
-        self._member.inbox.allow_reassignment()
-        raise Abandon
 
     def _micro_batch(self, index: int) -> tuple[int, float]:
         """Return the number of examples in a micro-batch, and their fraction of its mini-batch."""
@@ -492,8 +464,9 @@ class GradientTask:
         try:
             self._accumulate(loss, weight, last=last)
         except Overflow:
-            self.has_overflowed = True
-            self._repeat()
+            self.phase = TaskPhase.REPEAT_REQUESTED
+            self._member.inbox.allow_reassignment()
+            raise Abandon from None
 
     def _accumulate(self, loss: Tensor | None, weight: float | None, *, last: bool) -> None:
         accumulation = self._accumulation
@@ -564,7 +537,6 @@ class GradientTask:
         assert self._accumulation is not None
         inbox = self._member.inbox
         buffers = self._flat.buffers()
-        self.result_is_finite = computed.finite and math.isfinite(computed.loss)
         timing = self.watch.timing()
         logs = self._logs()
         metrics = self._logged.means(logs, previous_accepted=not inbox.last_commit_failed)
@@ -575,7 +547,7 @@ class GradientTask:
             ticket=self.assign.ticket,
             scale=clip_scale(computed.norm, self._training.clip_norm if self._steps == 1 else None),
             examples=self._accumulation.kept,
-            finite=self.result_is_finite,
+            finite=computed.finite and math.isfinite(computed.loss),
             norm=computed.norm,
             loss=computed.loss,
             absent=computed.absent,

@@ -41,10 +41,12 @@ from backupsync_worker.telemetry.logged_values import LoggedValues
 from backupsync_worker.tensors.accumulation import autocast_context
 from backupsync_worker.tensors.device import describe_shapes, to_device
 from backupsync_worker.tensors.flat_model import FlatModel
+from backupsync_worker.tensors.loss_scaling import free_graph
 from backupsync_worker.tensors.seeding import save_rng_state
 from backupsync_worker.training.gradient_task import GradientTask, TaskPhase
 from backupsync_worker.training.iteration import Iteration
 from backupsync_worker.training.loss_weights import WeightValidator, loss_and_weight
+from backupsync_worker.training.overlap_check import OverlapCheck
 from backupsync_worker.training.worker_loop import LeftEarly, WorkerLoop
 
 _log = logging.getLogger(__name__)
@@ -127,6 +129,20 @@ class StepRunner:
             self._is_reading = False
         return task.take()
 
+    def forward(self, loss_of: Callable[..., Any], *arguments: Any) -> Any:
+        """Return `loss_of(*arguments)`. If the step checks `overlapForward`, an extra pass comes first."""
+        check = self._overlap_check
+        return loss_of(*arguments) if check is None else check.compare(loss_of, *arguments)
+
+    @property
+    def _overlap_check(self) -> OverlapCheck | None:
+        return None if self._loop.overlap is None else self._loop.overlap.check
+
+    @property
+    def in_extra_pass(self) -> bool:
+        """Whether the program's code runs only to check `overlapForward`, and must not affect the job."""
+        return self._overlap_check is not None and self._overlap_check.in_extra_pass
+
     def backward(self, loss: Tensor | None, weight: float | Tensor | None = None) -> None:
         """Run backward on one micro-batch's loss; after a mini-batch's last one, also send the gradient.
 
@@ -140,10 +156,9 @@ class StepRunner:
                 "push() was called again after the gradient was sent; add up the losses and push their sum"
             )
         if self._loop.overlap is not None:
-            self._loop.overlap.end_forward(self._overlap_guard)
-        if task.phase is TaskPhase.REPEAT_REQUESTED:
-            self._send_ready(custom_loop=False)
+            self._loop.overlap.end_forward(self._overlap_guard, has_loss=loss is not None)
         if task.has_ended:
+            self._free_unused_graph(loss)
             return
         self._autocast.close()
         checked_weight = None if loss is None else self._check_weight(weight)
@@ -154,6 +169,7 @@ class StepRunner:
             self.computed = True
         elif task.has_ended:
             self._send_ready(custom_loop=self._changes.custom_loop)
+            self._free_unused_graph(loss)
 
     def end_step(self) -> None:
         """End the step. Raises ProgramError if it had no backward, or changed the model afterwards."""
@@ -206,6 +222,11 @@ class StepRunner:
             )
         return None if weight is None else self._weight_validator.take(weight)
 
+    def _free_unused_graph(self, loss: Tensor | None) -> None:
+        """Free the views of parameters in a loss that a script keeps, which would prevent an overlap."""
+        if self._loop.overlap is not None and self._changes.custom_loop and isinstance(loss, Tensor):
+            free_graph(loss)
+
     def _send_ready(self, *, custom_loop: bool) -> None:
         if self._member.joined:
             try:
@@ -224,7 +245,7 @@ class StepRunner:
 
         Outside a step, raise a ProgramError that names `call`, the method that was called.
         """
-        if self.step is None or self._task is None:
+        if self.step is None or self._task is None or self.in_extra_pass:
             raise outside_loop_error(call)
         return self._task
 
@@ -275,23 +296,6 @@ class StepRunner:
             self._send_ready(custom_loop=False)
 
     # ---- Recovery from errors
-
-    @property
-    def may_have_read_early(self) -> bool:
-        """Whether the current forward pass began before all parameters arrived, and has not finished."""
-        task = self._task
-        if task is None or task.has_ended:
-            return False
-        return task.began_with_overlap and not task.has_pushed
-
-    def repeat_without_overlap(self) -> None:
-        """Give up a failed step whose forward pass began before all parameters had arrived.
-
-        A missing parameter may have caused the error, so the worker asks for the same mini-batch again.
-        """
-        self.leave_step()
-        self.current_task("repeat").repeat()
-        self._send_ready(custom_loop=False)
 
     def give_up_share(self, error: Exception) -> bool:
         """After `error`, abandon the gradient if it covers examples of missing workers; return True if so.

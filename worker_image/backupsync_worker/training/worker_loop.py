@@ -15,7 +15,7 @@ from backupsync.batch_ranges import batch_index
 from backupsync.errors import ProgramError, Refused
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
-from backupsync.spec import JobSpec
+from backupsync.spec import JobSpec, features
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import (
     EXAMPLE_LENGTHS,
@@ -137,7 +137,8 @@ class WorkerLoop:
             self._create_task = partial(LocalStepsTask, optimizer_state=self._optimizer_state)
         self.overlap: ForwardOverlap | None = None
         if spec.aggregation.overlap_forward:
-            self.overlap = ForwardOverlap(member, flat, spec.worker.process_count)
+            is_default = launch.parsed_job.is_default(features.OVERLAP_FORWARD.path)
+            self.overlap = ForwardOverlap(member, flat, spec.worker.process_count, is_default=is_default)
         self._estimate = FinishEstimate()
         self.lengths_of: LengthsOf | None = None
         """With `groupByLength`, the program's function that returns the lengths of a dataset's examples."""
@@ -521,10 +522,6 @@ class WorkerLoop:
             if task.phase is TaskPhase.FAILED:
                 raise
             can_read_again = self.batches_per_epoch is not None  # a stream cannot be read again
-            if task.began_with_overlap and can_read_again and task.is_first_batch:
-                task.repeat()  # the cause may be the NaN in a parameter that had not arrived
-                self._member.ready(at_once=True)
-                return False
             if can_read_again and self.give_up_share(task, error):
                 return False
             short = None if self._collate is None or task.is_share else self.short_batch(error)
