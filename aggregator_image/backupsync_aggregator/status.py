@@ -47,7 +47,6 @@ from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.stream_gaps import StreamGaps
 
 _INTERVAL_SECONDS: Final = 0.1
-_BOTTLENECKS: Final = (reasons.EXCHANGE_BOTTLENECK, reasons.WAITING_FOR_PARAMETERS)
 
 _log = logging.getLogger(__name__)
 
@@ -125,7 +124,7 @@ class RunWarnings:
         return grace_warning(self._saver.checkpoint_time, settings.suspend_grace_seconds, self._grace_periods)
 
     def _is_new_bottleneck(self, remark: Remark) -> bool:
-        return remark.reason in _BOTTLENECKS and remark.reason not in self._logged
+        return remark.reason == reasons.EXCHANGE_BOTTLENECK and remark.reason not in self._logged
 
     def _count_unsaved(self, iteration: int, now: float) -> None:
         """Record in the trace a failure to write a checkpoint or the model, unless the last call saw it too.

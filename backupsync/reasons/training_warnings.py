@@ -233,15 +233,9 @@ BACKUPS_WASTED = groups.TRAINING_WARNINGS.declare(
     remedy="Suspend the job and set `aggregation.adaptiveWait: true`, or `false` to keep exactly N without "
     "this warning.",
 )
-WAITING_FOR_PARAMETERS = groups.TRAINING_WARNINGS.declare(
-    "WaitingForParameters",
-    "For over a tenth of each iteration, workers are idle while parameters arrive, and could run "
-    "their forward pass. Jobs on one host never get this warning.",
-    remedy="Suspend the job and set `aggregation.overlapForward: true`, or `false` to turn this warning off.",
-)
 FORWARD_NOT_OVERLAPPED = groups.TRAINING_WARNINGS.declare(
     "ForwardNotOverlapped",
-    "`aggregation.overlapForward` is set, but a worker waits for all parameters before its forward pass. "
+    "The manifest sets `aggregation.overlapForward`, but a worker waits for all parameters before forward. "
     "Training is correct. The message names the cause, such as `torch.compile`.",
     remedy="Remove the field or the cause.",
 )

@@ -11,9 +11,7 @@ from backupsync.report.stats import Histogram
 from backupsync.report.trace_totals import Totals
 from backupsync.trace import Iteration, Line, Summary, TraceError
 
-_ADVICE_ON_SPEED: Final = frozenset(
-    {reasons.EXCHANGE_BOTTLENECK, reasons.BACKUPS_WASTED, reasons.WAITING_FOR_PARAMETERS}
-)
+_ADVICE_ON_SPEED: Final = frozenset({reasons.EXCHANGE_BOTTLENECK, reasons.BACKUPS_WASTED})
 """These warnings would blame the aggregator for the chief's time, or name settings that such a job lacked."""
 
 

@@ -19,19 +19,9 @@ _MIN_ITERATIONS: Final = 20
 _MIN_EXCHANGE_SECONDS: Final = 0.05
 """Shards are advised only if workers wait at least this long per iteration for transfers and the update. A
 shorter wait may be caused by latency or by a busy node, which shards do not remove."""
-_MIN_TRANSFER_SECONDS: Final = 0.01
-"""The shortest transfer time per iteration for which `overlapForward` (starting the forward pass while
-parameters still arrive) is predicted to save anything."""
 _MIN_SPEEDUP: Final = 1.3
 """A job is warned that it needs more shards if they are predicted to make it at least this many times as
 fast."""
-_TRANSFER_PER_PARAMETERS: Final = 2
-"""The assumed ratio of an iteration's whole transfer time (parameters and gradient) to that of the parameters
-alone, which is the part that `overlapForward` can overlap with the forward pass. The real ratio is at most
-this."""
-_STEP_PER_FORWARD: Final = 3
-"""The assumed ratio of a worker's compute time to its forward pass alone. The backward pass takes about twice
-as long as the forward pass."""
 _CHANGED_PACE: Final = 2.0
 """If the latest iterations' median time differs from that of all kept iterations by more than this factor,
 the job's speed has changed, and only the latest ones are used to find a bottleneck."""
@@ -83,31 +73,6 @@ class RecentIterations(Struct, omit_defaults=True):
         self.machines = line.live
         self.working = 0.0
         self.busy = 0.0
-
-
-def overlap_gain(working: float, transfer: float, other: float = 0.0) -> float:
-    """Return the fraction of an iteration that `overlapForward` is predicted to save.
-
-    That setting starts the forward pass while parameters still arrive. The arguments are an iteration's
-    seconds of computing, of transfers, and of everything else.
-    """
-    if transfer < _MIN_TRANSFER_SECONDS:
-        return 0.0
-    overlapped = min(transfer / _TRANSFER_PER_PARAMETERS, working / _STEP_PER_FORWARD)
-    return overlapped / (working + transfer + other)
-
-
-def recent_overlap_gain(recent: RecentIterations, *, allows_shards: bool = True) -> float:
-    """Return the median fraction of a recent iteration that `overlapForward` is predicted to save.
-
-    That setting starts the forward pass while parameters still arrive. The result is 0 if too few iterations
-    were timed, or if the job can use shards (`allows_shards`) and should get more of them first.
-    """
-    if len(recent.times) < _MIN_ITERATIONS or (allows_shards and find_bottleneck(recent, pauses_often=True)):
-        return 0.0
-    return median(
-        overlap_gain(times.working, times.transfer, times.update + times.other) for times in recent.times
-    )
 
 
 def _usual_times(times: list[IterationTimes]) -> IterationTimes:

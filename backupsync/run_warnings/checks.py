@@ -8,7 +8,7 @@ from msgspec import Struct, structs
 from backupsync import reasons
 from backupsync.formatting import format_count, was_or_were
 from backupsync.reasons import Remark
-from backupsync.run_warnings.bottleneck import find_bottleneck, recent_overlap_gain
+from backupsync.run_warnings.bottleneck import find_bottleneck
 from backupsync.run_warnings.counters import RunCounters
 from backupsync.run_warnings.evaluation_errors import remedy_for
 from backupsync.spec import suggestions
@@ -45,8 +45,8 @@ _MIN_LOSS_FRACTION: Final = 0.05
 """One condition for a warning about biased training: the loss of dropped mini-batches must differ from that
 of accepted ones by more than this fraction of the training loss."""
 _MIN_AVOIDABLE_SHARE: Final = 0.1
-"""The fraction of the training time that `adaptiveWait` or `overlapForward` must be predicted to save before
-a warning recommends it."""
+"""The fraction of the training time that `adaptiveWait` must be predicted to save before a warning
+recommends it."""
 _MIN_LATE_SAMPLES: Final = 4
 """How many late gradients must have been computed to the end before the final report estimates what
 `adaptiveWait` would gain by waiting for them."""
@@ -55,8 +55,8 @@ _MIN_LATE_SAMPLES_RUNNING: Final = 12
 `adaptiveWait`. That takes up to about 100 late gradients. It is high because the first steps are often
 atypical, and the warning's event cannot be taken back."""
 _MIN_STEP_SECONDS: Final = 0.02
-"""The shortest step time for which `adaptiveWait` or `overlapForward` is recommended. In shorter steps, the
-differences between workers are scheduling noise."""
+"""The shortest step time for which `adaptiveWait` is recommended. In shorter steps, the differences
+between workers are scheduling noise."""
 _FREQUENT_PAUSE_ITERATIONS: Final = 4
 """If checkpoints or evaluations come at least once in this many iterations, their pauses can shift the median
 iteration time. The search for a bottleneck then counts only transfers and the update as waiting."""
@@ -86,8 +86,8 @@ class RunContext(Struct, frozen=True, kw_only=True):
     ddp: bool = False
     is_script: bool = False
     adaptive_wait: bool = False
-    could_set: tuple[str, ...] = ()
-    """The fields among `adaptiveWait` and `overlapForward` that the job allows and has left unset."""
+    could_wait: bool = False
+    """Whether the job allows `adaptiveWait`, and has left it unset."""
     allows_shards: bool = True
     needs_mirrors: bool = True
     """Whether advice to add parameter server shards must also recommend `mirrorShards`, which keeps a second
@@ -113,7 +113,7 @@ class RunContext(Struct, frozen=True, kw_only=True):
         besides_shards = {path: on for path, on in suggestions.speedups(spec).items() if path in speedups}
         return cls(
             adaptive_wait=adaptive_wait,
-            could_set=tuple(path.removeprefix("aggregation.") for path in speedups),
+            could_wait=bool(suggestions.adaptive_wait(spec)),
             allows_shards=suggestions.allows_shards(spec),
             needs_mirrors=suggestions.needs_mirrors(spec),
             speedups_besides_shards=suggestions.instruction(besides_shards),
@@ -362,10 +362,7 @@ def exchange_bottleneck(counters: RunCounters, context: RunContext) -> Iterator[
 
 
 def avoidable_time(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
-    """Recommend `adaptiveWait` and `overlapForward`, each if it would save over a tenth of the time.
-
-    A setting that the job has explicitly turned off is not recommended.
-    """
+    """Recommend `adaptiveWait` if it is unset, and would save over a tenth of the time."""
     if min(counters.busy.values(), default=0.0) < _MIN_STEP_SECONDS:
         return
     min_samples = _MIN_LATE_SAMPLES if context.over else _MIN_LATE_SAMPLES_RUNNING
@@ -373,22 +370,12 @@ def avoidable_time(counters: RunCounters, context: RunContext) -> Iterator[Remar
     dropped = sum(outcomes.dropped for outcomes in counters.ranks.values())
     gains = counters.wait_gains
     gain = gains.mean * dropped / (counters.accepted + dropped)
-    if "adaptiveWait" in context.could_set and gains.count >= min_samples and gain > _MIN_AVOIDABLE_SHARE:
+    if context.could_wait and gains.count >= min_samples and gain > _MIN_AVOIDABLE_SHARE:
         yield Remark(
             reasons.BACKUPS_WASTED,
             f"waiting for the gradients that were only just late {would_save} about {gain:.0%} of the "
             "time per trained example",
             "set aggregation.adaptiveWait: true",
-        )
-    if "overlapForward" not in context.could_set:
-        return
-    gain = recent_overlap_gain(counters.timing, allows_shards=context.allows_shards)
-    if gain > _MIN_AVOIDABLE_SHARE:
-        yield Remark(
-            reasons.WAITING_FOR_PARAMETERS,
-            f"starting the forward pass while the parameters arrive {would_save} about {gain:.0%} of the "
-            "time",
-            "set aggregation.overlapForward: true",
         )
 
 

@@ -22,7 +22,6 @@ BUSY_MACHINE: Final = (
     reasons.SLOW_BATCHES_DIFFER,
     reasons.STRAGGLER_DETECTED,
     reasons.STRAGGLERS_JOB_WIDE,
-    reasons.WAITING_FOR_PARAMETERS,
     reasons.WORKERS_NEVER_ACCEPTED,
 )
 """Warnings about measured speed, which can be true of any job whose pods compete for two cores."""

@@ -5,7 +5,6 @@ from message_facts import mentions
 from msgspec import structs
 
 from backupsync.run_warnings import RunContext, RunCounters, warnings_for
-from backupsync.run_warnings.bottleneck import overlap_gain
 from backupsync.shard_advisor import ExchangeModel
 from backupsync.trace import Gradient, Iteration, Traffic
 
@@ -102,10 +101,8 @@ def test_more_shards_are_recommended_with_mirrors(spec, has_mirrors):
     assert ("aggregation.mirrorShards: true" in message) == has_mirrors
 
 
-def test_a_job_that_has_declined_shards_is_only_told_of_the_overlap():
-    message = warning(run(compute=1.0, transfer=1.28), aggregation={"shards": 1})
-    assert "overlapForward: true" in message
-    assert "shards" not in message
+def test_a_job_that_has_declined_shards_gets_no_warning():
+    assert not warning(run(compute=1.0, transfer=1.28), aggregation={"shards": 1})
 
 
 def test_there_is_no_warning_in_a_mode_that_refuses_shards():
@@ -139,20 +136,6 @@ def test_an_exchange_takes_as_long_as_the_busiest_link_needs(shards, dedicated, 
     assert model.seconds(shards) == pytest.approx(copies * 0.64 + 0.08 / shards)
 
 
-@pytest.mark.parametrize(
-    ("working", "transfer", "saved_seconds"),
-    [
-        pytest.param(0.9, 0.1, 0.05, id="half of the transfer"),
-        pytest.param(0.3, 0.7, 0.1, id="a third of the step"),
-        pytest.param(0.03, 0.009, 0.0, id="a short transfer"),
-    ],
-)
-def test_the_overlap_saves_the_shorter_of_the_forward_pass_and_the_parameters_transfer(
-    working, transfer, saved_seconds
-):
-    assert overlap_gain(working, transfer) == pytest.approx(saved_seconds / (working + transfer))
-
-
 @pytest.mark.parametrize(("shards", "warns"), [(3, False), (2, True)])
 def test_more_shards_are_recommended_only_for_a_speedup_of_three_tenths(shards, warns):
     """With 4 shards, the job would be 1.18 times as fast as with 3, and 1.43 times as fast as with 2."""
@@ -161,16 +144,6 @@ def test_more_shards_are_recommended_only_for_a_speedup_of_three_tenths(shards, 
 
 def at_the_end(counters, **spec):
     return [each.message for each in warnings_for(counters, RunContext.of({"spec": spec}, over=True))]
-
-
-def test_overlap_forward_is_named_during_and_after_the_run_if_it_would_save_a_tenth():
-    idle = run(compute=1.0, transfer=0.4, shards=8)
-    (message,) = at_the_end(idle)
-    assert mentions(message, "14%", "aggregation.overlapForward: true")
-    assert mentions(warning(idle), "would save", "14%", "aggregation.overlapForward: true")
-    assert not at_the_end(run(compute=1.0, transfer=0.2, shards=8))
-    for fields in ({"overlapForward": True}, {"overlapForward": False}, {"localSteps": 4}):
-        assert not at_the_end(idle, aggregation=fields)
 
 
 @pytest.mark.parametrize(("workers", "late", "saved"), [(7, 1.01, "12%"), (7, 2.0, None), (20, 1.0, None)])

@@ -112,7 +112,7 @@ def test_adaptive_wait_is_recommended_only_from_enough_samples_of_long_steps(
         wait_gains=RunningStats(count=samples, mean=1.0),
         busy={0: step_seconds},
     )
-    assert bool(warnings_for(counters, RunContext(over=over, could_set=("adaptiveWait",)))) == warns
+    assert bool(warnings_for(counters, RunContext(over=over, could_wait=True))) == warns
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 from backupsync.backup_advisor import MIN_SPEEDUP, Advice, Split
 from backupsync.report.advisor_inputs import TraceStats
-from backupsync.run_warnings.bottleneck import overlap_gain
 from backupsync.spec import suggestions
 from backupsync.spec.aggregation import MAX_SHARDS
 
@@ -83,9 +82,4 @@ def optional_speedups(advice: Advice, run: TraceStats) -> dict[str, str]:
         return effects
     if suggestions.adaptive_wait(spec) and best.backup_workers and not prefers_balancing(advice, run):
         effects["aggregation.adaptiveWait"] = "no gradient is dropped for being only just late"
-    if suggestions.overlap_forward(spec) and advice.sharding is not None:
-        times = advice.sharding.recommended
-        gain = overlap_gain(times.iteration_seconds - times.exchange_seconds, times.exchange_seconds)
-        if 1 + gain >= MIN_SPEEDUP:
-            effects["aggregation.overlapForward"] = f"an iteration takes about {gain:.0%} less time"
     return effects

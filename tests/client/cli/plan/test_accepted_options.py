@@ -61,16 +61,12 @@ def test_a_run_accepts_the_options_of_every_plan(trace, tmp_path, job):
     ("job", "value"),
     [
         ({}, True),
-        ({"aggregation": {"adaptiveWait": False, "overlapForward": False}}, False),
+        ({"aggregation": {"adaptiveWait": False}}, False),
     ],
 )
-def test_the_wait_and_the_overlap_are_recommended_where_a_job_can_use_them(trace, tmp_path, job, value):
-    run = trace(exchanges_of(0.001), traffic=traffic_of(25, one_host=True), **job)
-    on_a_network = pasted(call("--trace", run, "--link", 10, "--machines", 8), tmp_path / "job.yaml")
-    assert on_a_network.spec.aggregation.overlap_forward is value
+def test_adaptive_wait_is_recommended_unless_the_job_declines_it(trace, job, value):
     with_a_slow_rank = call("--trace", trace(**job)).stdout
     assert ("--set aggregation.adaptiveWait=true" in with_a_slow_rank) == bool(value)
-    assert "overlapForward" not in with_a_slow_rank
 
 
 def test_local_steps_are_recommended_in_place_of_the_policy_redistribute(trace, tmp_path):
