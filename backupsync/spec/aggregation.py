@@ -180,8 +180,9 @@ class AggregationSpec(SpecModel):
     while that lowers the time per trained example, and for mini-batches that are late because they are
     costly. Defaults to false, which averages exactly N."""
     overlap_forward: bool | None = None
-    """Whether a worker starts its forward pass while the parameters are still arriving. The results are the
-    same. Defaults to false."""
+    """Whether a worker starts its forward pass while the parameters are still arriving. Each worker first
+    checks that the results are the same, and otherwise waits for all parameters. Defaults to true, except
+    with shared memory, several processes per worker, or a script's own loader."""
     choose: Choose | None = None
     """Whether to look for a better split into workers and backups. After each window (`stragglers.window`),
     Recommend reports a split that would be at least 5 % faster. Adapt moves N toward it, by one per window

@@ -77,8 +77,12 @@ def _shards(job: BackupSyncJob, backend: Backend) -> Value | None:
     return "Auto" if auto_shard_count(job.spec) > 1 else None
 
 
-def _overlap_forward(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
-    return None
+def _overlap_forward(job: BackupSyncJob, backend: Backend) -> Value | None:
+    """On where parameters take time to arrive. Only a worker can tell whether a script has its own loader."""
+    shares_memory = not backend.is_cluster and job.spec.may_share_memory
+    if shares_memory or backend.is_virtual or job.spec.worker.process_count > 1:
+        return None
+    return True
 
 
 def _below_quorum_policy(job: BackupSyncJob, backend: Backend) -> Value | None:

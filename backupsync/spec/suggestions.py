@@ -29,8 +29,7 @@ _EFFECTS: Final = {
     "job several times slower; they double the number of pods, and a tiny model needs none.",
     features.ADAPTIVE_WAIT.path: "adaptiveWait also uses the gradients that are only just late; an update "
     "then averages up to N + b of them, not exactly N.",
-    features.OVERLAP_FORWARD.path: "overlapForward starts the forward pass while parameters arrive; a "
-    "program that reads them in another thread or outside torch's operations may find NaN.",
+    features.OVERLAP_FORWARD.path: "overlapForward starts the forward pass while parameters arrive.",
 }
 """For each speed setting that is recommended to new jobs, a sentence on what it gains and what its caveat
 is."""

@@ -47,6 +47,7 @@ def manifest(
         common |= {"iterations": WARM_UP + iterations, "batchSize": 1, "optimizer": OPTIMIZER}
         checkpoint = {"everyIterations": NEVER}
         policies["belowQuorum"] = {"policy": "Wait"}  # the harness pauses workers, which then look lost
+        policies["overlapForward"] = False  # the figures with it say so
         needs_all_batches = training.get("epochs") or training.get("loader", {}).get("groupByLength")
         if not needs_all_batches and not aggregation.get("adaptiveWait"):
             policies["droppedBatches"] = "Discard"  # as in the paper

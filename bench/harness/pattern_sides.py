@@ -71,8 +71,9 @@ def template_side(file: Path, machines: int = 8) -> Variant:
 
 def advised_side(machines: int = 8) -> Variant:
     """Return the side whose manifest had only N and b, and has followed the advice of `validate` once."""
-    sizes = {"mode": "BackupSync", "workers": machines - 1, "backupWorkers": 1, "droppedBatches": None}
-    document = local_runs.manifest("advised", {"entrypoint": "train:Program"}, sizes, iterations=1)
+    sizes = {"mode": "BackupSync", "workers": machines - 1, "backupWorkers": 1}
+    unset = {"droppedBatches": None, "overlapForward": None}
+    document = local_runs.manifest("advised", {"entrypoint": "train:Program"}, sizes | unset, iterations=1)
     for path, value in suggestions.speedups(BackupSyncJob.model_validate(document).spec).items():
         section, field = path.split(".")
         document["spec"][section][field] = value

@@ -36,8 +36,8 @@ def debug_job(job: BackupSyncJob) -> BackupSyncJob:
 def _use_one_process(spec: dict[str, Any], original: JobSpec) -> None:
     spec |= {"worker": {}, "shard": None, "stragglers": {}}
     spec["aggregation"] |= {"workers": 1, "backupWorkers": 0}
-    # With overlapForward, a debugger would show parameters that have not arrived yet.
-    for name in ("shards", "mirrorShards", "adaptiveWait", "overlapForward", "choose"):
+    spec["aggregation"]["overlapForward"] = False  # a debugger would show the previous parameters
+    for name in ("shards", "mirrorShards", "adaptiveWait", "choose"):
         spec["aggregation"].pop(name, None)
     training = spec["training"]
     training["minBatchSize"] = None

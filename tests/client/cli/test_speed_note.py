@@ -55,7 +55,7 @@ def test_following_the_first_advice_once_gives_the_templates_speed_settings(comm
 @pytest.mark.parametrize("command", COMMANDS)
 def test_the_note_has_each_caveat(command):
     note = call(f"{command} short.yaml").stderr
-    assert mentions(" ".join(note.split()), "number of pods", "tiny model", "N + b", "NaN", "shards: 1")
+    assert mentions(" ".join(note.split()), "number of pods", "tiny model", "N + b", "shards: 1")
 
 
 @pytest.mark.parametrize("command", COMMANDS)

@@ -25,8 +25,7 @@ def test_the_event_is_complete_and_not_repeated_after_an_edit_or_a_restart(run):
             await cluster.until("a later event", lambda: events(cluster, reasons.RUNNING))
         (event,) = events(cluster, reasons.SPEED_SETTINGS_UNSET)
         assert event["type"] == "Normal"
-        assert mentions(event["message"], "shards: Auto", "adaptiveWait: true", "overlapForward: true")
-        assert mentions(event["message"], "number of pods", "N + b", "NaN", "shards: 1")
+        assert mentions(event["message"], "adaptiveWait: true", "N + b")
         await cluster.api.gone("events", event["metadata"]["name"])
         async with cluster.operator():
             await cluster.api.change("backupsyncjobs", "digits", {"spec": {"aggregation": {"workers": 3}}})

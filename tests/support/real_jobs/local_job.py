@@ -102,6 +102,8 @@ class WatchedJob(ABC):
             spec[section] = {**spec.get(section, {}), **values}
         if not spec["program"].get("ddp"):  # on a busy host, others would compute for a starved worker
             spec["aggregation"].setdefault("belowQuorum", {"policy": "Wait"})
+        if {"shards", "wire"} & spec["aggregation"].keys() and not spec["program"].get("ddp"):
+            spec["aggregation"].setdefault("overlapForward", False)  # its check calls `loss` once more
         self.manifest.write_text(yaml.safe_dump(job_document({"name": self.name}, spec)))
         return self
 
