@@ -32,7 +32,7 @@ def test_explain_says_what_the_missing_workers_cost(jobs):
     job.wait(lambda: any(condition.reason == "Redistributed" for condition in job.status.conditions))
     how, why, *_ = explain(read_details(job.home, [], "--local"), everything=False)
     assert mentions(how, "is training", "workers are missing")
-    assert mentions(why, "1 of 4", "1.33")
+    assert mentions(why, "1 of 4", "2 times")
     (job.directory / "continue").touch()
     assert job.finish() == 0, job.explain()
     assert job.report["redistribution"]["iterations"] == ITERATIONS - 2
