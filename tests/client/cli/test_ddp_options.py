@@ -8,6 +8,7 @@ import yaml
 
 from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import SkipPolicy, parse_manifest
 from backupsync_client.cli.job_source import JobOptions
@@ -87,7 +88,7 @@ def test_the_script_of_a_manifest_runs_in_ddp_mode_only_with_the_option(command)
 
 @pytest.mark.parametrize(("option", "mode"), [("", "ReadWriteOnce"), ("--script-resumes", "ReadWriteMany")])
 def test_only_a_script_that_resumes_needs_a_shared_volume(option, mode):
-    claim = job_of(f"{option} train.py", "submit").spec.checkpoint.volume_claim_template
+    claim = expected_job(job_of(f"{option} train.py", "submit")).spec.claim_template
     assert claim["spec"]["accessModes"] == [mode]
 
 
