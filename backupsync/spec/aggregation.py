@@ -142,7 +142,8 @@ class QuorumSpec(SpecModel):
     # A factory is no default in the CRD.
     policy: BelowQuorum = Field(default_factory=lambda: BelowQuorum.WAIT)
     """Wait waits for replacements. Redistribute divides the N mini-batches of each update among the live
-    workers. Shrink continues with one mini-batch per live worker. Fail fails the job at once."""
+    workers. Shrink continues with one mini-batch per live worker. Fail fails the job at once. Defaults to
+    Redistribute where the job allows it, but to Wait with `clipNorm` and for a script."""
     deadline_seconds: float = Field(default=600.0, gt=0)
     """With Wait, the job fails after this many seconds with fewer than N workers, also before training
     starts. With Redistribute, training starts with fewer after this long, and with Shrink, it shrinks after

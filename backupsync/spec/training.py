@@ -203,7 +203,8 @@ class TrainingSpec(SpecModel):
     """Number of examples in the mini-batch of one worker."""
     min_batch_size: int | None = Field(default=None, ge=1)
     """Gives slower workers smaller mini-batches, down to this size, so that all finish at the same time.
-    The fastest workers keep batchSize. The dataset must have a length. If unset, all sizes are equal."""
+    The fastest workers keep batchSize. The dataset must have a length. If unset, all sizes are equal. Half of
+    batchSize or less also lets workers divide the examples of missing ones evenly."""
     accumulate: int = Field(default=1, ge=1)
     """Number of micro-batches per mini-batch (gradient accumulation). It must divide batchSize."""
     seed: int = Field(default=0, ge=0, lt=2**63)

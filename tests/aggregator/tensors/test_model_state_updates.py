@@ -312,6 +312,14 @@ def test_buffers_are_valid_when_finite_or_unchanged(toys):
         assert state.buffers.are_valid(toys.buffers(schema, mask=torch.tensor(value))) is sound
 
 
+def test_a_constant_buffer_does_not_count_as_written(toys):
+    schema = Schema((toys.entry("w", 1), toys.entry("mask", 2, role="buffer")))
+    mask = torch.tensor([0.0, float("-inf")])
+    buffers = toys.state(schema, toys.spec(), mask=mask).buffers
+    assert not buffers.were_written(toys.buffers(schema, mask=mask))
+    assert buffers.were_written(toys.buffers(schema, mask=mask + 1))
+
+
 def test_initial_sections_of_another_size_are_refused(toys):
     schema = Schema((toys.entry("w", 4), toys.entry("f", 4, role="frozen")))
     with pytest.raises(BackupSyncError, match="moving tensors have 12 bytes, expected 64"):

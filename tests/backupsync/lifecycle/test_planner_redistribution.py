@@ -165,6 +165,16 @@ def test_workers_that_cannot_load_the_program_fail_no_job_that_trains():
     assert len(world.events("WorkerCannotStart")) == 4
 
 
+def test_a_worker_that_keeps_crashing_fails_the_job_although_the_others_train():
+    world = make_job(backoffLimit=2).up()
+    for _ in range(3):
+        assert world.status.phase == "Running"
+        world.exit(world.worker(3), 1, "ValueError")
+        run(world)
+    assert world.status.phase == "Failed"
+    assert world.events("BackoffLimitExceeded")
+
+
 def test_a_rank_without_a_usable_gpu_fails_no_job_even_while_a_new_aggregator_waits():
     world = make_job(backoffLimit=0).up()
     world.vanish(world.epoch)
