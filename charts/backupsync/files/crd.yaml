@@ -1361,7 +1361,9 @@ spec:
                   overlapForward:
                     description: >-
                       Whether a worker starts its forward pass while the parameters are still arriving.
-                      The results are the same. Defaults to false.
+                      Each worker first checks that the results are the same, and otherwise waits for
+                      all parameters. Defaults to true, except with shared memory, several processes per
+                      worker, or a script's own loader.
                     type: boolean
                   choose:
                     description: >-
@@ -1461,7 +1463,8 @@ spec:
                         description: >-
                           Wait waits for replacements. Redistribute divides the N mini-batches of each
                           update among the live workers. Shrink continues with one mini-batch per live
-                          worker. Fail fails the job at once.
+                          worker. Fail fails the job at once. Defaults to Redistribute where the job allows
+                          it, but to Wait with `clipNorm` and for a script.
                         type: string
                         enum:
                         - Wait
@@ -1490,8 +1493,7 @@ spec:
                     description: >-
                       Requeue assigns the mini-batch of a dropped gradient to another worker. Discard
                       skips it, so up to b of every N + b mini-batches are never trained on. Defaults
-                      to Requeue with `epochs`, `adaptiveWait` or `groupByLength` and for streams, and
-                      to Discard otherwise.
+                      to Requeue.
                     type: string
                     enum:
                     - Discard
@@ -1728,7 +1730,8 @@ spec:
                     description: >-
                       Gives slower workers smaller mini-batches, down to this size, so that all finish
                       at the same time. The fastest workers keep batchSize. The dataset must have a length.
-                      If unset, all sizes are equal.
+                      If unset, all sizes are equal. Half of batchSize or less also lets workers divide
+                      the examples of missing ones evenly.
                     type: integer
                     minimum: 1
                     format: int64
@@ -1988,7 +1991,7 @@ spec:
                       job:
                         description: >-
                           Name of a job whose last checkpoint is used. On a cluster, that job must be
-                          in this namespace and have `storage` or a volumeClaimTemplate; it may have been
+                          in this namespace and have its checkpoints on its own claim; it may have been
                           deleted since. The new job waits while it is still training.
                         type: string
                         pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
@@ -2031,19 +2034,18 @@ spec:
                     format: int64
                   everySeconds:
                     description: >-
-                      Seconds between checkpoints, counted from the end of the previous one. The current
-                      iteration completes first. If the aggregator fails, at most about this much training
-                      is lost, plus the time to write two checkpoints in the background. It can be edited
-                      while the job runs.
+                      Seconds between checkpoints, counted from the end of the previous one; by default
+                      300, unless `everyIterations` is set. The current iteration completes first. If
+                      the aggregator fails, at most about this much training is lost, plus the time to
+                      write two checkpoints in the background. It can be edited while the job runs.
                     type: number
                     minimum: 0
                     exclusiveMinimum: true
                   everyIterations:
                     description: >-
-                      Iterations between checkpoints; by default 100, unless `everySeconds` is set. With
-                      both fields, whichever comes first applies. If the aggregator fails, at most this
-                      many are lost, or twice as many during a background write. It can be edited while
-                      the job runs.
+                      Iterations between checkpoints. With `everySeconds` as well, whichever comes first
+                      applies. If the aggregator fails, at most this many are lost, or twice as many during
+                      a background write. It can be edited while the job runs.
                     type: integer
                     minimum: 1
                     format: int64
@@ -2091,10 +2093,10 @@ spec:
                     description: >-
                       On a cluster, the size of the volume that keeps the checkpoints and the model, such
                       as `10Gi`. It is short for a volumeClaimTemplate in the default StorageClass, which
-                      is ReadWriteOnce, or ReadWriteMany with program.resumes. Without either field, an
-                      object store or a volume at `path`, the model is lost with the job's pods. It can
-                      be raised at any time, which expands the volume if its StorageClass allows that.
-                      A local run ignores it.
+                      is ReadWriteOnce, or ReadWriteMany with program.resumes. A job that has no other
+                      place for its results gets the chart's `jobs.checkpointStorage`, 25Gi by default.
+                      It can be raised at any time, which expands the volume if its StorageClass allows
+                      that. A local run ignores it.
                     type: string
                     maxLength: 32
                     x-kubernetes-validations:
