@@ -79,7 +79,7 @@ BENCHMARKS: Final = {
     "tail": Benchmark(straggler_speedup.measure, 5.5),
     "patterns": Benchmark(pattern_times.measure, 19, root=True),
     "template": Benchmark(pattern_times.measure_template, 14, root=True),
-    "advice": Benchmark(pattern_times.measure_advice, 3, always=False, root=True),
+    "shortest": Benchmark(pattern_times.measure_shortest, 3, root=True),
     "lengths": Benchmark(grouped_lengths.measure, 11, always=False, root=True),
     "lengths-loss": Benchmark(grouped_fine_tuning.measure, 15, always=False),
     "true-size": Benchmark(true_size.measure, 10, root=True, cgroups=True),

@@ -14,12 +14,11 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import yaml
 from baselines import async_save_baseline
 from harness import network_namespaces as network
 from harness.interleaving import Timing, endless, traced_timings
 from harness.measurement import Config, Row, row, write
-from harness.pattern_sides import POLL_SECONDS, TEMPLATE, TEMPLATE_FILE, template_side
+from harness.pattern_sides import POLL_SECONDS, TEMPLATE, TEMPLATE_FILE, template_job, template_side
 from harness.side_processes import Call
 from msgspec.structs import replace
 from programs.paced_model import Paced
@@ -187,8 +186,8 @@ def measure_pace(config: Config, pace: Pace) -> tuple[list[Row], dict[str, list[
     """Time a few checkpoints of each side; return the rows, and the seconds of each side's iterations."""
     ours, our_seconds = _measure_side(config, pace, _our_calls, _our_timings)
     theirs, their_seconds = _measure_side(config, pace, _ddp_calls, _ddp_timings)
-    template = yaml.safe_load(TEMPLATE_FILE.read_text(encoding="utf-8"))
-    interval_seconds = template["spec"]["checkpoint"]["everySeconds"]
+    interval_seconds = template_job(TEMPLATE_FILE, MACHINES).spec.checkpoint.every_seconds
+    assert interval_seconds is not None
     lost = [cost.lost_seconds for cost in ours]
     lost_by_ddp = [cost.lost_seconds for cost in theirs]
     writes = [cost.write_seconds for cost in ours]

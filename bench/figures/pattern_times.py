@@ -1,4 +1,4 @@
-"""Benchmarks `patterns`, `template`, `advice`, `ddp-accumulate`, `ddp-changing`: time per trained example.
+"""Benchmarks `patterns`, `template`, `shortest`, `ddp-accumulate`, `ddp-changing`: time per trained example.
 
 An example is weighted by its cost, so that leaving out costly mini-batches is no gain. A trial is a block of
 consecutive iterations. A row's value covers all its blocks, because a median would hide a cost that occurs
@@ -12,7 +12,7 @@ from typing import Any, Final
 from harness import network_namespaces as network
 from harness import pattern_sides
 from harness.measurement import Config, Row, write
-from harness.pattern_sides import ADVISED, ALL_SIDES, BASELINE, BOTH, DDP_MODE, SIDES, TEMPLATE, History
+from harness.pattern_sides import ALL_SIDES, BASELINE, BOTH, DDP_MODE, SHORTEST, SIDES, TEMPLATE, History
 from programs.pattern_script import Workload
 from programs.slowness_patterns import ALL_PATTERNS, PATTERNS, SERVER_PATTERNS, Pattern, Setup
 
@@ -29,8 +29,8 @@ PER_ITERATION: Final = "time per iteration"
 LEFT_OUT: Final = "work left out"
 COSTLY_TRAINED: Final = "costly batches trained"
 OVER_UNBALANCED: Final = "time per trained example over that without balancing"
-OVER_TEMPLATE: Final = "time per trained example over the template's"
-ADVICE_PATTERNS: Final = ("equal", "one-2.36")
+SHORTEST_GOALS: Final = {"equal": "<= 1.25", "one-2.36": "<= 0.57"}
+"""For the shortest manifest's time per trained example, by pattern."""
 
 Results = dict[str, dict[str, Row]]
 """The rows of one pattern, by side and measure."""
@@ -76,7 +76,7 @@ def side_rows(
 
 
 def pattern_rows(name: str, histories: Mapping[str, History], work: Workload) -> Results:
-    """Compare every side with plain DDP, and an advised or balanced side also with its counterpart."""
+    """Compare every side with plain DDP, and a balanced side also with its counterpart."""
     pattern, blocks, results = ALL_PATTERNS[name], work.schedule.blocks(name), Results()
     for side in (side for side in histories if side != BASELINE):
         own = pattern_sides.workload(ALL_SIDES[side], work).schedule.blocks(name)
@@ -86,10 +86,8 @@ def pattern_rows(name: str, histories: Mapping[str, History], work: Workload) ->
             row = side_rows(pattern, side, ours, histories[other], blocks)[PER_EXAMPLE]
             title = f"{side}: {OVER_UNBALANCED}, {pattern.title}"
             results[side][OVER_UNBALANCED] = row._replace(name=title, goal="<= 1.02", peer=other)
-        if side == ADVISED:
-            row = side_rows(pattern, side, ours, histories[TEMPLATE], blocks)[PER_EXAMPLE]
-            title = f"{side}: {OVER_TEMPLATE}, {pattern.title}"
-            results[side][OVER_TEMPLATE] = row._replace(name=title, goal="<= 1.05", peer=TEMPLATE)
+        if side == SHORTEST:
+            results[side][PER_EXAMPLE] = results[side][PER_EXAMPLE]._replace(goal=SHORTEST_GOALS[name])
     return results
 
 
@@ -113,8 +111,9 @@ def markdown(results: Mapping[str, Results]) -> str:
         if ALL_PATTERNS[name].setup.uneven:
             shares = [f"{_cell(rows[COSTLY_TRAINED])} with {side}" for side, rows in found.items()]
             notes.append(f"The share of the costly batches that are trained is {' and '.join(shares)}.")
-        for what in (OVER_UNBALANCED, OVER_TEMPLATE):
-            notes += [f"{row.name}: {_cell(row)}." for rows in found.values() if (row := rows.get(what))]
+        notes += [
+            f"{row.name}: {_cell(row)}." for rows in found.values() if (row := rows.get(OVER_UNBALANCED))
+        ]
     return "\n\n".join([markdown_table(headings, lines, right=range(1, len(headings))), *notes]) + "\n"
 
 
@@ -170,6 +169,6 @@ def measure_template(config: Config) -> list[Row]:
     return measure_patterns("template", config.chosen_rows(SERVER_PATTERNS), config, (BASELINE, TEMPLATE))
 
 
-def measure_advice(config: Config) -> list[Row]:
-    """Compare a manifest that has followed the first advice with the template. Needs network namespaces."""
-    return measure_patterns("advice", ADVICE_PATTERNS, config, (BASELINE, TEMPLATE, ADVISED))
+def measure_shortest(config: Config) -> list[Row]:
+    """Measure the shortest manifest beside plain DDP. Raises RuntimeError without network namespaces."""
+    return measure_patterns("shortest", list(SHORTEST_GOALS), config, (BASELINE, SHORTEST))

@@ -30,6 +30,7 @@ def seconds_per_example(trace: list[Line]) -> float:
 def _trial(step: dict[str, float], parent: Path) -> Trial:
     """Run both sides at the same time, as they mostly sleep."""
     template = yaml.safe_load(TEMPLATE_FILE.read_text(encoding="utf-8"))["spec"]["aggregation"]
+    template["belowQuorum"] = {}  # the default of a local run, in place of the harness's policy
     machines = template["workers"] + template["backupWorkers"]
     sides = {TEMPLATE: template, ALL_WORKERS: template | {"workers": machines, "backupWorkers": 0}}
     program = {"entrypoint": "programs.divided_step:DividedStep", "args": step}

@@ -1,4 +1,4 @@
-"""The sides of `patterns` and `template`: runs them at the same time, and reads what each has trained.
+"""The sides of `patterns`, `template` and `shortest`: runs them together, and reads what each has trained.
 
 Pausing a job would distort the step times from which it decides, so each side has machines of its own.
 """
@@ -16,10 +16,10 @@ import yaml
 from programs import pattern_script
 from programs.pattern_script import BATCH, MIN_BATCH, START, Batch, Workload, log_file, read_batches
 
-from backupsync.spec import BackupSyncJob, suggestions
+from backupsync.kube.cluster_backend import expected_job
+from backupsync.spec import BackupSyncJob
 from backupsync.spec.short_forms import auto_shard_count, with_shards
 from backupsync.trace import Gradient, Iteration, Line, read_trace
-from harness import local_runs
 from harness import network_namespaces as network
 from harness.interleaving import Side, Start, endless
 from harness.local_runs import BENCH
@@ -59,36 +59,44 @@ SIDES: Final = {
 """The sides of `patterns`. Each entry gets its own machines, rows and columns."""
 TEMPLATE: Final = "the template"
 TEMPLATE_FILE: Final = BENCH.parent / "client/backupsync_client/templates/program.yaml"
+SHORTEST: Final = "the shortest manifest"
+
+
+def template_job(file: Path, machines: int = 8) -> BackupSyncJob:
+    """Return a template's job with one backup worker, and the defaults that it gets on a cluster."""
+    return _cluster_job(yaml.safe_load(file.read_text(encoding="utf-8"))["spec"], machines)
 
 
 def template_side(file: Path, machines: int = 8) -> Variant:
-    """Return the side that has a manifest's `spec.aggregation`, as on a cluster with one backup worker."""
-    document = yaml.safe_load(file.read_text(encoding="utf-8"))
-    document["metadata"]["name"] = "template"
-    document["spec"]["aggregation"] |= {"workers": machines - 1, "backupWorkers": 1}
-    return _cluster_side(BackupSyncJob.model_validate(document))
+    """Return the side that has the `spec.aggregation` of `template_job`."""
+    return _side_of(template_job(file, machines))
 
 
-def advised_side(machines: int = 8) -> Variant:
-    """Return the side whose manifest had only N and b, and has followed the advice of `validate` once."""
-    sizes = {"mode": "BackupSync", "workers": machines - 1, "backupWorkers": 1}
-    unset = {"droppedBatches": None, "overlapForward": None}
-    document = local_runs.manifest("advised", {"entrypoint": "train:Program"}, sizes | unset, iterations=1)
-    for path, value in suggestions.speedups(BackupSyncJob.model_validate(document).spec).items():
-        section, field = path.split(".")
-        document["spec"][section][field] = value
-    return _cluster_side(BackupSyncJob.model_validate(document))
+def shortest_side(machines: int = 8) -> Variant:
+    """Return the side with the settings that a cluster gives a manifest without optional fields."""
+    training = {"iterations": 1, "batchSize": BATCH, "optimizer": {"lr": 0.1}}
+    spec = {"program": {"entrypoint": "train:Program"}, "training": training}
+    return _side_of(_cluster_job(spec, machines))
 
 
-def _cluster_side(job: BackupSyncJob) -> Variant:
-    if job.has_auto_shards:
-        job = with_shards(job, auto_shard_count(job.spec))
+def _cluster_job(spec: dict[str, Any], machines: int) -> BackupSyncJob:
+    aggregation = spec.get("aggregation", {}) | {"workers": machines - 1, "backupWorkers": 1}
+    document = {
+        "apiVersion": "backupsync.dev/v1alpha1",
+        "kind": "BackupSyncJob",
+        "metadata": {"name": "side"},
+        "spec": spec | {"aggregation": aggregation},
+    }
+    job = expected_job(BackupSyncJob.model_validate(document))
+    return with_shards(job, auto_shard_count(job.spec)) if job.has_auto_shards else job
+
+
+def _side_of(job: BackupSyncJob) -> Variant:
     fields = job.spec.aggregation.model_dump(mode="json", by_alias=True, exclude_defaults=True)
     return Variant(ddp=False, aggregation=fields)
 
 
-ADVISED: Final = "a short manifest after the first advice"
-ALL_SIDES: Final = SIDES | {TEMPLATE: template_side(TEMPLATE_FILE), ADVISED: advised_side()}
+ALL_SIDES: Final = SIDES | {TEMPLATE: template_side(TEMPLATE_FILE), SHORTEST: shortest_side()}
 
 
 class History(NamedTuple):

@@ -210,16 +210,17 @@ def test_the_template_has_its_own_goal_and_panel(bench, script, tmp_path):
     assert bars() == [[1.25], [1.5]]
 
 
-def test_the_advised_side_has_mirrored_shards_and_is_compared_with_the_template(bench, script, tmp_path):
+def test_the_shortest_manifest_has_a_clusters_defaults_and_its_own_goal(bench, script, tmp_path):
     times, sides = bench("figures.pattern_times"), bench("harness.pattern_sides")
     work = script.Workload(2**20, 1.0, 2**20, ["equal"], 1)
-    job = BackupSyncJob.model_validate(sides.manifest(sides.ALL_SIDES[sides.ADVISED], work, tmp_path))
+    job = BackupSyncJob.model_validate(sides.manifest(sides.ALL_SIDES[sides.SHORTEST], work, tmp_path))
     measured = job.spec.aggregation
     assert (measured.workers, measured.backup_workers, measured.shards) == (7, 1, 8)
-    assert measured.mirror_shards and measured.adaptive_wait and measured.overlap_forward
+    assert measured.mirror_shards and measured.overlap_forward and measured.redistributes
+    assert (measured.dropped_batches, measured.adaptive_wait) == ("Requeue", None)
 
     batches = [script.Batch(iteration, 8, True) for iteration in range(12)]
-    seconds = {sides.BASELINE: 1, sides.TEMPLATE: 2, sides.ADVISED: 3}
+    seconds = {sides.BASELINE: 2, sides.SHORTEST: 3}
     histories = {side: sides.History(list(accumulate([one] * 12)), batches) for side, one in seconds.items()}
-    row = times.pattern_rows("equal", histories, work)[sides.ADVISED][times.OVER_TEMPLATE]
-    assert (row.median, row.goal, row.peer) == (1.5, "<= 1.05", sides.TEMPLATE)
+    row = times.pattern_rows("equal", histories, work)[sides.SHORTEST][times.PER_EXAMPLE]
+    assert (row.median, row.goal, row.peer) == (1.5, "<= 1.25", sides.BASELINE)
