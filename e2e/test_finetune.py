@@ -64,7 +64,7 @@ def example_manifest() -> Object:
             "args": {"pretrained": "/inputs/pretrained", "block_tokens": 8},
             "requirements": None,
         },
-        "aggregation": {"wire": {"timeoutSeconds": 120}},
+        "aggregation": {"shards": "Auto", "wire": {"timeoutSeconds": 120}},  # default shards size themselves
         "training": {"iterations": ITERATIONS, "threads": 1},
         "checkpoint": {"keep": 1},
         "runPolicy": {"suspendGraceSeconds": 180},

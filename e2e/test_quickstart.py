@@ -80,12 +80,11 @@ def test_a_job_with_an_empty_dir_gets_no_volume_and_loses_its_model(ns: Namespac
 def test_the_example_explains_a_pvc_that_cannot_be_bound(ns: Namespace) -> None:
     program, job = yaml.safe_load_all(EXAMPLE.read_text())
     # An empty class is what a PVC gets on a cluster without a default StorageClass.
-    resources = {"requests": {"storage": job["spec"]["checkpoint"].pop("storage")}}
+    resources = {"requests": {"storage": "1Gi"}}
     claim = {"storageClassName": "", "accessModes": ["ReadWriteOnce"], "resources": resources}
     small = {
         "checkpoint": {"volumeClaimTemplate": {"spec": claim}},
         "aggregation": {"workers": 1, "backupWorkers": 0},
-        "stragglers": {"mode": "Observe"},
     }
     waiting = applied(ns, [program, merged(job, {"spec": small})])
 

@@ -66,7 +66,6 @@ def train(ns: Namespace, folder: Path, template: str, *options: str) -> None:
 
 
 @pytest.mark.usefixtures("uninstalled")
-@pytest.mark.allow_warnings("SettingHasNoEffect")  # the template's mode Enforce needs a Prometheus
 def test_the_packaged_chart_installs_without_values(
     ns: Namespace, operator: Operator, dist: Path, tmp_path: Path
 ) -> None:

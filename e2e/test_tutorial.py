@@ -78,7 +78,7 @@ def test_the_slow_pod_of_the_example_is_replaced(ns: Namespace, tmp_path: Path) 
     assert len(accepted_by(lines, 2, 1)) / before < 0.3 < len(accepted_by(lines, 2, 2)) / after, (
         "the slow pod occupied the backup, and its replacement frees it"
     )
-    job.patch(runPolicy={"suspend": True})  # its first regular checkpoint comes only after ten minutes
+    job.patch(runPolicy={"suspend": True})  # its first regular checkpoint may not have come yet
     job.wait(lambda: job.state == "Suspended")
     assert Cli(ns, tmp_path)("get-model", "slow-pod").code == 0
     model = nn.Sequential(nn.Linear(2, 32), nn.ReLU(), nn.Linear(32, 4))

@@ -125,8 +125,5 @@ spec:
     clipNorm: 1.0
     emaDecay: 0.99
     evaluation: {everyIterations: 50}
-  stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/charlm
-    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

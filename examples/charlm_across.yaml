@@ -127,8 +127,5 @@ spec:
     clipNorm: 1.0
     emaDecay: 0.85  # 0.99 per local step
     evaluation: {everyIterations: 5}
-  stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/charlm-across
-    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

@@ -110,8 +110,5 @@ spec:
     optimizer: {name: AdamW, lr: 0.003, weight_decay: 0.01}
     schedule: {name: CosineAnnealingLR, T_max: 80}
     evaluation: {everyIterations: 40}
-  stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/cnn
-    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

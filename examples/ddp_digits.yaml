@@ -151,10 +151,6 @@ spec:
     workers: 2
     backupWorkers: 1
   stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts all workers to replace it
-    minimumPeers: 2  # without program.savesOnSigterm, Enforce would otherwise need five workers
-  checkpoint:
-    # On a cluster this volume is the working directory of all workers. If the default StorageClass has no
-    # ReadWriteMany, add a storageClassName, or use ReadWriteOnce and remove program.resumes.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteMany], resources: {requests: {storage: 1Gi}}}
+    minimumPeers: 2  # without program.savesOnSigterm, a slow worker is otherwise found only among five
+  # On a cluster, the working directory of all workers is a ReadWriteMany volume. If the default StorageClass
+  # has none, name another class in checkpoint.volumeClaimTemplate, or remove program.resumes.

@@ -70,9 +70,6 @@ spec:
     seed: 1
     optimizer: {name: SGD, lr: 0.1, momentum: 0.9}
     evaluation: {everyIterations: 100}
-  stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/digits-balanced
     everyIterations: 50
-    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

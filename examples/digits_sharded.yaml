@@ -65,7 +65,6 @@ spec:
     shards: 2  # Unlike Auto, a number also gives a local run shards.
     mirrorShards: true  # If a shard is lost, the other takes over, and no iteration is lost.
     adaptiveWait: true  # Also use the backup worker's gradient if it is only just late.
-    overlapForward: true  # Start the forward pass while parameters are still arriving.
   training:
     iterations: 300
     batchSize: 32
@@ -73,12 +72,9 @@ spec:
     optimizer: {name: SGD, lr: 0.1, momentum: 0.9}
     emaDecay: 0.99
     evaluation: {everyIterations: 100}
-  stragglers:
-    mode: Enforce  # replaces a slow worker once that pays; Observe only reports it
   checkpoint:
     path: out/digits-sharded
     everyIterations: 50
-    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model
   # Workers and shards may run on spot machines. Keep the aggregator on a stable node, by a label of yours:
   # aggregator: {template: {spec: {nodeSelector: {pool: stable}}}}
   # Optional: shards run beside the workers by default. Each needs memory for two parts of the model.

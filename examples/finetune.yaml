@@ -16,17 +16,10 @@ spec:
   aggregation:
     workers: 2
     backupWorkers: 1
-    shards: Auto  # on a cluster, splits the parameter server into one shard per worker
     adaptiveWait: true  # also uses the backup's gradient if it is only just late
-    overlapForward: true  # starts the forward pass while parameters are still arriving
-    belowQuorum: {policy: Redistribute}  # if fewer than N workers are left, they share the work
   training:
     iterations: 20
     batchSize: 2
     optimizer: {name: AdamW, lr: 0.00005}
-  stragglers:
-    mode: Enforce  # replaces a slow worker once that pays
   checkpoint:
     path: out/finetune
-    everySeconds: 300  # a crash loses about this much training
-    storage: 10Gi  # on a cluster, a volume that keeps the checkpoints and the model

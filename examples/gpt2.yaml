@@ -66,10 +66,7 @@ spec:
   aggregation:
     workers: 2
     backupWorkers: 1
-    shards: Auto  # on a cluster, splits the parameter server into one shard per worker
     adaptiveWait: true  # also uses the backup's gradient if it is only just late
-    overlapForward: true  # starts the forward pass while parameters are still arriving
-    belowQuorum: {policy: Redistribute}  # if fewer than N workers are left, they share the work
   training:
     epochs: 1
     batchSize: 16
@@ -81,9 +78,5 @@ spec:
       groups:
         - {match: ["*.ln_*", "*.bias"], weight_decay: 0.0}
     warmup: {examples: 160}
-  stragglers:
-    mode: Enforce  # replaces a slow worker once that pays; Observe only reports it
   checkpoint:
     path: out/gpt2
-    everySeconds: 300  # a crash loses about this much training
-    storage: 10Gi  # on a cluster, a volume that keeps the checkpoints and the model

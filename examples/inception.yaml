@@ -102,8 +102,5 @@ spec:
     schedule: {name: ExponentialLR, gamma: 0.99}
     emaDecay: 0.95
     evaluation: {everyIterations: 30}
-  stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/inception
-    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

@@ -82,12 +82,8 @@ spec:
     schedule: {name: StepLR, step_size: 80000, gamma: 0.94}  # 80,000 mini-batches of 32 are two epochs
     emaDecay: 0.9999
     loader: {workers: 4}
-  stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/inception-v3
-    everySeconds: 600  # training waits for each checkpoint, and a crash loses at most this much
-    storage: 5Gi  # on a cluster, a volume that keeps the checkpoints and the model
   worker:
     template:
       spec:

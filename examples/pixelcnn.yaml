@@ -104,8 +104,5 @@ spec:
     schedule: {name: CosineAnnealingLR}
     emaDecay: 0.95
     evaluation: {everyIterations: 50}
-  stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/pixelcnn
-    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

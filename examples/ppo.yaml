@@ -122,8 +122,5 @@ spec:
     batchSize: 128
     optimizer: {name: Adam, lr: 0.004}
     schedule: {name: LinearLR, start_factor: 1.0, end_factor: 0.05}
-  stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/ppo
-    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

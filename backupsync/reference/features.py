@@ -32,7 +32,7 @@ MAIN_FEATURES: Final = (
         "Adaptive wait",
         features.ADAPTIVE_WAIT,
         True,
-        "guide/make-it-faster.md#set-adaptivewait-and-overlapforward",
+        "guide/make-it-faster.md#set-adaptivewait",
     ),
     MainFeature(
         "Overlapped forward",

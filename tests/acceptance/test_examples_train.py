@@ -75,8 +75,6 @@ def run_example(
     spec = document["spec"]
     document["metadata"]["name"] = job.name
     spec["aggregation"].update(workers=workers, backupWorkers=backups)
-    if workers + backups == 1:  # Enforce needs another worker to compare it with
-        spec["stragglers"]["mode"] = "Observe"
     spec["aggregation"].setdefault("wire", {})["dtype"] = dtype
     if ENDS & training.keys():
         spec["training"] = {key: value for key, value in spec["training"].items() if key not in ENDS}

@@ -1,4 +1,4 @@
-"""Every complete manifest in the README and the guide is fast, and keeps its model on a cluster."""
+"""Every complete manifest in the README and the guide relies on the defaults, and keeps its model on a cluster."""
 
 import re
 from pathlib import Path
@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 from backupsync.kube.checkpoint_storage import checkpoint_location
-from backupsync.spec import parse_manifest, suggestions
-from backupsync.spec.features import value_of
+from backupsync.kube.cluster_backend import expected_job
+from backupsync.spec import parse_manifest
+from backupsync.spec.defaults import RULES, is_set
 
 ROOT = Path(__file__).parents[2]
 MANIFESTS = [
@@ -25,14 +26,11 @@ def test_the_manifests_are_found():
 
 
 @pytest.mark.parametrize("text", MANIFESTS)
-def test_a_manifest_turns_on_every_speed_setting_that_applies(text):
+def test_a_manifest_leaves_the_defaults_alone(text):
     spec = parse_manifest(text).spec
-    unset = dict.fromkeys(("shards", "adaptive_wait", "overlap_forward"))
-    bare = spec.model_copy(update={"aggregation": spec.aggregation.model_copy(update=unset)})
-    for path, value in suggestions.speedups(bare).items():
-        assert value_of(spec, path) == value, path
+    assert [rule.path for rule in RULES if is_set(spec, rule.path)] == []
 
 
 @pytest.mark.parametrize("text", MANIFESTS)
 def test_a_manifest_keeps_its_model_on_a_cluster(text):
-    assert checkpoint_location(parse_manifest(text), "uid").durable
+    assert checkpoint_location(expected_job(parse_manifest(text)), "uid").durable

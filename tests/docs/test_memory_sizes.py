@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch.torch_version import TorchVersion
 
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.kube.template_validation import template_problems
 from backupsync.memory_needs import ContainerMemory, MemoryNeeds
 from backupsync.spec import BackupSyncJob, load_manifest, parse_manifest
@@ -22,7 +23,7 @@ DISTILGPT2_PARAMETERS = 81_912_576
 
 def needs_of(job: BackupSyncJob, parameters: int, shards: int = 3, workers: int = 3) -> MemoryNeeds:
     schema = Schema((TensorEntry("weights", "float32", (parameters,), "trainable"),))
-    return estimate_memory(with_shards(job, shards).spec, schema, workers)
+    return estimate_memory(with_shards(expected_job(job), shards).spec, schema, workers)
 
 
 def set_torch_build(monkeypatch, version: str, cuda: str | None) -> None:
@@ -39,7 +40,7 @@ def test_the_complete_manifest_is_the_example_with_the_computed_memory(monkeypat
 
     assert not list(template_problems(job))
     assert (job.spec.program, job.spec.aggregation) == (example.program, example.aggregation)
-    assert job.spec.checkpoint.storage == example.checkpoint.storage
+    assert expected_job(job).has_auto_shards
     for role, mebibytes in needs_of(job, DISTILGPT2_PARAMETERS).by_role.items():
         assert ContainerMemory.in_spec(job.spec, role) == ContainerMemory(f"{mebibytes}Mi", f"{mebibytes}Mi")
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import yaml
 from kubernetes_fakes.pod_rendering import context_of, render
 
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.kube.template_validation import template_problems
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.mirrors import choose_mirrors
@@ -22,7 +23,7 @@ PAGE = (Path(__file__).parents[2] / "docs" / "advanced" / "spot-machines.md").re
 def test_the_manifest_is_valid_and_redistributes():
     job = parse_manifest(MANIFEST)
     assert not list(template_problems(job))
-    assert job.spec.aggregation.redistributes
+    assert expected_job(job).spec.aggregation.redistributes
     assert job.has_auto_shards
 
 

@@ -47,7 +47,6 @@ def test_a_manifest_trains_and_evaluates(jobs, name):
     spec["training"] |= {"device": "cuda", "threads": 1, **ends}
     spec["checkpoint"]["path"] = str(job.directory / "out")
     spec["runPolicy"] = {"backoffLimit": 0}
-    spec["stragglers"]["mode"] = "Observe"
     for section, changes in SMALLER.get(name, {}).items():
         spec[section] |= changes
     job.manifest.write_text(yaml.safe_dump(document))

@@ -16,11 +16,5 @@ spec:
   aggregation:
     workers: 2  # N: each step averages the gradients of at least this many workers
     backupWorkers: 1  # b: extra workers, so that up to b late workers can skip their backward pass
-  stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts all workers to replace it
-  checkpoint:
-    # On a cluster, this volume is the working directory of all workers. If the default StorageClass has no
-    # ReadWriteMany, add a storageClassName, or use ReadWriteOnce and remove resumes and savesOnSigterm.
-    # A checkpoint with AdamW has 12 bytes per parameter, so this holds four of 350 M, and the model.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteMany], resources: {requests: {storage: 25Gi}}}
+  # On a cluster, the working directory of all workers is a ReadWriteMany volume. If the default StorageClass
+  # has none, name another class in checkpoint.volumeClaimTemplate, or remove resumes and savesOnSigterm.

@@ -11,19 +11,12 @@ spec:
   aggregation:
     workers: 2  # N: each iteration waits for this many gradients
     backupWorkers: 1  # b: extra workers, so that it need not wait for the b slowest
-    shards: Auto  # on a cluster, splits the parameter server into one shard per worker
     adaptiveWait: true  # also uses the backup's gradient if it is only just late
-    overlapForward: true  # starts the forward pass while parameters are still arriving
   training:
     iterations: 400
     batchSize: 32  # per worker
     seed: 1
     optimizer: {name: Adam, lr: 0.01}
     evaluation: {everyIterations: 100}
-  stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out
-    everySeconds: 300  # a crash loses about this much training
-    # On a cluster, the volume for the checkpoints and the model. AdamW needs 75 bytes per parameter.
-    storage: 25Gi  # enough for 350 M parameters

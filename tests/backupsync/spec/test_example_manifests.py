@@ -7,8 +7,11 @@ import pytest
 import yaml
 
 from backupsync.kube.checkpoint_storage import checkpoint_location
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.kube.names import program_name
 from backupsync.spec import load_manifest, parse_manifest_file
+from backupsync.spec.defaults import RULES, defaults_of, is_set
+from backupsync.spec.job import NewJob
 from backupsync.spec.worker_minimum import threshold_cause
 from backupsync_client.cli.commands.init import Template, init
 
@@ -56,10 +59,10 @@ def test_the_manifest_without_its_program_says_how_to_create_the_config_map():
 
 @manifests
 def test_on_a_cluster_the_results_are_kept(path):
-    assert checkpoint_location(parse_manifest_file(path.read_text()).job, "uid").durable
+    assert checkpoint_location(expected_job(load_manifest(path)), "uid").durable
 
 
-@pytest.mark.parametrize("name", ["slow-pod", "digits", "gpt2", "finetune"])
+@pytest.mark.parametrize("name", ["digits", "gpt2", "finetune"])
 def test_the_main_examples_have_the_settings_of_the_template(name, tmp_path):
     init(tmp_path, Template.PROGRAM, "first")
     template = load_manifest(tmp_path / "job.yaml").spec
@@ -67,16 +70,27 @@ def test_the_main_examples_have_the_settings_of_the_template(name, tmp_path):
     assert (example.aggregation, example.stragglers) == (template.aggregation, template.stragglers)
 
 
-def test_the_template_has_the_measured_settings(tmp_path):
+def test_on_a_cluster_the_template_gets_every_default(tmp_path):
     init(tmp_path, Template.PROGRAM, "first")
-    spec = load_manifest(tmp_path / "job.yaml").spec
-    assert spec.aggregation.shards == "Auto"
-    assert spec.aggregation.adaptive_wait
-    assert spec.aggregation.overlap_forward
-    assert spec.aggregation.redistributes
-    assert spec.stragglers.mode == "Enforce"
-    assert spec.checkpoint.storage
-    assert (spec.checkpoint.every_seconds, spec.checkpoint.every_iterations) == (300, None)
+    job = expected_job(load_manifest(tmp_path / "job.yaml"))
+    assert job.spec.aggregation.adaptive_wait
+    assert defaults_of(job) == {
+        "checkpoint.storage": "25Gi",
+        "checkpoint.everySeconds": 300,
+        "aggregation.droppedBatches": "Requeue",
+        "aggregation.shards": "Auto",
+        "aggregation.overlapForward": True,
+        "aggregation.belowQuorum.policy": "Redistribute",
+        "stragglers.mode": "Enforce",
+    }
+
+
+@pytest.mark.parametrize("template", Template)
+def test_a_template_leaves_the_defaults_alone_and_keeps_its_results(template, tmp_path):
+    init(tmp_path, template, "first")
+    job = load_manifest(tmp_path / "job.yaml")
+    assert [rule.path for rule in RULES if is_set(job.spec, rule.path)] == []
+    assert checkpoint_location(expected_job(job), "uid").durable
 
 
 def test_the_workers_of_the_slow_pod_job_request_as_much_cpu_as_its_shards():
@@ -84,11 +98,6 @@ def test_the_workers_of_the_slow_pod_job_request_as_much_cpu_as_its_shards():
     (worker,) = load_manifest(EXAMPLES / "slow-pod.yaml").spec.worker.template["spec"]["containers"]
     shard_requests = values["shard"]["podDefaults"]["resources"]["requests"]
     assert worker["resources"]["requests"]["cpu"] == shard_requests["cpu"]
-
-
-def test_the_slow_pod_job_has_under_25_lines():
-    _, job = (EXAMPLES / "slow-pod.yaml").read_text().split("\n---\n")
-    assert len(job.splitlines()) < 25
 
 
 @manifests
@@ -103,8 +112,9 @@ def test_the_same_holds_for_the_templates_of_init(template, tmp_path):
 
 
 def assert_can_enforce(text):
-    spec = parse_manifest_file(text.replace("mode: Observe", "mode: Enforce")).job.spec
-    assert spec.stragglers.mode == "Enforce"
+    document = parse_manifest_file(text).document
+    document["spec"].setdefault("stragglers", {})["mode"] = "Enforce"
+    spec = NewJob.model_validate(document).spec
     uses_threshold = threshold_cause(spec.stragglers, spec.program, spec.aggregation) is not None
     assert uses_threshold or "minimumPeers" not in text
     assert spec.program.resumes or not spec.is_ddp
