@@ -2,14 +2,6 @@
 
 from backupsync.reasons import groups
 
-SPEED_SETTINGS_UNSET = groups.EVENTS.declare(
-    "SpeedSettingsUnset",
-    "A new job could use `shards: Auto`, `adaptiveWait` or `overlapForward`, and its manifest does not set "
-    "them. The message names all that apply, each with its caveat. Nothing has been measured yet, so the "
-    "event is `Normal`. `validate` and `submit` show the same note.",
-    remedy="Suspend the job, [set the fields](../guide/make-it-faster.md#shard-the-parameter-server), and "
-    "resume it. To keep a default without the note, write it out: `shards: 1`, or `false` for the other two.",
-)
 QUEUE_UNCHANGED = groups.EVENTS.declare(
     "QueueUnchanged",
     "The queue label of a running job was changed or removed. The job stays in the "

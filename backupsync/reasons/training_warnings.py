@@ -221,7 +221,8 @@ EXCHANGE_BOTTLENECK = groups.TRAINING_WARNINGS.declare(
     "would make the job at least 1.3 times as fast. The message names the cause: the aggregator's link, its "
     "CPU, or too few shards. Jobs on one host, and jobs that set `shards: 1`, never get this warning.",
     remedy="Suspend the job and set the fields in the message. `aggregation.shards: Auto`, for one mirrored "
-    "shard per worker, can replace the number and `mirrorShards`. [`plan`](../advanced/choose-n-and-b.md) "
+    "shard per worker, can replace the number and `mirrorShards`. The job then waits for its shards, so "
+    "if it has given up its default ones, first make room for them. [`plan`](../advanced/choose-n-and-b.md) "
     "compares the options. If the reported Gbit/s are far below the link's speed, check the workers' links, "
     "and give the aggregator more CPUs.",
 )

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, Self
 
-from msgspec import Struct, structs
+from msgspec import Struct
 
 from backupsync import reasons
 from backupsync.formatting import format_count, was_or_were
@@ -92,9 +92,6 @@ class RunContext(Struct, frozen=True, kw_only=True):
     needs_mirrors: bool = True
     """Whether advice to add parameter server shards must also recommend `mirrorShards`, which keeps a second
     copy of each shard's state."""
-    speedups_besides_shards: str = ""
-    """Advice such as "set aggregation.adaptiveWait: true", for those of `adaptiveWait` and `overlapForward`
-    that the job could use and has left unset; empty if there are none."""
     full_updates_remedy: str = "set aggregation.belowQuorum.policy: Wait"
     """The advice text that says which `belowQuorum.policy` would keep the configured number of mini-batches
     in every update while workers are missing."""
@@ -109,14 +106,11 @@ class RunContext(Struct, frozen=True, kw_only=True):
         adaptive_wait = bool(aggregation.get("adaptiveWait"))
         # Only an old trace leaves the field unset, and its job may then have discarded mini-batches.
         requeues = dropped_batches == DroppedBatches.REQUEUE if dropped_batches else adaptive_wait
-        speedups = suggestions.adaptive_wait(spec) | suggestions.overlap_forward(spec)
-        besides_shards = {path: on for path, on in suggestions.speedups(spec).items() if path in speedups}
         return cls(
             adaptive_wait=adaptive_wait,
             could_wait=bool(suggestions.adaptive_wait(spec)),
             allows_shards=suggestions.allows_shards(spec),
             needs_mirrors=suggestions.needs_mirrors(spec),
-            speedups_besides_shards=suggestions.instruction(besides_shards),
             full_updates_remedy=suggestions.instruction(suggestions.full_updates(spec)),
             workers=aggregation.get("workers", 1),
             evaluates_every=training.get("evaluation", {}).get("everyIterations", 0),
@@ -340,11 +334,7 @@ def undersized_updates(counters: RunCounters, context: RunContext) -> Iterator[R
 
 
 def exchange_bottleneck(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
-    """Warn if the aggregator, or too few parameter server shards, limit the job's speed.
-
-    The advice also names `adaptiveWait` and `overlapForward` if they apply, so that the job has to be
-    suspended only once to change its settings.
-    """
+    """Warn if the aggregator, or too few parameter server shards, limit the job's speed."""
     pauses_often = any(
         0 < interval <= _FREQUENT_PAUSE_ITERATIONS
         for interval in (context.saves_every, context.evaluates_every)
@@ -355,10 +345,8 @@ def exchange_bottleneck(counters: RunCounters, context: RunContext) -> Iterator[
     if not (context.synchronous and context.allows_shards):
         return
     warning = find_bottleneck(counters.timing, pauses_often=pauses_often, needs_mirrors=context.needs_mirrors)
-    if warning is None:
-        return
-    also = f"; also {context.speedups_besides_shards}" if context.speedups_besides_shards else ""
-    yield structs.replace(warning, remedy=warning.remedy + also)
+    if warning is not None:
+        yield warning
 
 
 def avoidable_time(counters: RunCounters, context: RunContext) -> Iterator[Remark]:

@@ -17,22 +17,6 @@ MORE_SHARDS: Final = "raise spec.aggregation.shards (a number needs mirrorShards
 `shards: Auto` by a number would turn mirrors off."""
 _ADAPTIVE_WAIT: Final = {features.ADAPTIVE_WAIT.path: True}
 _REDISTRIBUTE: Final = {features.REDISTRIBUTE.path: features.REDISTRIBUTE.operand}
-_WITHOUT_ADVICE: Final = {
-    features.SHARDS.path: 1,
-    features.ADAPTIVE_WAIT.path: False,
-    features.OVERLAP_FORWARD.path: False,
-}
-"""For each speed setting that is recommended to new jobs, the value that keeps it off and silences the
-recommendation."""
-_EFFECTS: Final = {
-    features.SHARDS.path: "On a cluster, shards spread the aggregator's traffic, which can otherwise make a "
-    "job several times slower; they double the number of pods, and a tiny model needs none.",
-    features.ADAPTIVE_WAIT.path: "adaptiveWait also uses the gradients that are only just late; an update "
-    "then averages up to N + b of them, not exactly N.",
-    features.OVERLAP_FORWARD.path: "overlapForward starts the forward pass while parameters arrive.",
-}
-"""For each speed setting that is recommended to new jobs, a sentence on what it gains and what its caveat
-is."""
 
 
 def if_accepted(spec: Spec, changes: Changes) -> dict[str, Any]:
@@ -61,32 +45,8 @@ def as_yaml(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def speedups(spec: Spec) -> dict[str, Any]:
-    """Return the manifest changes that set `shards: Auto`, `adaptiveWait` and `overlapForward`.
-
-    Only those are included that apply to the job and that it has left unset.
-    """
-    has_backups = bool(value_of(spec, features.BACKUP_WORKERS.path))
-    return auto_shards(spec) | (adaptive_wait(spec) if has_backups else {}) | overlap_forward(spec)
-
-
-def speed_note(spec: Spec) -> list[str]:
-    """Return the lines of a note that recommends speed settings to a new job; empty if none applies.
-
-    The first line has all changes, the next ones their effects and caveats, and the last how to decline them.
-    """
-    changes = speedups(spec)
-    if not changes:
-        return []
-    declining = {path: value for path, value in _WITHOUT_ADVICE.items() if path in changes}
-    lines = [f"to train faster, {instruction(changes)}."]
-    lines.extend(_EFFECTS[path] for path in declining)
-    values = ", ".join(f"{path.rpartition('.')[2]}: {as_yaml(value)}" for path, value in declining.items())
-    return [*lines, f"To keep a default without this note, write it out ({values})."]
-
-
 def auto_shards(spec: Spec) -> dict[str, Any]:
-    """Return the manifest changes that recommend `shards: Auto` to a job with several workers.
+    """Return the manifest changes that recommend `shards: Auto` to a job that got no shards by default.
 
     They are empty if the job cannot use shards or has set the field; it declines them with `shards: 1`.
     """
@@ -135,16 +95,6 @@ def adaptive_wait_for_balancing(spec: Spec, backups: int) -> dict[str, Any]:
     if not backups or is_on(spec, features.ADAPTIVE_WAIT):
         return {}
     return if_accepted(spec, _ADAPTIVE_WAIT)
-
-
-def overlap_forward(spec: Spec) -> dict[str, Any]:
-    """Return the manifest change that turns on `overlapForward`.
-
-    It is empty if the job has set the field, cannot use it, or has several processes per worker.
-    """
-    if value_of(spec, features.OVERLAP_FORWARD.path) is not None or _process_count(spec) > 1:
-        return {}
-    return if_accepted(spec, {features.OVERLAP_FORWARD.path: True})
 
 
 def balancing(spec: Spec, min_batch_size: int, backups: int) -> dict[str, Any]:

@@ -147,8 +147,7 @@ def _network_remedy(spec: Spec | None) -> str:
             "accumulate gradients over several batches under no_sync(), compress them with a DDP "
             "communication hook, or use a faster network"
         )
-    lacks_network_setting = suggestions.auto_shards(spec) or suggestions.overlap_forward(spec)
-    changes = suggestions.speedups(spec) if lacks_network_setting else suggestions.int8_compression(spec)
+    changes = suggestions.auto_shards(spec) or suggestions.int8_compression(spec)
     if not changes and suggestions.allows_local_steps(spec) and not is_on(spec, features.LOCAL_STEPS):
         return "exchange less often with aggregation.localSteps, or use a faster network"
     return (

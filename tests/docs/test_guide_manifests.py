@@ -1,4 +1,4 @@
-"""Every complete manifest in the README and the guide relies on the defaults, and keeps its model on a cluster."""
+"""Every complete manifest in the README and the guide relies on the defaults, and keeps its model."""
 
 import re
 from pathlib import Path

@@ -12,7 +12,6 @@ from msgspec import structs
 from backupsync.errors import BackupSyncError
 from backupsync.kube.template_validation import template_problems
 from backupsync.runtime.import_path import program_directory_of
-from backupsync.spec import suggestions
 from backupsync.spec.defaults import VOLUME_SIZE
 from backupsync.spec.manifest import parse_manifest_file
 from backupsync.spec.overrides import Override, Overrides
@@ -311,9 +310,7 @@ def submission_of(
         text,
         project=project,
     )
-    speed_note = suggestions.speed_note(job.spec)
-    speed_notes = ["\n  ".join(speed_note)] if speed_note else []
-    notes = (*dict.fromkeys(pip.notes), *(project.notes if project else ()), *speed_notes)
+    notes = (*dict.fromkeys(pip.notes), *(project.notes if project else ()))
     return structs.replace(submission, remarks=notes)
 
 

@@ -38,7 +38,7 @@ from backupsync.runtime.termination_message import (
     out_of_memory_line,
     parse_rank_failure,
 )
-from backupsync.spec import BackupSyncJob, suggestions
+from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import WorkerHealth
 from backupsync_client.local.aggregator_client import SampleReader, StatusPoller
 from backupsync_client.local.events import Event, Observer, Snapshot, append_event, event
@@ -143,7 +143,6 @@ class Engine:
             self._worker_config = stack.enter_context(kind_of(self._job.spec).worker_launcher(self._launches))
             self._processes = ProcessTable(self._prepare, shows_output=self._shows_output)
             try:
-                self._advise_new_job()
                 self._loop()
             except SecondInterrupt:
                 self._emit(
@@ -156,11 +155,6 @@ class Engine:
                 self._signals.disarm()
                 self._shut_down()
         return self._status
-
-    def _advise_new_job(self) -> None:
-        """Emit an event that names unset manifest fields that would speed up the job, on its first start."""
-        if self._status.start_time is None and (note := suggestions.speed_note(self._job.spec)):
-            self._emit(event("Normal", reasons.SPEED_SETTINGS_UNSET, " ".join(note)))
 
     def _loop(self) -> None:
         while True:

@@ -33,7 +33,7 @@ from backupsync.lifecycle import is_idle, plan
 from backupsync.lifecycle.plan import MANAGER
 from backupsync.lifecycle.roles.sharding.default_shards import without_given_up_shards
 from backupsync.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, Start
-from backupsync.spec import BackupSyncJob, suggestions
+from backupsync.spec import BackupSyncJob
 from backupsync.spec.retired import is_retired
 from backupsync_operator.clock import loop_time
 from backupsync_operator.controller import retired_jobs, suspected_nodes
@@ -323,11 +323,6 @@ class Reconciler:
             about_claims = await claim_warnings(self._api, self._settings, record.key.namespace, job)
             for warning in (*template_warnings(job), *about_claims):
                 self._events.emit(record.key, record.uid, "Warning", warning.reason, warning.message)
-            was_accepted = any((c.type, c.status) == ("Accepted", "True") for c in record.memory.conditions)
-            if not was_accepted and (note := suggestions.speed_note(job.spec)):
-                self._events.emit(
-                    record.key, record.uid, "Normal", reasons.SPEED_SETTINGS_UNSET, " ".join(note)
-                )
         if job.spec.stragglers.annotate_nodes and not self._settings.notes_nodes:
             self._events.emit(
                 record.key, record.uid, "Warning", suspected_nodes.REASON, suspected_nodes.NOT_ALLOWED

@@ -82,11 +82,6 @@ def test_shards_are_recommended_even_if_the_workers_compute_for_longer_than_they
     assert mentions(warning(run(compute=2.06, transfer=1.9)), "aggregation.shards: 8", "1.7 times")
 
 
-def test_the_remedy_has_all_settings_for_one_suspension():
-    message = warning(run(transfer=1.28), aggregation={"workers": 7, "backupWorkers": 1})
-    assert mentions(message, "shards: 8", "mirrorShards: true", "adaptiveWait: true", "overlapForward: true")
-
-
 @pytest.mark.parametrize(
     ("spec", "has_mirrors"),
     [

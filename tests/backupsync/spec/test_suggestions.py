@@ -21,7 +21,6 @@ EVERY_FIELD = {
     "aggregation.belowQuorum.policy",
     "aggregation.droppedBatches",
     "aggregation.mirrorShards",
-    "aggregation.overlapForward",
     "aggregation.shards",
     "training.minBatchSize",
 }
@@ -37,7 +36,7 @@ def troubled(counters):
 
 
 RUNS = [troubled(run(transfer=1.28)), troubled(run(compute=1.0, transfer=0.4, shards=8))]
-"""One run that needs shards, and one that waits for its parameters."""
+"""One run that needs shards, and one that has them."""
 
 
 def recommended_changes(document):
@@ -65,8 +64,7 @@ def test_a_job_accepts_all_that_is_recommended_to_it(document):
     suggested = [
         suggestions.adaptive_wait(spec),
         suggestions.adaptive_wait_for_balancing(spec, backups=1),
-        suggestions.overlap_forward(spec),
-        suggestions.speedups(spec),
+        suggestions.auto_shards(spec),
         suggestions.int8_compression(spec),
         suggestions.process_per_gpu(spec),
     ]
@@ -82,9 +80,9 @@ def test_a_job_that_has_shrunk_is_told_the_best_policy_that_it_allows(local_step
     assert {"aggregation.belowQuorum.policy": policy} in recommended_changes(document)
 
 
-def test_a_job_declines_a_speedup_by_setting_it_to_false_unless_balancing_needs_it():
-    declined = document_with({"aggregation.adaptiveWait": False, "aggregation.overlapForward": False})["spec"]
-    assert suggestions.adaptive_wait(declined) == suggestions.overlap_forward(declined) == {}
+def test_a_job_declines_the_adaptive_wait_by_setting_it_to_false_unless_balancing_needs_it():
+    declined = document_with({"aggregation.adaptiveWait": False})["spec"]
+    assert suggestions.adaptive_wait(declined) == {}
     assert suggestions.balancing(declined, 12, backups=0) == {"training.minBatchSize": 12}
     assert suggestions.instruction(suggestions.balancing(declined, 12, backups=1)) == (
         "set training.minBatchSize: 12 and aggregation.adaptiveWait: true"
@@ -117,38 +115,12 @@ def test_an_instruction_names_the_fields_to_remove():
     )
 
 
-@pytest.mark.parametrize(
-    ("settings", "names"),
-    [
-        ({}, "shards adaptiveWait overlapForward"),
-        ({"aggregation.backupWorkers": 0}, "shards overlapForward"),
-        ({"aggregation.workers": 1, "aggregation.backupWorkers": 0}, "overlapForward"),
-        ({"aggregation.shards": 1}, "adaptiveWait overlapForward"),
-        ({"aggregation.shards": 2}, "adaptiveWait overlapForward"),
-        ({"aggregation.adaptiveWait": False}, "shards overlapForward"),
-        ({"aggregation.overlapForward": False}, "shards adaptiveWait"),
-        ({"worker.processes": 2}, "shards adaptiveWait"),
-        ({"aggregation.localSteps": 4}, "shards"),
-        ({"program.ddp": True}, ""),
-        ({"aggregation.mode": "Async", "aggregation.backupWorkers": 0}, ""),
-    ],
-)
-def test_the_note_names_the_speed_settings_that_apply_and_are_unset(settings, names):
-    document = document_with({"aggregation.backupWorkers": 1} | settings)
-    job = BackupSyncJob.model_validate(document)
-    for spec in (document["spec"], job.spec, job.model_dump(mode="json", by_alias=True)["spec"]):
-        note = " ".join(suggestions.speed_note(spec))
-        assert [
-            name for name in ("shards", "adaptiveWait", "overlapForward") if name in note
-        ] == names.split()
-
-
 @pytest.mark.parametrize("mirrors", [None, False])
 def test_no_advice_gives_a_job_shards_without_mirrors(mirrors):
     document = document_with({"aggregation.mirrorShards": mirrors})
     measured = [changes for changes in recommended_changes(document) if "aggregation.shards" in changes]
     assert measured
-    for changes in (suggestions.speedups(document["spec"]), *measured):
+    for changes in (suggestions.auto_shards(document["spec"]), *measured):
         job = BackupSyncJob.model_validate(changed(document, changes))
         if job.has_auto_shards:
             job = with_shards(job, auto_shard_count(job.spec))

@@ -85,9 +85,7 @@ def test_the_recommended_interval_brings_the_pauses_down_to_a_twentieth():
 
 def test_the_advice_for_the_network_is_a_setting_that_the_job_lacks():
     sharded = spec_with(aggregation={"shards": 2})
-    assert "overlapForward" in remedies(sharded, communication_ratio=0.5)[0]
-    overlapping = spec_with(aggregation={"shards": 2, "overlapForward": True})
-    assert "Int8" in remedies(overlapping, communication_ratio=0.5)[0]
+    assert "Int8" in remedies(sharded, communication_ratio=0.5)[0]
 
 
 @pytest.mark.parametrize(
@@ -99,7 +97,7 @@ def test_the_network_is_not_blamed_for_a_slow_exchange_of_few_bytes(model_bytes,
     sizes = {"required": workers, "accepted": workers, "live": workers, "examples": 0}
     counters.take(Iteration(at=0, iteration=0, seconds=1.0, apply_seconds=0.0, **sizes))
     counters.take(Waiting(at=0, iteration=1, seconds=100, communication_seconds=50, loading_seconds=0))
-    manifest = {"spec": spec_with(aggregation={"shards": 2, "overlapForward": True})}
+    manifest = {"spec": spec_with(aggregation={"shards": 2})}
     advice = " ".join(finding.remedy for finding in counters.breakdown(manifest, 100).findings)
     assert ("Int8" in advice, "faster network" in advice) == (is_advised, is_advised)
 
@@ -142,9 +140,9 @@ def test_after_a_resume_the_remedy_follows_only_from_the_time_since(loading_afte
     assert ("before the job was last resumed" in finding.message) == (not remedy)
 
 
-def test_the_advice_for_the_network_has_all_speed_settings_that_are_unset():
+def test_the_advice_for_the_network_names_shards_unless_the_job_has_declined_them():
     (remedy,) = remedies(spec_with(aggregation={"backupWorkers": 1}), communication_ratio=0.5)
-    assert mentions(remedy, "shards: Auto", "adaptiveWait: true", "overlapForward: true")
+    assert "set aggregation.shards: Auto, or" in remedy
     (remedy,) = remedies(spec_with(aggregation={"shards": 1}), communication_ratio=0.5)
     assert "shards" not in remedy
 

@@ -37,11 +37,9 @@ def test_an_interrupted_job_resumes_to_an_identical_result(jobs):
     assert job.finish() == 130, job.explain()
     assert f"resume with `backupsync run {job.manifest} --state-dir {job.state}`" in job.output
     assert "and lose" not in job.output
-    assert mentions(job.output, "SpeedSettingsUnset", "aggregation.overlapForward: true")
     job.wait_until_nothing_is_left()
     assert job.run() == 0, job.explain()
     assert "resuming from its latest checkpoint" in job.output
-    assert job.call("events", job.name, "--local").stdout.count("SpeedSettingsUnset") == 1
     begun = next(line for line in job.output.splitlines() if "Pending  iteration" in line)
     assert "0 of 1 workers live" in begun  # those of the earlier run are gone
     assert job.report["iterations"] == 40

@@ -17,7 +17,7 @@ from backupsync.inject import Profile, load_profile
 from backupsync.kube.cluster_backend import expected_job
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.runtime.operating_system import require_linux
-from backupsync.spec import BackupSyncJob, suggestions
+from backupsync.spec import BackupSyncJob
 from backupsync.spec.defaults import Backend, defaults_of, resolved_job
 from backupsync.spec.manifest import manifest_warnings, parse_manifest_file
 from backupsync_client.cli.commands.run_debug import check_debug_options, run_debug
@@ -254,8 +254,6 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
             typer.echo(f"  defaults {place}: {defaults_text(values)}")
     for remark in (*warnings, *manifest_warnings(manifest), *torch_warnings(job)):
         print_message(f"{manifest}: {remark}")
-    if note := suggestions.speed_note(job.spec):
-        print_message(f"{manifest}: note: " + "\n  ".join(note))
 
 
 def _read(source: JobSource, dry_run: bool, standalone: bool) -> BackupSyncJob:
