@@ -1,6 +1,7 @@
 """Chooses what `backupsync plan` recommends from the advisors' predictions, for its text and its options."""
 
 from backupsync.backup_advisor import MIN_SPEEDUP, Advice, Split
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.report.advisor_inputs import TraceStats
 from backupsync.spec import suggestions
 from backupsync.spec.aggregation import MAX_SHARDS
@@ -68,9 +69,15 @@ def planned_shards(advice: Advice, run: TraceStats) -> int:
     return run.job.spec.aggregation.shard_replicas or 1
 
 
+def gets_auto_shards(run: TraceStats) -> bool:
+    """Whether the job has `shards: Auto`, or ran on one host and would get that default on a cluster."""
+    one_host = run.traffic is not None and run.traffic.one_host
+    return (expected_job(run.job) if one_host else run.job).has_auto_shards
+
+
 def keeps_auto_shards(advice: Advice, run: TraceStats) -> bool:
-    """Whether the job has `shards: Auto`, and Auto already gives the recommended number of shards."""
-    return run.job.has_auto_shards and planned_shards(advice, run) == min(advice.machines, MAX_SHARDS)
+    """Whether the job gets `shards: Auto`, and Auto already gives the recommended number of shards."""
+    return gets_auto_shards(run) and planned_shards(advice, run) == min(advice.machines, MAX_SHARDS)
 
 
 def optional_speedups(advice: Advice, run: TraceStats) -> dict[str, str]:

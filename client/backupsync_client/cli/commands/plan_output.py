@@ -7,12 +7,13 @@ from backupsync.backup_advisor import Advice, LocalStepsAdvice, Split, exchange_
 from backupsync.gradient_noise import MAX_NOISE_SCALE
 from backupsync.report.advisor_inputs import TraceStats
 from backupsync.shard_advisor import ShardAdvice
-from backupsync.spec import JobSpec, suggestions
+from backupsync.spec import suggestions
 from backupsync.spec.aggregation import MAX_WORKERS
 from backupsync_client.cli.commands.plan_advice import Network
 from backupsync_client.cli.commands.plan_choice import (
     current_split,
     drops_shards,
+    gets_auto_shards,
     keeps_auto_shards,
     optional_speedups,
     planned_shards,
@@ -47,7 +48,7 @@ def format_advice(advice: Advice, run: TraceStats) -> Iterator[str]:
     if advice.compression is not None:
         yield f"\nThe link is slow enough for {advice.compression}, which sends a quarter as many bytes."
     if planned_shards(advice, run) > 1:
-        yield from _failover(run.job.spec)
+        yield from _failover(run)
     for field, effect in optional_speedups(advice, run).items():
         yield f"\nWith {field}, {effect}. The times above omit this."
     if advice.machines > MAX_WORKERS:
@@ -141,7 +142,10 @@ def _shards(sharding: ShardAdvice, *, keeps_auto: bool) -> Iterator[str]:
     if best is not current:
         layout = f"With {best.shards} shards {place}" if best.shards > 1 else "Without shards"
         yield f"\n{layout}, the job trains {sharding.speed:.1f} times as fast."
-        yield f"The rest of this plan assumes aggregation.shards: {best.shards}.\n"
+        if keeps_auto:
+            yield "The rest of this plan assumes those shards, which the job gets on a cluster.\n"
+        else:
+            yield f"The rest of this plan assumes aggregation.shards: {best.shards}.\n"
     elif len(sharding.counts) == 1:
         yield f"\nThe model is too small for more shards: {keep}.\n"
     else:
@@ -157,12 +161,13 @@ def _marks(row: object, best: object, current: object) -> str:
     return ", ".join(marks)
 
 
-def _failover(spec: JobSpec) -> Iterator[str]:
+def _failover(run: TraceStats) -> Iterator[str]:
     """Yield advice on how a job with a sharded parameter server survives a lost machine.
 
     It suggests standby shards where they apply, and a stable node for the aggregator.
     """
-    gets_mirrors = spec.aggregation.shards == "Auto" and spec.aggregation.mirror_shards is None
+    spec = run.job.spec
+    gets_mirrors = gets_auto_shards(run) and spec.aggregation.mirror_shards is None
     if not (spec.has_mirrors or gets_mirrors):
         yield (
             "\nWith aggregation.mirrorShards, a lost shard does not send the job back to a checkpoint. "

@@ -7,12 +7,13 @@ from typing import Final
 
 from backupsync.backup_advisor import Advice, Split
 from backupsync.report.advisor_inputs import TraceStats
-from backupsync.spec import JobSpec, Mode, Scaling, TrainingSpec, suggestions
+from backupsync.spec import BackupSyncJob, JobSpec, Mode, Scaling, TrainingSpec, suggestions
 from backupsync.spec.stragglers import StragglerMode
 from backupsync.spec.worker_minimum import minimum_workers
 from backupsync_client.cli.commands.plan_choice import (
     current_split,
     drops_shards,
+    gets_auto_shards,
     keeps_auto_shards,
     optional_speedups,
     planned_shards,
@@ -47,7 +48,7 @@ def set_options(advice: Advice, run: TraceStats) -> str:
     spec = run.job.spec
     best = recommended(advice, run)
     current = current_split(advice, run)
-    if run.job.has_auto_shards:
+    if gets_auto_shards(run):
         fields = _instead_of_auto_shards(advice, run)
     else:
         fields = _shard_fields(planned_shards(advice, run), spec)
@@ -60,11 +61,11 @@ def set_options(advice: Advice, run: TraceStats) -> str:
     if steps == spec.aggregation.steps:
         if best is not current:
             fields |= _sizes(best, spec) | _rate(best, spec)
-        return _settings(spec, fields)
+        return _settings(run.job, fields)
     if advice.machines != len(run.stats.times):  # S and H were chosen for this number of workers
         fields |= _sizes(best, spec)
     stem = re.sub(r"-h\d+$", "", run.job.metadata.name)[:_NAME_STEM_LENGTH]
-    settings = _settings(spec, fields | _with_steps(steps, spec))
+    settings = _settings(run.job, fields | _with_steps(steps, spec))
     return f"{settings} --name {stem}-h{steps}" if settings else ""
 
 
@@ -117,8 +118,10 @@ def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
     }
     fields: dict[str, object] = {"aggregation.localSteps": steps}
     fields |= {name: math.ceil(count * current_steps / steps) for name, count in counts.items() if count}
-    if spec.aggregation.adaptive_wait or spec.aggregation.overlap_forward:
-        fields |= {"aggregation.adaptiveWait": None, "aggregation.overlapForward": None}
+    if spec.aggregation.adaptive_wait:
+        fields["aggregation.adaptiveWait"] = None
+    if spec.aggregation.overlap_forward:
+        fields["aggregation.overlapForward"] = None
     if spec.aggregation.redistributes:
         fields["aggregation.belowQuorum.policy"] = None
     if training.min_batch_size:
@@ -141,8 +144,13 @@ def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
     return fields
 
 
-def _settings(spec: JobSpec, fields: dict[str, object]) -> str:
-    changes = suggestions.if_accepted(spec, fields)
+def _settings(job: BackupSyncJob, fields: dict[str, object]) -> str:
+    """Return the options for `fields`, except to turn off a default, which yields to them by itself."""
+    changes = {
+        path: value
+        for path, value in suggestions.if_accepted(job.spec, fields).items()
+        if not (job.is_default(path) and value in (None, StragglerMode.OBSERVE))
+    }
     assignments = (f"{path}={suggestions.as_yaml(value)}" for path, value in changes.items())
     return " ".join(f"--set {shlex.quote(assignment)}" for assignment in assignments)
 

@@ -12,6 +12,7 @@ from hypothesis_examples import examples
 from msgspec import structs
 from typer.testing import CliRunner
 
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.report.advisor_inputs import read_trace_stats
 from backupsync.spec import BackupSyncJob, Mode
 from backupsync.spec.overrides import Overrides
@@ -75,6 +76,16 @@ def test_local_steps_are_recommended_in_place_of_the_policy_redistribute(trace, 
     planned = pasted(call("--trace", run, "--link", 0.1, "--machines", 8), tmp_path / "job.yaml")
     assert planned.spec.aggregation.steps > 1
     assert not planned.spec.aggregation.redistributes
+
+
+def test_local_steps_need_no_option_that_turns_a_default_off(trace):
+    header, *lines = read_trace(Path(trace(exchanges_of(0.001), traffic=traffic_of(100))))
+    job = expected_job(BackupSyncJob.model_validate(header.manifest))
+    assert job.spec.aggregation.overlap_forward and job.spec.aggregation.redistributes
+    run = read_trace_stats([header, *lines], "the run", job)
+    options = set_options(advise_job(run, Network(8, gigabits=0.1), noise_scale=4.0), run)
+    assert "aggregation.localSteps=" in options
+    assert "=null" not in options
 
 
 def test_auto_shards_are_replaced_only_by_a_better_number(trace, tmp_path):

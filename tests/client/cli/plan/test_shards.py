@@ -19,7 +19,8 @@ def test_shards_are_recommended_before_local_steps(trace, tmp_path):
     assert mentions(result.stdout, "8 shards", "3.1 times")
     assert "communication 35 ms: leave aggregation.localSteps at 1." in result.stdout
     aggregation = pasted(result, tmp_path / "job.yaml").spec.aggregation
-    assert (aggregation.shards, aggregation.total, aggregation.steps) == (8, 8, 1)
+    assert (aggregation.shards, aggregation.total, aggregation.steps) == (None, 8, 1)
+    assert "mirrorShards" not in result.stdout
     without = call("--trace", trace(exchanges_of(0.001)), "--exchange", 0.32, "--machines", 8)
     assert "try aggregation.localSteps: 8" in without.stdout
 
@@ -33,7 +34,7 @@ def test_shards_are_recommended_before_local_steps(trace, tmp_path):
     ],
 )
 def test_shards_get_mirrors_unless_the_job_runs_shards_without_them(trace, tmp_path, job, mirrors):
-    run = trace(exchanges_of(0.001), traffic=traffic_of(25, one_host=True), **job)
+    run = trace(exchanges_of(0.001), traffic=traffic_of(25), **job)
     result = call("--trace", run, "--link", 10, "--machines", 8)
     assert pasted(result, tmp_path / "job.yaml").spec.aggregation.mirror_shards is mirrors
     (placement,) = (line for line in result.stdout.splitlines() if "spot" in line)
@@ -41,7 +42,7 @@ def test_shards_get_mirrors_unless_the_job_runs_shards_without_them(trace, tmp_p
 
 
 def test_shards_and_local_steps_for_more_machines_are_in_one_line(trace, tmp_path):
-    run = trace(exchanges_of(0.001), traffic=traffic_of(25, one_host=True))
+    run = trace(exchanges_of(0.001), traffic=traffic_of(25))
     job = pasted(call("--trace", run, "--link", 0.1, "--machines", 8), tmp_path / "job.yaml")
     aggregation = job.spec.aggregation
     assert (aggregation.shards, aggregation.total, aggregation.steps) == (8, 8, 64)
