@@ -201,6 +201,8 @@ class AggregatorLaunch(_Launch, frozen=True, kw_only=True):
     shard_endpoint: str | None = None
     """ZeroMQ endpoint on which the aggregator listens for its shards, the processes that each hold a part of
     the parameters; None in a job without shards."""
+    shards_on_cluster: bool | UnsetType = UNSET
+    """Whether a local job would have `shards: Auto` on a cluster, for which it estimates its memory."""
     project_archive: str | UnsetType = UNSET
     """The archive of an uploaded project, which the aggregator serves to the job's pods."""
     resumed_by: str | UnsetType = UNSET

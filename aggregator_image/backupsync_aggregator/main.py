@@ -74,7 +74,8 @@ def _serve(launch: AggregatorLaunch) -> int:
         require_open_files(job.spec.aggregation.total, per_worker=1)
     torch.set_num_threads(1)  # an update uses launch.threads threads of its own
     claim = _claim(launch, job.spec)
-    service = Service(_with_trace_of(launch, claim), job.spec, claim, MemoryReporter(job))
+    memory = MemoryReporter(job, shards_on_cluster=bool(launch.shards_on_cluster))
+    service = Service(_with_trace_of(launch, claim), job.spec, claim, memory)
     try:
         return service.run()
     finally:

@@ -27,11 +27,11 @@ class MemoryReporter:
     change.
     """
 
-    def __init__(self, job: BackupSyncJob) -> None:
+    def __init__(self, job: BackupSyncJob, *, shards_on_cluster: bool = False) -> None:
         self.needs: MemoryNeeds | None = None
         self.placement: ShardPlacement | None = None
         self._running_spec = job.spec
-        if job.spec.aggregation.shards == "Auto":  # a local run, which estimates for a cluster
+        if shards_on_cluster:  # a local run, which estimates for a cluster
             job = with_shards(job, auto_shard_count(job.spec))
         self._spec = job.spec
         self._workers = job.spec.aggregation.total

@@ -27,7 +27,8 @@ def termination_log(tmp_path, monkeypatch):
 
 def reporter_for(schema=LARGE, shards="Auto", **sections) -> MemoryReporter:
     spec = {"aggregation": {"workers": 2, "backupWorkers": 1, "shards": shards}, "training": TRAINING}
-    reporter = MemoryReporter(BackupSyncJob.model_validate(job_document({}, spec | sections)))
+    job = BackupSyncJob.model_validate(job_document({}, spec | sections))
+    reporter = MemoryReporter(job, shards_on_cluster=shards == "Auto")
     reporter.on_schema(schema)
     return reporter
 

@@ -18,6 +18,7 @@ import msgspec
 from backupsync.control_api import Desired
 from backupsync.errors import BackupSyncError
 from backupsync.inject import local_node
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.launch_config import NODE_VARIABLE, AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.lifecycle.roles.ddp.supervisors import with_supervision
 from backupsync.lifecycle.types import JobStatus, ReplicaId
@@ -250,6 +251,7 @@ class LaunchBuilder:
             worker_threads=self._settings.threads,
             threads=aggregator_threads(),
             shard_endpoint=self._shard_endpoint if job.spec.aggregation.shard_replicas else None,
+            shards_on_cluster=expected_job(job).spec.aggregation.shards == "Auto",
         )
         message = self.aggregator_message(epoch)
         message.write_bytes(b"")
