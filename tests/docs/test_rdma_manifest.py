@@ -7,6 +7,7 @@ import pytest
 import yaml
 from kubernetes_fakes.pod_rendering import container, context_of, environment
 
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.launch_config import WorkerLaunch
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.spec import parse_manifest
@@ -20,8 +21,9 @@ PAGE = (ROOT / "docs" / "advanced" / "rdma.md").read_text(encoding="utf-8")
 
 @pytest.fixture
 def spec():
-    """The manifest's spec, in place of all that `context_of` would add."""
-    return yaml.safe_load(MANIFEST)["spec"] | {"training": {}}
+    """The manifest's spec with its default volume, in place of all that `context_of` would add."""
+    storage = expected_job(parse_manifest(MANIFEST)).spec.checkpoint.storage
+    return yaml.safe_load(MANIFEST)["spec"] | {"training": {}, "checkpoint": {"storage": storage}}
 
 
 def test_it_is_valid_without_a_warning_and_its_commands_provide_the_script():
