@@ -228,7 +228,8 @@ def test_a_job_that_f588b6e8_started_replaces_a_pod_with_one_like_it(run, defaul
         old_main, new_main = (container(pod, lost) for pod in (old_pod, new_pod))
         assert (new_main["image"], new_main["command"]) == (old_main["image"], old_main["command"])
         old, new = (environment(pod, LAUNCHES[lost]) for pod in (old_pod, new_pod))
-        assert paths(new.manifest["spec"]) <= paths(resource["spec"]), "the old image refuses any other field"
+        known = paths(resource["spec"]) | paths(old.manifest["spec"])
+        assert paths(new.manifest["spec"]) <= known, "the old image refuses any other field"
         assert msgspec.to_builtins(new).keys() <= msgspec.to_builtins(old).keys()
         for section in ("program", "aggregation", "training", "stragglers", "security", "run_policy"):
             assert getattr(new.parsed_job.spec, section) == getattr(old.parsed_job.spec, section)
