@@ -10,7 +10,6 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType, structs
 from pydantic import ValidationError
 
-from backupsync import __version__
 from backupsync.errors import BackupSyncError
 from backupsync.spec import BackupSyncJob
 from backupsync.wire.auth import derive_key
@@ -68,7 +67,7 @@ class _Launch(Struct, frozen=True, kw_only=True, dict=True):
             return BackupSyncJob.model_validate(self.manifest)
         except ValidationError as error:
             raise BackupSyncError(
-                f"this image of BackupSync {__version__} received an invalid manifest; check that it has the "
+                "this image of BackupSync received an invalid manifest; check that it has the "
                 f"same version as the operator. The manifest has {error}"
             ) from error
 

@@ -95,6 +95,8 @@ def _sections(path: str, schema: Schema) -> Iterator[str]:
 def _type(field: Schema) -> str:
     if "enum" in field:
         return ", ".join(f"`{value}`" for value in field["enum"])
+    if "x-kubernetes-int-or-string" in field:
+        return "whole number or `Auto`"
     if field["type"] == "array":
         return f"list, at most {field['maxItems']}" if "maxItems" in field else "list"
     if field.get("format") == "date-time":

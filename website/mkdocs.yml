@@ -79,6 +79,7 @@ nav:
       - reference/prometheus.md
       - reference/patches.md
       - Rules:
+          - reference/defaults.md
           - reference/features.md
           - reference/gradient-aggregation.md
           - reference/ddp.md

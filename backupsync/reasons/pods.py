@@ -29,8 +29,8 @@ SCHEDULING_GATED = groups.PODS.declare(
 IMAGE_PULL_BACK_OFF = groups.PODS.declare(
     "ImagePullBackOff",
     "The image cannot be pulled. `ErrImagePull` is also reported as this.",
-    remedy="Check the name, the tag and `imagePullSecrets`. A job's images are pinned when it is accepted "
-    "(`status.images`) and resolved again while it is suspended.",
+    remedy="Check the name, the tag and `imagePullSecrets`. A job's images are fixed when it starts or "
+    "resumes (`status.images`).",
 )
 ERR_IMAGE_NEVER_PULL = groups.PODS.declare(
     "ErrImageNeverPull",

@@ -1,7 +1,7 @@
 """The defaults that depend on the job and on where it runs.
 
 A backend calls `resolve` when a job starts or resumes, records the result, and gives its processes the job
-that `with_defaults` returns. To all other code, a field that is still unset turns its feature off.
+that `with_defaults` returns.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -66,7 +66,7 @@ def _every_seconds(_job: BackupSyncJob, _backend: Backend) -> Value | None:
     return CHECKPOINT_SECONDS
 
 
-def _dropped_batches(job: BackupSyncJob, backend: Backend) -> Value | None:  # noqa: ARG001
+def _dropped_batches(_job: BackupSyncJob, _backend: Backend) -> Value | None:
     return "Requeue"
 
 

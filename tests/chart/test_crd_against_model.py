@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from backupsync.kube.names import GROUP, PLURAL, VERSION
-from backupsync.spec import parse_manifest
+from backupsync.spec import defaults, parse_manifest
 from backupsync.spec.job import API_VERSION, KIND
 from backupsync.spec.storage import SIZE_PATTERN
 from support.cross_field_rules import CROSS_FIELD, SMALL, problems
@@ -95,6 +95,14 @@ def test_the_api_server_fills_in_what_the_model_does(schema):
     filled["aggregation"]["belowQuorum"]["policy"] = "Wait"
     filled["stragglers"]["mode"] = "Observe"
     assert filled == job.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+
+def test_the_crd_fills_in_only_fields_that_the_images_of_f588b6e8_know(spec):
+    """A default of the CRD would reach the pods of a running job, whose images refuse an unknown field."""
+    known = Path(__file__).parents[1] / "versions" / "data" / "f588b6e8" / "crd-defaults.txt"
+    filled = {path for path, field in spec.items() if "default" in field}
+    assert filled <= set(known.read_text().split()), "give a new field the default None, or a default_factory"
+    assert filled.isdisjoint(rule.path for rule in defaults.RULES)
 
 
 def test_a_filled_in_manifest_is_the_same_job(schema):

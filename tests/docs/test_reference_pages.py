@@ -14,6 +14,7 @@ def test_every_reference_page_names_its_generator():
     assert sorted(written) == [
         "break-even-rule.md",
         "ddp.md",
+        "defaults.md",
         "diagnosis.md",
         "failures.md",
         "gradient-aggregation.md",

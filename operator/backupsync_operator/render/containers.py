@@ -10,6 +10,7 @@ from msgspec import UNSET, UnsetType, structs
 from backupsync.checkpoints.layout import trace_file
 from backupsync.control_api import Desired, DesiredMember, DesiredShard
 from backupsync.kube import names
+from backupsync.kube.checkpoint_storage import warm_start_of
 from backupsync.kube.security_context import container_security
 from backupsync.kube.template_validation import pod_spec_of
 from backupsync.launch_config import (
@@ -46,7 +47,7 @@ _NOT_FOR_PODS: Final[Mapping[str, Any]] = {
         "worker": {"template"},
         "aggregator": True,
         "shard": True,
-        "checkpoint": {"volume_claim_template", "from_"},
+        "checkpoint": {"volume_claim_template"},
     },
 }
 _KEY = "backupsync-key"
@@ -221,8 +222,8 @@ def _manifest(context: JobContext) -> dict[str, Any]:
         spec["worker"]["processes"] = job.spec.worker.process_count
     if context.shards:
         spec["aggregation"]["shards"] = context.shards
-    if context.beginning is not None:
-        spec["checkpoint"]["from"] = {"path": context.beginning.directory}
+    if (source := warm_start_of(job)) is not None:
+        spec["checkpoint"]["from"] = {"path": source.directory}
     return manifest
 
 

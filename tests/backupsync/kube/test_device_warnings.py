@@ -39,7 +39,7 @@ def test_gpus_from_a_claim_need_a_number_of_processes(processes):
 def test_a_number_starts_that_many_processes_without_a_warning(processes):
     spec = with_claim({"processes": processes})
     launch = environment(render(WORKER, spec), WorkerLaunch)
-    assert (launch.manifest["spec"]["worker"].get("processes", 1), warnings(spec)) == (processes, [])
+    assert (launch.parsed_job.spec.worker.process_count, warnings(spec)) == (processes, [])
 
 
 @pytest.mark.parametrize("resource", ["nvidia.com/gpu", "amd.com/gpu", "nvidia.com/mig-1g.5gb"])

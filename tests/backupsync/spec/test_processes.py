@@ -21,10 +21,10 @@ def worker(processes, gpus):
 @pytest.mark.parametrize(
     ("processes", "gpus", "count"), [(None, 4, 1), (1, 4, 1), (2, 4, 2), ("Auto", "4", 4), ("Auto", 0, 1)]
 )
-def test_a_pod_gets_the_resolved_count_unless_it_is_one(processes, gpus, count):
+def test_a_pod_gets_the_resolved_count(processes, gpus, count):
     spec = worker(processes, gpus)
     launch = environment(render(ReplicaId("worker", 0, 1), spec), WorkerLaunch)
-    assert launch.manifest["spec"]["worker"] == ({"processes": count} if count > 1 else {})
+    assert launch.parsed_job.spec.worker.process_count == count
     assert launch.threads == 8 // count
     assert any(gpu_warnings(context_of(spec).job)) is (processes is None)
 

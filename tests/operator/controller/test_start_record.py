@@ -100,10 +100,7 @@ def test_the_record_is_stored_before_the_first_pod(run, default_to):
         changes = list(cluster.api.store.since(0))
         first_pod = next(index for index, change in enumerate(changes) if change.key[0] == "pods")
         before = [change.new for change in changes[:first_pod] if change.key[0] == "backupsyncjobs"]
-        assert before[-1]["status"]["defaults"] == {
-            DROPPED: "Requeue",
-            "aggregation.belowQuorum.policy": "Wait",
-        }
+        assert before[-1]["status"]["defaults"][DROPPED] == "Requeue"
         assert before[-1]["status"]["images"]["worker"] == "example/worker:1"
         for role, name in (("aggregator", "digits-aggregator-1"), ("worker", "digits-worker-0-1")):
             pod = cluster.api.get("pods", name)

@@ -6,12 +6,14 @@ from typing import Any
 import pytest
 from kubernetes_fakes.pod_rendering import container, context_of, environment, render
 
+from backupsync.checkpoints.state_dict_keys import source_field
+from backupsync.control_api import AggregatorStatus
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import checkpoint_location, path_problem
-from backupsync.launch_config import AggregatorLaunch
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.launch_config import AggregatorLaunch, WorkerLaunch
+from backupsync.lifecycle.types import JobStatus, ReplicaId
 from backupsync_operator.controller.job_spec import InvalidSpec
-from backupsync_operator.render import budgets, claim, secret, service
+from backupsync_operator.render import budgets, claim, pod, secret, service
 from backupsync_operator.render.objects import service_selector
 
 AGGREGATOR = ReplicaId("aggregator", 0, 1)
@@ -177,6 +179,17 @@ def test_only_the_aggregator_mounts_the_warm_start_source(checkpoint, directory,
         assert (mount["name"], mount["readOnly"]) == ("backupsync-earlier", True)
     worker = render(ReplicaId("worker", 0, 1), spec)
     assert "backupsync-earlier" not in str(worker)
+
+
+def test_every_worker_of_a_warm_start_fetches_the_starting_weights():
+    """Its model must load them itself, also after training has begun."""
+    begun = JobStatus(
+        progress=AggregatorStatus(job="digits", uid="u-1", epoch=1, phase="Training", iteration=5)
+    )
+    context = context_of({"checkpoint": {"from": {"job": "earlier"}}}, status=begun)
+    for replica, kind in ((ReplicaId("worker", 0, 2), WorkerLaunch), (AGGREGATOR, AggregatorLaunch)):
+        spec = environment(pod(context, replica), kind).parsed_job.spec
+        assert source_field(spec) == "spec.checkpoint.from"
 
 
 @pytest.mark.parametrize("earlier", [{"path": "best"}, {"path": "/x"}, {"claim": "models", "path": "../x"}])
