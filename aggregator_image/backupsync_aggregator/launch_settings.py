@@ -22,7 +22,7 @@ def header_of(launch: AggregatorLaunch, started: float) -> Header:
     return Header(
         job=launch.job,
         uid=launch.uid,
-        manifest=launch.manifest,
+        manifest=launch.parsed_job.model_dump(mode="json", by_alias=True),
         started=started,
         initial_digest="",
         versions=versions(),

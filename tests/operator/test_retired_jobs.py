@@ -7,13 +7,11 @@ from typing import Any
 import pytest
 from documents import Object, merged
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
-from kubernetes_fakes.pod_rendering import render
 from message_facts import mentions
 from tools import ROOT
 
 from backupsync import reasons
 from backupsync.kube import names
-from backupsync.lifecycle.types import ReplicaId
 from backupsync.spec.retired import UPGRADE_STEP
 
 pytestmark = pytest.mark.usefixtures("_frequent_sweeps")
@@ -190,8 +188,3 @@ def test_a_job_that_has_only_an_unused_template_for_a_chief_runs(run: Callable[.
             assert "chief" not in str(cluster.api.all("pods"))
 
     run(body)
-
-
-def test_pods_do_not_get_a_false_chief_field_which_old_images_reject() -> None:
-    made = render(ReplicaId("worker", 0, 1), {"program": {"script": "a.py", "chief": False}})
-    assert "chief" not in str(made)

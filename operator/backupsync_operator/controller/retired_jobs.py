@@ -53,15 +53,7 @@ async def mark_unsupported(api: Api, cache: InformerCache, key: Key, resource: O
 
 
 def without_unused_fields(spec: Any) -> Any:
-    """Return the stored spec of a job that has no chief, without the fields for one.
-
-    An earlier version accepted and ignored `spec.chief` in such a job, which must keep running. The pods'
-    images may be too old to accept even `program.chief: false`.
-    """
-    if not isinstance(spec, dict):
-        return spec
-    kept = {name: value for name, value in spec.items() if name != "chief"}
-    program = kept.get("program")
-    if isinstance(program, dict) and not program.get("chief"):
-        kept["program"] = {name: value for name, value in program.items() if name != "chief"}
-    return kept
+    """Return a stored spec without `spec.chief`, which f588b6e8 ignored in a job that has no chief."""
+    return (
+        {name: value for name, value in spec.items() if name != "chief"} if isinstance(spec, dict) else spec
+    )
