@@ -10,9 +10,10 @@ import typer
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
+from backupsync.kube.cluster_backend import expected_job
 from backupsync.kube.template_validation import template_problems
 from backupsync.runtime.import_path import program_directory_of
-from backupsync.spec.defaults import VOLUME_SIZE
+from backupsync.spec.defaults import VOLUME_SIZE, defaults_of
 from backupsync.spec.manifest import parse_manifest_file
 from backupsync.spec.overrides import Override, Overrides
 from backupsync_client.cli.job_source import JobSource
@@ -320,7 +321,7 @@ def _with_options(
     """Return the manifest overrides of `source`, plus those that the options of `submit` imply.
 
     `text` is the manifest before any override. The added ones set the workers' pod template, the pip
-    requirements, and the script's path within an uploaded project.
+    requirements, a script's volume, and its path within an uploaded project.
     """
     job = parse_manifest_file(text, str(source.manifest), source.changes).job
     raise_problems(source.manifest, list(template_problems(job)))
@@ -329,6 +330,10 @@ def _with_options(
         "worker.template": pods.added_to(job.spec.worker.template, source.env, pip),
         "program.requirements": list(dict.fromkeys([*(program.requirements or ()), *pip.packages])),
     }
+    adds_writable_claim = any(not mount.endswith(":ro") for mount in pods.mounts or ())
+    if job.spec.is_ddp and adds_writable_claim:
+        # With that claim it would get no default volume, although it may write to its working directory.
+        fields["checkpoint.storage"] = defaults_of(expected_job(job)).get("checkpoint.storage")
     if selection and selection.project and not source.is_script and program.script:
         script = _inside(selection.project, program_directory_of(source.manifest) / program.script)
         fields["program.script"] = script and script.as_posix()
@@ -337,14 +342,10 @@ def _with_options(
 
 
 def _takes_default_volume(source: JobSource, pods: PodOptions) -> bool:
-    """Whether a script's manifest can leave its volume to the operator.
-
-    With a writable claim it would get none, although the script may write to its working directory.
-    """
+    """Whether a script's manifest can leave its volume to the operator."""
     paths = (setting.path for setting in source.changes.settings)
     edits_template = any(path[: len(_TEMPLATE_FIELD)] == _TEMPLATE_FIELD for path in paths)
-    has_writable_claim = any(not mount.endswith(":ro") for mount in pods.mounts or ())
-    return not (pods.storage or edits_template or has_writable_claim)
+    return not (pods.storage or edits_template)
 
 
 def _locate_script(source: JobSource, selection: Selection, image: str | None) -> tuple[JobSource, Selection]:

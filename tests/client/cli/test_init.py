@@ -45,6 +45,14 @@ def test_the_suggested_submit_uploads_the_script(template, monkeypatch):
     assert job["metadata"]["name"] == "my-job"
 
 
+def test_a_ddp_template_keeps_its_volume_beside_a_writable_mount():
+    commands_after("init --template ddp")
+    result = call("submit --dry-run job.yaml --mount data:/data")
+    assert result.exit_code == 0, result.output
+    _, job = yaml.safe_load_all(result.stdout)
+    assert job["spec"]["checkpoint"] == {"storage": "25Gi"}
+
+
 @pytest.mark.parametrize(
     ("template", "extra"), [("trainer", "transformers"), ("lightning", "lightning"), ("loop", None)]
 )
