@@ -51,3 +51,9 @@ def test_the_values_are_at_most_a_quarter_above_the_peaks(job, case):
     assert peaks.keys() == needs.by_role.keys()
     for role, asked in needs.by_role.items():
         assert peaks[role] <= asked <= 1.25 * peaks[role]
+
+
+def test_a_local_run_estimates_for_the_shards_that_a_cluster_gives_it(job):
+    job.write(aggregation={"workers": 2}, training={"iterations": 5})
+    assert job.run() == 0, job.explain()
+    assert job.status.memory_needs.shards == 2

@@ -67,6 +67,8 @@ def write_large_job(job: LocalJob, model, aggregation, training=None, checkpoint
     aggregation = {"workers": 2, "backupWorkers": 1, **aggregation, "wire": wire}
     if shards := aggregation.get("shards"):
         run_shards_as_in_pods(job, shards, training or {})
+    else:
+        aggregation["shards"] = 1  # or the estimate would be for the shards that a cluster gives it
     job.write(
         program={"entrypoint": "large:Large", "args": model},
         aggregation=aggregation,
