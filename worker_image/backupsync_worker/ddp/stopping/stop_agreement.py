@@ -4,7 +4,7 @@ The agents use the store that worker 0 hosts for the rendezvous. The aggregator 
 evicts it at the same time, and it stops serving the ranks as soon as their restart is decided.
 
 Each request has one verdict, which the first agent to write it decides: the signal, or that the stop is
-called off. A pod may share the store with pods of the previous version, so the keys must keep their meaning.
+called off.
 """
 
 import signal
