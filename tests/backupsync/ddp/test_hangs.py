@@ -337,7 +337,7 @@ def still(seconds, line="train.py, line 16"):
         ([still(600), still(59)], 1, False),
         ([still(600), None], 1, False),
         ([still(290), still(290)], 30, False),
-        ([BUSY, BUSY], 1, False),  # older ranks do not say whether they move
+        ([BUSY, BUSY], 1, False),  # they do not say whether they move
         ([still(600), AGENT_ONLY], 1, True),
     ],
 )

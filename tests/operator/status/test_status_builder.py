@@ -234,7 +234,7 @@ def test_a_missing_memory_is_empty():
 
 def test_a_memory_from_before_straggler_detection_is_readable():
     kept = status(JobStatus(phase="Running", members=(MemberIntent(rank=0, attempt=3),)))["memory"]
-    assert "stragglers" not in kept, "defaults are omitted, as an older operator wrote it"
+    assert "stragglers" not in kept, "defaults are omitted"
     assert memory_of({"memory": kept}).stragglers == StragglerHistory()
     assert memory_of({"memory": kept}).members[0].avoid == ()
 

@@ -73,7 +73,7 @@ class World:
         self.deleted = False
         self.saved = 0
         self.can_redistribute = True
-        """False stands for a script with its own loader, or for workers of an older image."""
+        """False stands for a script with its own loader."""
         self._aggregator_started = self.now
         self.sections: dict[str, Any] = {}
         """Further sections of the spec."""
