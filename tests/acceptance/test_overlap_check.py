@@ -30,6 +30,7 @@ THREAD = "uses parameters in another thread"
         (programs.FailsInExtension, "another result"),
         (programs.SecondStream, "shifts"),
         (programs.script_with_an_extension_in_its_model, "another result"),
+        (programs.script_with_nine_parts, "one by one"),
         (programs.script_with_a_thread, THREAD),
         (programs.script_with_an_address, "address in"),
     ],
@@ -61,6 +62,10 @@ def test_the_extra_pass_leaves_no_trace(jobs, settings):
 def test_a_script_overlaps_by_default_and_runs_each_of_its_lines_once(jobs):
     job = train_both_ways(jobs, programs.plain_script, overlaps=None)
     assert logs(job).count("before forward") == logs(job).count("after push") == ITERATIONS
+
+
+def test_a_script_may_call_several_parts_of_its_model(jobs):
+    assert not warnings(train_both_ways(jobs, programs.script_with_eight_parts))
 
 
 def test_a_script_with_its_own_loader_does_not_overlap_by_default(jobs):

@@ -44,6 +44,7 @@ def test_no_other_module_patches_a_library():
         "inherited_attributes.py": {"setattr(owner, name", 'vars(spec.loader)["exec_module"]'},
         # These write to the program's own objects.
         "module_settings.py": {"setattr(target, name"},
+        "saved_state.py": {"delattr(owner, name", "setattr(owner, name"},
         "evaluation_hooks.py": {
             "vars(self.module)[flag][self.key]",
             "vars(self.module)[self.table][self.key]",

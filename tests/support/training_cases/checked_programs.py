@@ -193,6 +193,25 @@ def script_with_a_thread():
     run_script(Counting, InThread().read)
 
 
+def call_one_by_one(count):
+    hold_back_parameters()
+    with backupsync.join() as session:
+        layers = session.attach(nn.ModuleList(nn.Linear(32, 32) for _ in range(count)), torch.randn(40, 32))
+        for _ in session:
+            state = session.batch()
+            for layer in layers:
+                state = layer(state).tanh()
+            session.push(state.square().mean())
+
+
+def script_with_eight_parts():
+    call_one_by_one(8)
+
+
+def script_with_nine_parts():
+    call_one_by_one(9)
+
+
 kept = {}
 
 

@@ -108,6 +108,15 @@ def test_large_data_is_not_copied_and_cannot_be_written():
     assert data.flags.writeable
 
 
+def test_a_librarys_scheduler_is_restored():
+    optimizer = torch.optim.SGD([torch.ones(1, requires_grad=True)], lr=1.0)
+    program = SimpleNamespace(schedule=torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5))
+    with restoring({"program": program}, ()):
+        optimizer.step()
+        program.schedule.step()
+    assert (program.schedule.last_epoch, optimizer.param_groups[0]["lr"]) == (0, 1.0)
+
+
 def test_an_object_that_a_library_shares_with_its_threads_is_left_alone():
     program = SimpleNamespace(batches=queue.Queue())
     with restoring({"program": program}, ()):

@@ -3,12 +3,15 @@
 import io
 import random
 import sys
+from argparse import Namespace
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from enum import Enum
 from functools import partial
 from itertools import chain
 from operator import is_
+from pathlib import PurePath
 from types import (
     BuiltinMethodType,
     FunctionType,
@@ -42,8 +45,9 @@ what is written in ways that cannot be intercepted, such as BatchNorm's statisti
 and frozen weights, for a copy of which there may be no memory."""
 _CONTAINERS: Final = (OrderedDict, dict, list, deque, set)
 _CODE: Final = (type, ModuleType, FunctionType, MethodType, BuiltinMethodType, partial)
-_OPEN: Final = (*_CONTAINERS, *_CODE, tuple, nn.Module, SimpleNamespace)
-_DATA: Final = (*_OPEN, *GENERATORS, str, bytes, int, float, type(None), np.generic, np.ndarray, Tensor)
+_OPEN: Final = (*_CONTAINERS, *_CODE, tuple, nn.Module, SimpleNamespace, Namespace)
+_SCALARS: Final = (str, bytes, int, float, type(None), Enum, PurePath, np.generic)
+_DATA: Final = (*_SCALARS, *GENERATORS, np.ndarray, Tensor)
 _OPERATORS: Final = "add sub mul truediv div floordiv mod pow matmul and or xor lshift rshift"
 _WRITING_OPERATORS: Final = frozenset({"__setitem__", *(f"__i{name}__" for name in _OPERATORS.split())})
 _MISSING: Final = object()
@@ -55,16 +59,21 @@ class CannotRestoreError(Exception):
 
 def program_values(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield the path and value of all that `roots` refer to, without looking into a library's machinery."""
-    for path, value, holder in reachable(roots, follows=_is_program_state):
+    for path, value, holder in reachable(roots, follows=_has_members):
         yield path, value
-        if holder is None or _is_program_state(value):
+        if holder is None or _has_members(value):
             for name, member in members_of(value):
                 if issubclass(type(member), Tensor | int):  # which `reachable` leaves out
                     yield f"{path}.{name}", member
 
 
-def _is_program_state(value: Any) -> bool:
-    """Whether `value` is the program's own object, or plain data such as a library's running average.
+def _has_members(value: Any) -> bool:
+    """Whether to look into `value`. Most of a model's objects are empty dictionaries for hooks."""
+    return bool(value) if type(value) in _CONTAINERS else _is_program_state(value)
+
+
+def _is_program_state(value: Any, depth: int = 2) -> bool:
+    """Whether `value` is the program's own object, or a library's that holds only data, `depth` levels deep.
 
     Other objects, such as a queue or a logging client, may be changed by their own threads at any time.
     """
@@ -76,7 +85,8 @@ def _is_program_state(value: Any) -> bool:
         return True
     if package in sys.stdlib_module_names or package.startswith("backupsync"):
         return False
-    return all(issubclass(type(member), _DATA) for _, member in members_of(value))
+    parts = (member for _, member in members_of(value) if not issubclass(type(member), _DATA))
+    return depth > 0 and all(_is_program_state(part, depth - 1) for part in parts)
 
 
 @contextmanager
@@ -104,6 +114,8 @@ def restoring(roots: Mapping[str, Any], skipped_storages: Collection[int]) -> It
             elif type(value) is np.ndarray:
                 if value.flags.writeable and not value.dtype.hasobject:
                     memories[id(value)] = value
+            elif type(value) in _CONTAINERS:
+                undo.callback(_restore_items, value, type(value), _items_of(value, type(value)))
             else:
                 _save_object(value, undo, is_root=any(value is root for root in roots.values()))
         _save_memories(memories, undo)

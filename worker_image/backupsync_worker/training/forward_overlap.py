@@ -13,7 +13,7 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -204,8 +204,11 @@ class ForwardOverlap:
         self._interruptible = False  # an exception would end a stream's generator for good
         with ExitStack() as unless_continued:
             unless_continued.callback(self._finish_pass)
-            with nullcontext() if self._arriving is None or self._guard is None else self._guard:
+            if self._arriving is None or self._guard is None:
                 yield
+            else:
+                with self._guard:
+                    yield
             if not self._task.has_ended:
                 unless_continued.pop_all()
 

@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -37,6 +37,9 @@ MIN_CHECK_INTERVAL: Final = 128
 an iteration, and so at most 0.26 % of the job's time."""
 MAX_CHECK_SHARE: Final = 1 / 400
 """The largest fraction of a job's time for the checks' own work. With the lost overlap, that is 0.5 %."""
+_MAX_COMPARED_MODULES: Final = 8
+"""How many parts of its model a script may call one by one. A GAN has three or four. Each costs a reload of
+all parameters, so that a check of dozens of layers would stall the job."""
 _WRONG_VALUE: Final = 0.0123
 """What a parameter holds in the extra pass until it is used. NaN could trip an assertion in a CUDA kernel,
 which would end the process."""
@@ -129,6 +132,10 @@ class OverlapCheck:
         if not is_new or self._late.keys().isdisjoint(map(id, module.parameters())):
             return call(module, *args, **kwargs)
         self._compared_modules.add(id(module))
+        if len(self._compared_modules) > _MAX_COMPARED_MODULES:
+            self.obstacle = (
+                f"the script calls over {_MAX_COMPARED_MODULES} parts of its model one by one"
+            )
         return self.compare(partial(call, module), *args, **kwargs)
 
     def _run_extra_pass(
@@ -147,6 +154,7 @@ class OverlapCheck:
                 self.obstacle = f"the program's state cannot be saved for a check of the overlap: {error}"
                 return None
             undo.enter_context(redirect_stdout(io.StringIO()))
+            undo.enter_context(redirect_stderr(io.StringIO()))
             undo.callback(torch.set_autocast_cache_enabled, torch.is_autocast_cache_enabled())
             torch.set_autocast_cache_enabled(False)
             undo.callback(self._reload)
@@ -206,7 +214,7 @@ class OverlapCheck:
             def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
                 if threading.get_ident() != check._thread:
                     check.obstacle = "the program uses parameters in another thread"
-                return nn.Parameter.__torch_function__(function, types, args, kwargs or {})
+                return nn.Parameter.__torch_function__(function, types, args, kwargs or {})  # type: ignore[no-untyped-call]
 
         # A subclass would turn off the fast path of these modules.
         attention = (nn.MultiheadAttention, nn.TransformerEncoderLayer)
