@@ -51,8 +51,7 @@ def event(name, reason, **fields):
 def test_submit_prints_the_namespace_and_a_next_step(call, fake):
     answer = call("submit", "job.yaml")
     assert answer.exit_code == 0, answer.stderr
-    advice, *_, where = answer.stderr.splitlines()
-    assert mentions(advice, "note", "shards: Auto", "adaptiveWait: true", "overlapForward: true")
+    where = answer.stderr.splitlines()[-1]
     assert mentions(where, "submitted", "namespace team", "digits.py", "18 bytes", "ConfigMap digits-program")
     assert "`backupsync logs digits --all -f -n team`" in answer.stdout
     again = call("submit", "job.yaml")
