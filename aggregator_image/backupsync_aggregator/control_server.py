@@ -21,6 +21,7 @@ from backupsync.launch_config import AggregatorLaunch
 from backupsync.upload import archive
 from backupsync_aggregator.network.connection_limits import CONNECTION_LIMIT
 from backupsync_aggregator.network.transport import CannotBind, has_dual_stack
+from backupsync_aggregator.public_status import public_status
 
 MAX_BODY_BYTES: Final = 1024 * 1024
 MAX_DOWNLOADS: Final = 8
@@ -288,10 +289,12 @@ class _Application:
             return _error(HTTPStatus.NOT_FOUND, "the job has no project on a volume")
         return HTTPStatus.OK, "application/gzip", self._project.file
 
-    def _status(self, _: dict[str, Any]) -> _Response:
+    def _status(self, environ: dict[str, Any]) -> _Response:
         status = self._mailbox.read()
         if status is None:
             return _error(HTTPStatus.SERVICE_UNAVAILABLE, "the aggregator is starting")
+        if not _has_token(environ, self._token):
+            status = public_status(status)
         return HTTPStatus.OK, "application/json", msgspec.json.encode(status)
 
     def _exposition(self, _: dict[str, Any]) -> _Response:

@@ -257,8 +257,8 @@ PEER_REFUSED = groups.EVENTS.declare(
     "The aggregator rejected a peer: a pod with another job's key (`wrong-key`), one that came back after "
     "it was replaced (`not-a-member`), or an unknown peer. Training continues without it. This is reported "
     "once per code, and at most every ten minutes after that.",
-    remedy="To identify the pod, see `status.refusals` on the aggregator's `/status` page, and the counts "
-    "in its `/metrics`. A replaced worker that comes back exits by itself.",
+    remedy="The aggregator's log names the peer, and its `/metrics` has the counts. "
+    "A replaced worker that comes back exits by itself.",
 )
 VOLUME_EXPANDING = groups.EVENTS.declare(
     "VolumeExpanding",

@@ -17,7 +17,7 @@ import msgspec
 import zmq
 
 from backupsync.control_api import AggregatorStatus, Desired, DesiredMember
-from backupsync.launch_config import AggregatorLaunch, to_environment
+from backupsync.launch_config import AggregatorLaunch, control_token, to_environment
 from backupsync.runtime.process import require_open_files
 from backupsync.spec import BackupSyncJob
 from backupsync.wire import ddp_messages as wire
@@ -70,6 +70,7 @@ class SimulatedJob:
         self.agents = [Peer(context, launch, rank, wire.AgentProof) for rank in range(ranks)]
         self.ranks = [Peer(context, launch, rank, wire.RankProof) for rank in range(ranks)]
         self.port = json.loads(Path(launch.http_file or "").read_bytes())["port"]
+        self._headers = {"Authorization": f"Bearer {control_token(launch.key())}"}
 
     def step(self, iteration: int, until: float) -> None:
         """Send the reports of a step in two bursts, and a second's heartbeats evenly until `until`."""
@@ -91,7 +92,8 @@ class SimulatedJob:
 
     def get(self, path: str) -> bytes:
         """Return a page of the aggregator."""
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.port}{path}", timeout=_TIMEOUT_SECONDS) as page:
+        request = urllib.request.Request(f"http://127.0.0.1:{self.port}{path}", headers=self._headers)
+        with urllib.request.urlopen(request, timeout=_TIMEOUT_SECONDS) as page:
             return bytes(page.read())
 
     def status(self) -> AggregatorStatus:

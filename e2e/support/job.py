@@ -111,7 +111,10 @@ class Job:
         return max(self.pods("aggregator"), key=attempt_of, default=None)
 
     def answer(self) -> AggregatorStatus | None:
-        """Fetch the current aggregator's status; None if it does not respond."""
+        """Fetch the current aggregator's status; None if it does not respond.
+
+        It has no messages, because the API server's proxy passes no token on. Read those in `status`.
+        """
         pod = self.aggregator()
         if pod is None or not alive(pod):
             return None

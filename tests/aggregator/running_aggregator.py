@@ -136,7 +136,7 @@ class RunningAggregator:
         return self.http("/control", msgspec.json.encode(state), token or control_token(KEY))
 
     def status(self) -> AggregatorStatus:
-        code, body = self.http("/status")
+        code, body = self.http("/status", token=control_token(KEY))
         return msgspec.json.decode(body, type=AggregatorStatus) if code == 200 else None
 
     def until_status(self, predicate: Callable[[AggregatorStatus], Any], what: str) -> AggregatorStatus:

@@ -155,6 +155,7 @@ class _Poller:
         self._silenced = silenced
         host = f"[{target.host}]" if ":" in target.host else target.host
         self._base_url = f"http://{host}:{port}"
+        self._authorization = {"Authorization": f"Bearer {target.token}"}
         self._desired: Desired | None = None
         self._sent: Desired | None = None
         self._failed_polls = 0
@@ -206,7 +207,9 @@ class _Poller:
                 code = await self._control(desired)
                 if code in _DELIVERED:
                     self._sent = desired
-            async with self._session.get(f"{self._base_url}/status", allow_redirects=False) as response:
+            async with self._session.get(
+                f"{self._base_url}/status", headers=self._authorization, allow_redirects=False
+            ) as response:
                 if response.status != HTTPStatus.OK:
                     return None
                 status = _decoder.decode(await _read(response))
@@ -224,7 +227,7 @@ class _Poller:
 
     async def _control(self, desired: Desired) -> int:
         """Send the aggregator its desired worker list and settings, and return the HTTP status code."""
-        headers = {"Authorization": f"Bearer {self.target.token}", "Content-Type": "application/json"}
+        headers = {**self._authorization, "Content-Type": "application/json"}
         body = msgspec.json.encode(desired)
         async with self._session.post(
             f"{self._base_url}/control", data=body, headers=headers, allow_redirects=False

@@ -75,12 +75,14 @@ class Aggregator:
         self.body: bytes = msgspec.json.encode(STATUS)
         self.code = 200
         self.asked = 0
+        self.status_authorization: str | None = None
         self.controls: list[tuple[str, Desired]] = []
         self.control_code = 200
         self.wakes = 0
         self.changed = asyncio.Condition()
 
-    async def status(self, _: web.Request) -> web.Response:
+    async def status(self, request: web.Request) -> web.Response:
+        self.status_authorization = request.headers.get("Authorization")
         await self._note(lambda: setattr(self, "asked", self.asked + 1))
         return web.Response(body=self.body, status=self.code)
 
@@ -119,6 +121,14 @@ def run(body: Callable[[Aggregator, AggregatorPollers], Awaitable[None]]) -> Non
                 await pollers.close()
 
     asyncio.run(main())
+
+
+def test_the_status_is_requested_with_the_token() -> None:
+    async def body(aggregator: Aggregator, _: AggregatorPollers) -> None:
+        await aggregator.polls(1)
+        assert aggregator.status_authorization == f"Bearer {TOKEN}"
+
+    run(body)
 
 
 def test_the_first_response_enqueues_the_job_and_progress_does_not() -> None:

@@ -18,7 +18,7 @@ import pytest
 from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
 from backupsync.inject import load_profile
-from backupsync.launch_config import AggregatorLaunch, WorkerLaunch
+from backupsync.launch_config import AggregatorLaunch, WorkerLaunch, control_token
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.spec import load_manifest
 from backupsync.trace import Gradient, Iteration, Line, Membership
@@ -126,8 +126,9 @@ class ThreadedJob(WatchedJob):
         port = read_port(self.home.http_file(self.epoch))
         if port is None:
             return None
-        with suppress(UnreachableError):
-            return ask(AggregatorClient(port, ""))
+        with suppress(UnreachableError, FileNotFoundError):
+            key = bytes.fromhex(self.home.key_file.read_text())
+            return ask(AggregatorClient(port, control_token(key)))
         return None
 
     def lines(self, kind: type[Line]) -> list[Any]:
