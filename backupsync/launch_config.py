@@ -14,6 +14,9 @@ from backupsync.errors import BackupSyncError
 from backupsync.spec import BackupSyncJob
 from backupsync.wire.auth import derive_key
 
+RENDEZVOUS_PORTS: Final = 100
+"""The number of rendezvous ports through which worker 0's pod cycles, one for each restart of the ranks. A
+rank on a node that was cut off may still be running, and must not find the store of a later restart."""
 WORKER_VARIABLE = "BACKUPSYNC_WORKER"
 AGGREGATOR_VARIABLE = "BACKUPSYNC_AGGREGATOR"
 SHARD_VARIABLE = "BACKUPSYNC_SHARD"

@@ -156,6 +156,11 @@ def rendezvous(namespace: str, job: str, attempt: int) -> str:
     return f"{rendezvous_host(namespace, job).format(attempt=attempt)}:{RENDEZVOUS_PORT}"
 
 
+def network_policy_name(job: str, uid: str) -> str:
+    """Return the name of a DDP job's NetworkPolicy, which differs from an earlier job's."""
+    return f"{job}-worker-{uid[:8]}"
+
+
 def secret_name(job: str, uid: str, renewed_id: str = "") -> str:
     """Return the name of the Secret with a job's authentication key.
 

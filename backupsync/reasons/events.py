@@ -117,6 +117,14 @@ VOLUME_PERMISSIONS = groups.EVENTS.declare(
     remedy="Mount the claim read-only, or use an annotation to "
     "[keep its permissions](../advanced/shared-data.md#write-to-a-claim).",
 )
+NO_NETWORK_POLICY = groups.EVENTS.declare(
+    "NoNetworkPolicy",
+    "A DDP job runs without [its NetworkPolicy](../advanced/security-model.md#networkpolicies), because its "
+    "workers use `hostNetwork` or have an Istio sidecar, or the operator may not create one. Other pods can "
+    "then reach torch's store and process group, which have no authentication.",
+    remedy="Protect the workers with a firewall or the mesh's own policy, or give the operator "
+    "[its permissions](../advanced/security-model.md#what-the-operator-may-do).",
+)
 SIDECAR_NOT_RUNNING = groups.EVENTS.declare(
     "SidecarNotRunning",
     "A sidecar cannot start or has failed. The worker or aggregator beside it keeps running, and the "

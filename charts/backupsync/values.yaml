@@ -354,9 +354,12 @@ alerts:
   severities: {}
 
 networkPolicy:
+  # -- Admit only a DDP job's own pods to its workers, apart from their metrics and declared ports, and only the chart's
+  # own pods to the bundled Prometheus and Grafana.
+  defaultPolicies: true
   operator:
     # -- Allow ingress to the operator only on its HTTP port. Kubelet probes come from the node, which network plugins
-    # always allow.
+    # always allow. If false, the chart creates no policy for the bundled Prometheus and Grafana either.
     enabled: true
   jobs:
     # -- Allow ingress to job pods only from job pods in the same namespace, the operator and Prometheus. A program that
@@ -368,6 +371,6 @@ networkPolicy:
   # -- NetworkPolicy peers that may scrape metrics, in addition to the bundled Prometheus. If empty, anyone may reach
   # the metrics ports.
   prometheus: []
-  # -- NetworkPolicy peers that may query the bundled Prometheus in addition to the operator, such as Grafana. If empty,
-  # anyone may.
+  # -- NetworkPolicy peers that may query the bundled Prometheus in addition to the operator and the bundled Grafana,
+  # such as your own Grafana.
   prometheusClients: []

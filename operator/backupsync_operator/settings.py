@@ -4,7 +4,7 @@ import json
 import os
 import socket
 from collections.abc import Mapping
-from typing import Annotated, Final, Literal, Self
+from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
@@ -61,6 +61,10 @@ class Settings(BaseModel):
     """Let Kueue admit the jobs that have a queue label."""
     openshift: bool = False
     """Leave the user and group IDs of pods to the cluster."""
+    network_policies: bool = True
+    """Give each DDP job a NetworkPolicy."""
+    scrapers: Annotated[tuple[dict[str, Any], ...], BeforeValidator(_mapping)] = ()
+    """The peers that such a policy admits to the metrics port, as a JSON list; empty admits everyone."""
     worker_pods: _Pods = PodDefaults()
     """Defaults for worker pods, as a JSON object."""
     aggregator_pods: _Pods = PodDefaults()

@@ -202,6 +202,15 @@ rules:
   - patch
   - delete
 - apiGroups:
+  - networking.k8s.io
+  resources:
+  - networkpolicies
+  verbs:
+  - get
+  - create
+  - patch
+  - delete
+- apiGroups:
   - ''
   resources:
   - nodes
@@ -381,6 +390,10 @@ spec:
           value: 'false'
         - name: BACKUPSYNC_OPENSHIFT
           value: 'false'
+        - name: BACKUPSYNC_NETWORK_POLICIES
+          value: 'true'
+        - name: BACKUPSYNC_SCRAPERS
+          value: '[]'
         - name: BACKUPSYNC_WORKER_IMAGE
           value: localhost/backupsync-worker:0.1.0
         - name: BACKUPSYNC_AGGREGATOR_IMAGE

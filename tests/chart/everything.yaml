@@ -95,6 +95,7 @@ alerts:
   disabled: [BackupSyncIterationSlowdown]
   severities: {BackupSyncJobStalled: critical}
 networkPolicy:
+  defaultPolicies: true
   operator: {enabled: true}
   jobs: {enabled: true, namespaces: [team-a]}
   prometheus:

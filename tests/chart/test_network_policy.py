@@ -5,7 +5,9 @@ from helm import Refused
 
 from backupsync.kube import names
 from backupsync.lifecycle.types import ReplicaId
+from backupsync_operator.settings import Settings
 
+BUNDLED = {"prometheus": {"bundled": True}, "grafana": {"bundled": True}}
 JOBS = {"watch": {"namespaces": ["a", "b"]}, "networkPolicy": {"jobs": {"enabled": True}}}
 
 
@@ -59,3 +61,34 @@ def test_prometheus_alone_scrapes_when_it_is_named(helm):
     for policy in objects.of("NetworkPolicy", "-jobs"):
         scrape = policy["spec"]["ingress"][2]
         assert scrape == {"ports": [{"port": "http"}, {"port": "metrics"}], "from": [peer]}
+
+
+def operator_settings(objects):
+    (container,) = objects.operator()["spec"]["template"]["spec"]["containers"]
+    return Settings.from_environment({entry["name"]: entry.get("value", "pod") for entry in container["env"]})
+
+
+def test_the_bundled_prometheus_and_grafana_admit_only_the_charts_pods(helm):
+    objects = helm.template(BUNDLED)
+    grafana = objects.one("NetworkPolicy", "-grafana")["spec"]
+    assert (grafana["policyTypes"], "ingress" in grafana) == (["Ingress"], False)
+    (rule,) = objects.one("NetworkPolicy", "-prometheus")["spec"]["ingress"]
+    operator = objects.operator()["spec"]["selector"]
+    assert rule["from"] == [{"podSelector": operator}, {"podSelector": grafana["podSelector"]}]
+
+
+@pytest.mark.parametrize(("value", "is_on"), [(True, True), (None, True), (False, False)])
+def test_one_value_turns_the_default_policies_off(helm, value, is_on):
+    objects = helm.template(BUNDLED | {"networkPolicy": {"defaultPolicies": value}})
+    assert len(objects.of("NetworkPolicy")) == (3 if is_on else 1)
+    settings = operator_settings(objects)
+    assert (settings.network_policies, settings.scrapers) == (is_on, ())
+
+
+def test_the_policies_of_ddp_jobs_admit_the_same_scrapers(helm):
+    peer = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
+    objects = helm.template(BUNDLED | {"networkPolicy": {"prometheus": [peer]}})
+    bundled, named = operator_settings(objects).scrapers
+    pod = objects.one("Deployment", "-prometheus")["spec"]["template"]["metadata"]["labels"]
+    assert selects(bundled["podSelector"], pod)
+    assert named == peer

@@ -355,8 +355,6 @@ def test_scrapers_and_clients_are_admitted(helm):
     client = objects.operator()["spec"]["template"]["metadata"]["labels"]
     assert rule["from"][0]["podSelector"]["matchLabels"].items() <= client.items()
     assert (rule["ports"], rule["from"][1]) == ([{"port": "http"}], peer)
-    (open_rule,) = helm.template(BUNDLED).one("NetworkPolicy", "-prometheus")["spec"]["ingress"]
-    assert open_rule == {"ports": [{"port": "http"}]}
 
 
 def test_a_url_with_credentials_is_refused(helm):

@@ -80,7 +80,7 @@ def test_everything_on_sets_every_value_to_something_else():
     assert same == {
         "crds.enabled", "rbac.create", "rbac.aggregate", "serviceAccount.create", "image.digest",
         "worker.image.digest", "prometheus.image.digest", "podDisruptionBudget.enabled",
-        "metrics.service.enabled", "networkPolicy.operator.enabled",
+        "metrics.service.enabled", "networkPolicy.operator.enabled", "networkPolicy.defaultPolicies",
     }  # fmt: skip
 
 

@@ -246,6 +246,11 @@ backupsync.dev/observe: "true"
 {{- define "backupsync.sampleLimit" -}}100000{{- end -}}
 {{- define "backupsync.bodySizeLimit" -}}32MB{{- end -}}
 
+{{/* "true" unless networkPolicy.defaultPolicies is false. `helm upgrade --reuse-values` may lack that value. */}}
+{{- define "backupsync.hasDefaultPolicies" -}}
+{{- if ne (toString .Values.networkPolicy.defaultPolicies) "false" -}}true{{- end -}}
+{{- end -}}
+
 {{/* Peers that may scrape: networkPolicy.prometheus and the bundled Prometheus. Empty if anyone may. */}}
 {{- define "backupsync.scrapers" -}}
 {{- with .Values.networkPolicy.prometheus -}}

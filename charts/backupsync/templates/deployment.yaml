@@ -62,6 +62,10 @@ spec:
               value: {{ .Values.kueue.enabled | quote }}
             - name: BACKUPSYNC_OPENSHIFT
               value: {{ default false .Values.openshift | quote }}
+            - name: BACKUPSYNC_NETWORK_POLICIES
+              value: {{ include "backupsync.hasDefaultPolicies" . | default "false" | quote }}
+            - name: BACKUPSYNC_SCRAPERS
+              value: {{ (include "backupsync.scrapers" . | fromYaml).from | default list | toJson | quote }}
             - name: BACKUPSYNC_WORKER_IMAGE
               value: {{ include "backupsync.image" (list $ .Values.worker.image) | quote }}
             - name: BACKUPSYNC_AGGREGATOR_IMAGE

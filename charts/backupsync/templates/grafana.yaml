@@ -21,7 +21,7 @@ spec:
     - name: http
       port: 3000
       targetPort: http
-{{- if .Values.networkPolicy.operator.enabled }}
+{{- if and .Values.networkPolicy.operator.enabled (include "backupsync.hasDefaultPolicies" .) }}
 ---
 # Grafana has no login, so no pod may connect to it. This does not affect `kubectl port-forward`.
 apiVersion: networking.k8s.io/v1

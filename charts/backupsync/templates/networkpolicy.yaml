@@ -15,7 +15,7 @@ spec:
         - port: http
       {{- include "backupsync.scrapers" . | nindent 6 }}
 {{- end }}
-{{- if and .Values.prometheus.bundled .Values.networkPolicy.operator.enabled }}
+{{- if and .Values.prometheus.bundled .Values.networkPolicy.operator.enabled (include "backupsync.hasDefaultPolicies" .) }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -29,7 +29,6 @@ spec:
   ingress:
     - ports:
         - port: http
-      {{- with .Values.networkPolicy.prometheusClients }}
       from:
         - podSelector:
             matchLabels:
@@ -39,8 +38,9 @@ spec:
             matchLabels:
               {{- include "backupsync.grafanaSelectorLabels" $ | nindent 14 }}
         {{- end }}
+        {{- with .Values.networkPolicy.prometheusClients }}
         {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- end }}
 {{- end }}
 {{- if .Values.networkPolicy.jobs.enabled }}
 {{- $namespaces := default .Values.watch.namespaces .Values.networkPolicy.jobs.namespaces }}

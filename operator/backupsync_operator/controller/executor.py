@@ -30,6 +30,7 @@ from backupsync_operator.controller.child_objects import (
     rejection,
 )
 from backupsync_operator.controller.dry_run import DryRunValidator
+from backupsync_operator.controller.network_policies import NetworkPolicies
 from backupsync_operator.k8s.api import Api, ApiError, Invalid, NotFound
 from backupsync_operator.k8s.event_recorder import EventRecorder
 from backupsync_operator.k8s.informer_cache import InformerCache
@@ -69,6 +70,7 @@ class Executor:
         self._pollers = pollers
         self._events = events
         self._dry_run = DryRunValidator(api, store)
+        self._policies = NetworkPolicies(api, store, events)
 
     async def execute(self, record: JobRecord, plan: Plan, context: JobContext) -> float | None:
         """Carry out a plan's actions, and return the seconds until rejected creations should be retried.
@@ -163,6 +165,7 @@ class Executor:
             return
         if memory.active and memory.aggregator.attempt:
             await self._children.prepare(record, context, memory)
+            await self._policies.sync(record, context)
             replicas = record.view.replicas if record.view is not None else ()
             if any(r.phase == "Pending" and r.reason in ("", reasons.FAILED_MOUNT) for r in replicas):
                 await self._children.ensure_secret(record, context, pending=True)

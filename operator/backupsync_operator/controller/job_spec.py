@@ -118,6 +118,8 @@ def job_context(settings: Settings, record: JobRecord, job: BackupSyncJob, memor
         defaults=settings.pod_defaults,
         pull_policy=settings.image_pull_policy,
         openshift=settings.openshift,
+        network_policies=settings.network_policies,
+        scrapers=settings.scrapers,
         log_format=settings.log_format,
         status=memory,
     )

@@ -1,7 +1,18 @@
 """Renders a job's Kubernetes objects as plain dicts, preserving every field of the user's templates."""
 
 from backupsync_operator.render.context import Images, JobContext
+from backupsync_operator.render.network_policy import network_policy
 from backupsync_operator.render.objects import budgets, claim, secret, service, services
 from backupsync_operator.render.pods import pod
 
-__all__ = ["Images", "JobContext", "budgets", "claim", "pod", "secret", "service", "services"]
+__all__ = [
+    "Images",
+    "JobContext",
+    "budgets",
+    "claim",
+    "network_policy",
+    "pod",
+    "secret",
+    "service",
+    "services",
+]

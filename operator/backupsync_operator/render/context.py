@@ -64,6 +64,8 @@ class JobContext:
     defaults: Mapping[Role, PodDefaults] = field(default_factory=lambda: defaultdict(PodDefaults))
     pull_policy: str = "IfNotPresent"
     openshift: bool = False
+    network_policies: bool = False
+    scrapers: tuple[dict[str, Any], ...] = ()
     log_format: str = "json"
     status: JobStatus = field(default_factory=JobStatus)
     """What the operator remembers about the job from one reconcile to the next. It includes the worker list

@@ -86,6 +86,12 @@ class JobRecord:
         self.secret_at: float | None = None
         """The event loop's time at which the operator last tried to create the Secret with the job's key;
         None if it has yet to."""
+        self.policy: Object = {}
+        """The NetworkPolicy that the operator last tried to give a DDP job; empty for none."""
+        self.policy_check_at = 0.0
+        """The event loop's time from which that policy is compared with the API server's again."""
+        self.policy_obstacle = ""
+        """Why the job runs without a NetworkPolicy, so that the event is not repeated."""
         self.generation = 0
         """The metadata.generation that was last reconciled."""
         self.tries = CreationBackoff()

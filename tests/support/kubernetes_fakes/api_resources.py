@@ -51,6 +51,7 @@ RESOURCES = {
         Resource("kueue.x-k8s.io", "v1beta2", "resourceflavors", "ResourceFlavor", namespaced=False),
         Resource("kueue.x-k8s.io", "v1beta2", "workloadpriorityclasses", "WorkloadPriorityClass", False),
         Resource("kueue.x-k8s.io", "v1beta2", "workloads", "Workload", subresources=("status",)),
+        Resource("networking.k8s.io", "v1", "networkpolicies", "NetworkPolicy"),
         Resource("policy", "v1", "poddisruptionbudgets", "PodDisruptionBudget"),
         Resource("scheduling.k8s.io", "v1", "priorityclasses", "PriorityClass", namespaced=False),
     )

@@ -21,7 +21,7 @@ from msgspec import structs
 from setproctitle import setproctitle
 
 from backupsync.control_api import SUPERVISOR_WAIT_SECONDS
-from backupsync.launch_config import WorkerLaunch
+from backupsync.launch_config import RENDEZVOUS_PORTS, WorkerLaunch
 from backupsync.runtime import logs, termination_message
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.oom_counter import oom_kills
@@ -37,9 +37,6 @@ from backupsync_worker.ddp.launch.rank_files import RankFiles, temporary_rank_fi
 from backupsync_worker.ddp.launch.saved_output import SavedOutput
 from backupsync_worker.runtime.signals_and_restart import kill_children
 
-RENDEZVOUS_PORTS: Final = 100
-"""The number of rendezvous ports through which worker 0's pod cycles, one for each restart of the ranks. A
-rank on a node that was cut off may still be running, and must not find the store of a later restart."""
 _POLL_SECONDS: Final = 0.05
 _REPORT_SECONDS: Final = 1.0
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
