@@ -93,6 +93,7 @@ nav:
           - Report format: reference/report.md
           - Trace format: reference/trace.md
           - Injection profile: reference/profile.md
+          - reference/limits.md
       - glossary.md
   - Project:
       - architecture.md

@@ -9,6 +9,7 @@ from itertools import islice, product
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from backupsync.bounded_reading import read_bounded
 from backupsync.spec.text_encoding import decode
 
 _DELIMITERS: Final[tuple[str, ...]] = (",", ";", "\t", "|")
@@ -17,6 +18,8 @@ _HEADER_SEARCH_LINES: Final = 20
 _UNIT: Final = re.compile(r"(seconds)\s*[\[(]\s*(?:s|secs?|seconds)\s*[\])]")
 _DECLARED: Final = re.compile(r'"?sep=(.)"?', re.IGNORECASE)
 Times = dict[int, list[float | None]]
+_Rows = dict[int, dict[int, float]]
+"""The seconds in the rows of a file, by rank and iteration."""
 RowProblem = tuple[str, str, str]
 """An error in a file of recorded step times: its location, the offending value, and what is wrong with it."""
 COLUMNS: Final = ("iteration", "rank", "seconds")
@@ -24,11 +27,20 @@ _JSON: Final = (".jsonl", ".ndjson", ".json")
 MAX_BYTES: Final = 64 * 1024 * 1024
 MAX_ROWS: Final = 200_000
 MAX_ITERATION: Final = 1_000_000
+MAX_STEPS: Final = 10_000_000
+"""The limit for ranks times iterations. Every step from iteration 0 takes memory, also one without a row."""
+MAX_LINES: Final = 5 * MAX_ROWS
+"""The limit for lines, which is checked before the text is split. It leaves room for blank ones."""
+MAX_LINE_LENGTH: Final = 1_000_000
+"""The limit for the characters of a line, which take many times their size once they are parsed."""
 MAX_PROBLEMS: Final = 20
+_SHORTEN: Final = "keep only some iterations, since the recording repeats"
+_TOO_MANY_ROWS: Final = f"exceeds the limit of {MAX_ROWS:,} rows; {_SHORTEN}"
+_ONE_ROW: Final = f"write one row with {', '.join(COLUMNS)} on each line"
 
 
 class TableRow(NamedTuple):
-    """A non-empty row of a CSV file: its line number, and its cells by column name."""
+    """A non-empty row of a CSV file: its line number, and its cells in `COLUMNS` by name."""
 
     line: int
     cells: dict[str, str]
@@ -47,8 +59,8 @@ class Table(NamedTuple):
     rows: Iterator[TableRow]
 
 
-def read_table(text: str, columns: Sequence[str]) -> Table:
-    """Parse CSV text: detect its delimiter and the header that names `columns`, in any case and order."""
+def read_table(text: str) -> Table:
+    """Parse CSV text: detect its delimiter and the header that names `COLUMNS`, in any case and order."""
     lines = text.split("\n")
     filled = [
         (number, line) for number, line in enumerate(lines[:_HEADER_SEARCH_LINES], 1) if line.strip(" \t,;|")
@@ -60,11 +72,11 @@ def read_table(text: str, columns: Sequence[str]) -> Table:
         filled = filled[1:]
     candidates = list(product((number for number, _ in filled), delimiters))
     if not candidates:
-        return Table(0, tuple(columns), ",", iter(()))
+        return Table(0, COLUMNS, ",", iter(()))
 
     def lacking(candidate: tuple[int, str]) -> list[str]:
         names = _names(lines[candidate[0] - 1], candidate[1])
-        return [column for column in columns if names.count(column) != 1]
+        return [column for column in COLUMNS if names.count(column) != 1]
 
     best = min(candidates, key=lambda candidate: len(lacking(candidate)))
     header, delimiter = best
@@ -84,7 +96,8 @@ def _rows(lines: Iterable[str], names: Sequence[str], lines_above: int, delimite
         cells = [cell.strip() for cell in raw_cells]
         if any(cells):
             surplus = sum(map(bool, cells[len(names) :]))
-            yield TableRow(lines_above + reader.line_num, dict(zip(names, cells, strict=False)), surplus)
+            wanted = {name: cell for name, cell in zip(names, cells, strict=False) if name in COLUMNS}
+            yield TableRow(lines_above + reader.line_num, wanted, surplus)
 
 
 def decimal_mark(numbers: Iterable[tuple[int, str]], delimiter: str) -> str:
@@ -145,42 +158,55 @@ def read_recorded(path: Path) -> tuple[Times, list[RowProblem]]:
 
     Reading stops after `MAX_ROWS` rows or `MAX_PROBLEMS` errors.
     """
-    times: Times = {}
+    rows: _Rows = {}
     problems: list[RowProblem] = []
     try:
         for count, (line, row) in enumerate(_read_rows(path)):
             if count == MAX_ROWS:
-                problems.append((f"line {line}", "", f"exceeds the limit of {MAX_ROWS} rows"))
+                problems.append((f"line {line}", "", _TOO_MANY_ROWS))
                 break
-            problems.extend((f"line {line}", *parts) for parts in _add_row(row, times))
+            problems.extend((f"line {line}", *parts) for parts in _add_row(row, rows))
             if len(problems) >= MAX_PROBLEMS:
                 break
     except _Unusable as error:
         problems.append((error.where, error.value, error.why))
     except (OSError, csv.Error) as error:
         problems.append(("recorded.path", str(path), f"cannot be read: {error}"))
-    if not times and not problems:
+    if not rows and not problems:
         problems.append(("recorded.path", str(path), f"has no rows; each row must give {', '.join(COLUMNS)}"))
-    return times, problems
+    iterations = max((max(steps) + 1 for steps in rows.values()), default=0)
+    if len(rows) * iterations > MAX_STEPS:
+        why = (
+            f"has {len(rows):,} ranks up to iteration {iterations - 1:,}, which exceeds the limit of "
+            f"{MAX_STEPS:,} steps; number the iterations from 0, without gaps"
+        )
+        return {}, [*problems, ("recorded.path", str(path), why)]
+    return {rank: list(map(steps.get, range(max(steps) + 1))) for rank, steps in rows.items()}, problems
 
 
 def _read_rows(path: Path) -> Iterator[tuple[int, Any]]:
     """Return the rows of a CSV or JSONL file with their line numbers."""
-    with path.open("rb") as file:
-        data = file.read(MAX_BYTES + 1)
-    if len(data) > MAX_BYTES:
-        raise _Unusable("recorded.path", str(path), f"is larger than {MAX_BYTES >> 20} MiB")
+    data = read_bounded(path, MAX_BYTES, _SHORTEN)
     try:
         text = decode(data)
     except ValueError as error:
         raise _Unusable("recorded.path", str(path), f"cannot be read: it {error}") from error
+    _check_lines(text, path)
     if path.suffix.lower() in _JSON or text.lstrip().startswith("{"):
         return _jsonl(text)
     return _table(text)
 
 
+def _check_lines(text: str, path: Path) -> None:
+    if text.count("\n") > MAX_LINES:
+        raise _Unusable("recorded.path", str(path), f"has over {MAX_LINES:,} lines, so it {_TOO_MANY_ROWS}")
+    for line, entry in enumerate(text.split("\n"), 1):
+        if len(entry) > MAX_LINE_LENGTH:
+            raise _Unusable(f"line {line}", "", f"is longer than {MAX_LINE_LENGTH:,} characters; {_ONE_ROW}")
+
+
 def _table(text: str) -> Iterator[tuple[int, Any]]:
-    table = read_table(text, COLUMNS)
+    table = read_table(text)
     if table.missing and table.header:
         begin = text.split("\n")[table.header - 1].strip()[:60]
         why = (
@@ -207,9 +233,11 @@ def _jsonl(text: str) -> Iterator[tuple[int, Any]]:
                 yield line, json.loads(entry)
             except ValueError:
                 yield line, entry.strip()
+            except RecursionError as error:
+                raise _Unusable(f"line {line}", "", f"is nested too deeply; {_ONE_ROW}") from error
 
 
-def _add_row(row: Any, times: Times) -> Iterator[tuple[str, str]]:
+def _add_row(row: Any, times: _Rows) -> Iterator[tuple[str, str]]:
     """Add a file's row, a dict of iteration, rank and seconds, to the step `times` of its rank.
 
     Yields (offending value, what is wrong) for each problem.
@@ -232,9 +260,8 @@ def _add_row(row: Any, times: Times) -> Iterator[tuple[str, str]]:
         yield f"seconds {row['seconds']!r}", "must be a finite number above 0"
     if iteration is None or rank is None or seconds is None or iteration >= MAX_ITERATION:
         return
-    steps = times.setdefault(rank, [])
-    steps.extend([None] * (iteration + 1 - len(steps)))
-    if steps[iteration] is not None:
+    steps = times.setdefault(rank, {})
+    if iteration in steps:
         yield f"iteration {iteration}, rank {rank}", "is recorded twice"
     steps[iteration] = seconds
 

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from backupsync.best_and_mean_metrics import Best
+from backupsync.bounded_reading import MAX_STORED_BYTES, read_bounded
 from backupsync.errors import BackupSyncError
 from backupsync.gradient_noise import NoiseScale
 from backupsync.reasons import Remark
@@ -384,8 +385,9 @@ def read_report(path: Path) -> Report:
         ReportError: The file is unreadable or is not a report.
     """
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Report)
+        data = read_bounded(path, MAX_STORED_BYTES, "name a report, or a trace whose name ends in .jsonl")
+        return msgspec.json.decode(data, type=Report)
     except OSError as error:
         raise ReportError(f"report {path}: cannot be read: {error}") from error
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise ReportError(f"report {path}: is not a valid report: {error}") from error

@@ -11,7 +11,8 @@ from backupsync.spec.job import BackupSyncJob, NewJob
 from backupsync.spec.overrides import Overrides
 from backupsync.spec.retired import retired_field
 from backupsync.spec.validation import DocumentError, Problem, check, read_text
-from backupsync.spec.yaml_loader import YamlProblem, kubectl_warnings, load_documents
+from backupsync.spec.yaml_limits import YamlProblem
+from backupsync.spec.yaml_loader import kubectl_warnings, load_documents
 
 __all__ = [
     "ManifestError",

@@ -9,13 +9,17 @@ import shlex
 from typing import Any, Final, NamedTuple, Self
 
 from backupsync.errors import BackupSyncError
+from backupsync.formatting import shorten
 from backupsync.spec.aggregation import DEFAULT_OUTER_OPTIMIZER
-from backupsync.spec.yaml_loader import YamlProblem, load_yaml
+from backupsync.spec.yaml_limits import YamlProblem
+from backupsync.spec.yaml_loader import load_yaml
 
 _EXAMPLE: Final = "--set training.optimizer.lr=0.01"
 _PART: Final = re.compile(r"((?:\\.|[^.\[\]\\])+)((?:\[\d+\])*)(?:\.|$)")
 """Matches one segment of a `--set` field path: a key, in which dots are escaped with a backslash, followed by
 list indices."""
+_SHOWN_LENGTH: Final = 200
+"""How many characters of an invalid value its error repeats, so that the cause stays in view."""
 _TOP: Final = ("apiVersion", "kind", "metadata", "spec")
 _OUTER: Final = ("spec", "aggregation", "outerOptimizer")
 
@@ -52,7 +56,9 @@ class Override(NamedTuple):
         try:
             value = load_yaml(text, f"--set {field}")
         except YamlProblem as error:
-            raise BackupSyncError(f"--set {argument}: the value {error}") from error
+            raise BackupSyncError(
+                f"--set {field}={shorten(text, _SHOWN_LENGTH)}: the value {error}"
+            ) from error
         return cls(tuple(path) if path[0] in _TOP else ("spec", *path), value, argument)
 
     @classmethod

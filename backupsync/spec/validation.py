@@ -15,9 +15,12 @@ from pydantic.alias_generators import to_camel
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
+from backupsync.bounded_reading import read_bounded
 from backupsync.errors import BackupSyncError
+from backupsync.formatting import shorten
 from backupsync.spec.text_encoding import decode, describe_lookalike, mistyped_number
-from backupsync.spec.yaml_loader import YamlProblem, load_yaml
+from backupsync.spec.yaml_limits import DATA_REMEDY, MAX_BYTES, MAX_LEVELS, TOO_DEEP, YamlProblem
+from backupsync.spec.yaml_loader import load_yaml
 
 Location = tuple[int | str, ...]
 M = TypeVar("M", bound=BaseModel)
@@ -31,6 +34,8 @@ _KINDS: Final = {
 """Maps the type descriptions in pydantic's error messages to the plainer words that users see."""
 LISTED_PROBLEMS: Final = 10
 """How many of a document's problems a message lists, so that it fits on a screen."""
+_SHOWN_LENGTH: Final = 60
+"""How many characters of a value a message repeats, so that it fits on a line."""
 
 
 class SpecModel(BaseModel):
@@ -196,7 +201,7 @@ class _ErrorLocation(NamedTuple):
 def read_text(path: Path, error: type[DocumentError]) -> str:
     """Return the text of the file at `path`. Raises `error`."""
     try:
-        return decode(path.read_bytes())
+        return decode(read_bounded(path, MAX_BYTES, f"name a YAML file, and {DATA_REMEDY}"))
     except OSError as cause:
         raise error(str(path), [Problem("file", str(path), f"cannot be read: {cause}")]) from cause
     except ValueError as cause:
@@ -258,7 +263,9 @@ def _non_json(value: Any, at: Location) -> Iterator[Problem]:
 
     `at` is the path of `value` in the manifest. Lists and mappings are searched recursively.
     """
-    if isinstance(value, dict):
+    if isinstance(value, dict | list) and len(at) >= MAX_LEVELS:  # `--set` can add levels to a manifest
+        yield Problem(shorten(_path(at), _SHOWN_LENGTH), "", TOO_DEEP)
+    elif isinstance(value, dict):
         for key, item in value.items():
             if isinstance(key, str):
                 yield from _non_json(item, (*at, key))
@@ -425,4 +432,4 @@ def _shorten(value: object) -> str:
     if isinstance(value, Mapping | list):
         return ""
     text = repr(value)
-    return text if len(text) <= 60 else text[:57] + "..."
+    return text if len(text) <= _SHOWN_LENGTH else text[: _SHOWN_LENGTH - len("...")] + "..."

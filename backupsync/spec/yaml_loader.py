@@ -16,15 +16,13 @@ from backupsync.spec.text_encoding import (
     mistyped_number,
     without_invisible,
 )
+from backupsync.spec.yaml_limits import DATA_REMEDY, MAX_BYTES, TOO_DEEP, SizeCheck, YamlProblem
 
 _BLANK = " \t"
 _LINE_END = "\0\r\n\x85\u2028\u2029"
 _KUBECTL_TYPES: Final = ((r"[yY]", "true"), (r"[nN]", "false"), (r"0[\d_]*[89][\d_]*|0o[0-7]+", "a number"))
 """Patterns of unquoted YAML values that are strings here but not for `kubectl`, each with what `kubectl`
 reads instead."""
-MAX_BYTES: Final = 4 * 1024 * 1024
-MAX_NODES: Final = 100_000
-"""Limit on the number of nodes after expanding aliases, which stops YAML bombs."""
 _SUSPECTS: Final = 50
 """How many lines with invisible characters are tested as the cause of a syntax error."""
 _TAB: Final = r"found character '\t' that cannot start any token"
@@ -57,8 +55,9 @@ class TabLoader(yaml.SafeLoader):
         while self.peek(begin) in "+-0123456789":
             begin += 1
         end = self._blanks(begin)
-        at = self.pointer
-        self.buffer = self.buffer[: at + begin] + " " * (end - begin) + self.buffer[at + end :]
+        if "\t" in self.prefix(end):  # this copies the whole text
+            at = self.pointer
+            self.buffer = self.buffer[: at + begin] + " " * (end - begin) + self.buffer[at + end :]
         return super().scan_block_scalar_indicators(start_mark)
 
     def _blanks(self, begin: int) -> int:
@@ -68,17 +67,13 @@ class TabLoader(yaml.SafeLoader):
         return begin
 
 
-def ambiguous_texts(node: yaml.Node) -> Iterator[str]:
+def ambiguous_texts(root: yaml.Node) -> Iterator[str]:
     """Yield a warning for each value that is a string here, but not for `kubectl apply`."""
-    if isinstance(node, yaml.ScalarNode):
-        if node.style is None:
+    for node in _nodes(root):
+        if isinstance(node, yaml.ScalarNode) and node.style is None:
             for pattern, meaning in _KUBECTL_TYPES:
                 if re.fullmatch(pattern, node.value):
                     yield f"{_line(node)}: `kubectl` reads {node.value} as {meaning}; quote it"
-        return
-    for item in node.value:
-        for part in item if isinstance(item, tuple) else (item,):
-            yield from ambiguous_texts(part)
 
 
 def find_mistake(node: yaml.Node) -> str:
@@ -152,12 +147,17 @@ def _line(node: yaml.Node) -> str:
     return f"line {node.start_mark.line + 1}"
 
 
-class YamlProblem(Exception):  # noqa: N818 -- becomes a Problem of the document
-    """The text is not valid YAML, or exceeds a limit."""
-
-
 class _Loader(TabLoader):
     """Reads `1e-4` as a number and `1:30` as a string, as YAML 1.2 does and 1.1 does not."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self._size = SizeCheck()
+
+    def get_event(self) -> Any:
+        event = super().get_event()  # type: ignore[no-untyped-call]
+        self._size.add(event)
+        return event
 
 
 _Loader.yaml_implicit_resolvers = {
@@ -188,7 +188,7 @@ def load_yaml(text: str, source: str) -> Any:
         node = loader.get_single_node()
         if node is None:
             return None
-        _count_nodes(node, {})
+        _refuse_mistakes(node)
         return loader.construct_document(node)
 
 
@@ -199,13 +199,11 @@ def load_documents(text: str, source: str) -> list[Any]:
     file's path, by which syntax errors refer to the text.
     """
     documents: list[Any] = []
-    total = 0
     with _reading(text, source) as loader:
         while loader.check_node():
             node = loader.get_node()
             assert node is not None, "the YAML node has no content, although the parser announced one"
-            total += _count_nodes(node, {})
-            _check_node_count(total)
+            _refuse_mistakes(node)
             documents.append(loader.construct_document(node))
     return [document for document in documents if document is not None]
 
@@ -219,7 +217,7 @@ def kubectl_warnings(text: str) -> list[str]:
 def _reading(text: str, source: str) -> Iterator[_Loader]:
     """Yield a loader for `text`, which syntax errors call `source`, and convert its errors to YamlProblem."""
     if len(text) > MAX_BYTES:
-        raise YamlProblem(f"is longer than {MAX_BYTES} characters")
+        raise YamlProblem(f"is longer than {MAX_BYTES:,} characters; {DATA_REMEDY}")
     try:
         loader = _Loader(text)
         loader.name = source
@@ -232,7 +230,7 @@ def _reading(text: str, source: str) -> Iterator[_Loader]:
         cause = _invisible_cause(text) or f"{error}{_hint(error, text)}"
         raise YamlProblem(f"is malformed: {cause}") from error
     except RecursionError as error:
-        raise YamlProblem("is nested too deeply") from error
+        raise YamlProblem(TOO_DEEP) from error
     except ValueError as error:  # such as the date 2024-99-99
         raise YamlProblem(f"contains a value that cannot be read: {error}") from error
 
@@ -282,28 +280,16 @@ def _syntax_error(text: str) -> tuple[int, str | None] | None:
     return None
 
 
-def _check_node_count(nodes: int) -> None:
-    if nodes > MAX_NODES:
-        raise YamlProblem(f"contains more than {MAX_NODES} values once its aliases are expanded")
+def _refuse_mistakes(root: yaml.Node) -> None:
+    for node in _nodes(root):
+        if mistake := find_mistake(node):
+            raise YamlProblem(mistake)
 
 
-def _count_nodes(node: yaml.Node, counts: dict[int, int]) -> int:
-    """Count the YAML nodes under `node` with aliases expanded. Raises YamlProblem for a cycle or a mistake.
-
-    `counts` caches the result by node ID, with 0 for a node that is still being counted.
-    """
-    if id(node) in counts:
-        if not counts[id(node)]:
-            raise YamlProblem(f"contains itself through an alias in line {node.start_mark.line + 1}")
-        return counts[id(node)]
-    counts[id(node)] = 0
-    total = 1
-    if mistake := find_mistake(node):
-        raise YamlProblem(mistake)
-    if isinstance(node, yaml.MappingNode):
-        total += sum(_count_nodes(part, counts) for pair in node.value for part in pair)
-    elif isinstance(node, yaml.SequenceNode):
-        total += sum(_count_nodes(item, counts) for item in node.value)
-    _check_node_count(total)
-    counts[id(node)] = total
-    return total
+def _nodes(root: yaml.Node) -> Iterator[yaml.Node]:
+    """Yield a node and all nodes within it, in the order of the text."""
+    yield root
+    if not isinstance(root, yaml.ScalarNode):
+        for item in root.value:
+            for part in item if isinstance(item, tuple) else (item,):
+                yield from _nodes(part)

@@ -1,7 +1,7 @@
 """Reads and writes trace files, tolerating a last line that was cut off by a crash."""
 
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import chain
 from os import SEEK_END
 from pathlib import Path
@@ -9,13 +9,15 @@ from typing import IO, Final, Self
 
 import msgspec
 
+from backupsync.bounded_reading import line_blocks
 from backupsync.errors import BackupSyncError
 from backupsync.trace.records import Header, Line, Resumed
 
 READABLE: Final = (1, 2, 3)
 MIN_TRACE_BYTES: Final = 1 << 18
 """Bytes that a trace may use even on a nearly full disk."""
-_BLOCK: Final = 1 << 18
+_REMEDY: Final = "name a trace that BackupSync wrote, and unpack it if it is compressed"
+_RESUMED: Final = b'"resumed"'
 
 _encoder = msgspec.json.Encoder()
 _decoder: msgspec.json.Decoder[Line] = msgspec.json.Decoder(Line)
@@ -75,10 +77,13 @@ class TraceReader(Iterator[Line]):
 
         The file is scanned once for the resumes, and then read again. Raises TraceError.
         """
+        next(self._blocks(), None)  # refuses a file that is no trace before all of it is scanned
         try:
-            file = self._path.open("rb")
-            resumed = [number for raw in file if (number := resumed_in(raw)) is not None]
-            file.seek(0)
+            with ExitStack() as on_error:
+                file = on_error.enter_context(self._path.open("rb"))
+                resumed = list(_resumes(file))
+                file.seek(0)
+                on_error.pop_all()
         except OSError as error:
             raise self._unreadable(error) from error
         return chain.from_iterable(self._blocks(file)), resumed
@@ -91,7 +96,7 @@ class TraceReader(Iterator[Line]):
         try:
             with file or self._path.open("rb") as opened:
                 number = 1
-                for block in _complete_lines(opened):
+                for block in line_blocks(opened, _REMEDY):
                     try:
                         lines = _decoded(block, self._path, number)
                     except TraceError:
@@ -121,11 +126,17 @@ def read_trace(path: Path) -> TraceReader:
 
 def resumed_in(raw: bytes) -> int | None:
     """Return the iteration at which a job resumed, if the trace line `raw` records a resume; else None."""
-    if b'"resumed"' in raw:
+    if _RESUMED in raw:
         with suppress(msgspec.MsgspecError, UnicodeDecodeError, TraceError):  # reported when it is read
             line = decode(raw)
             return line.iteration if isinstance(line, Resumed) else None
     return None
+
+
+def _resumes(file: IO[bytes]) -> Iterator[int]:
+    for block in line_blocks(file, _REMEDY):
+        if _RESUMED in block:
+            yield from (number for raw in block.split(b"\n") if (number := resumed_in(raw)) is not None)
 
 
 def encode(line: Line) -> bytes:
@@ -135,7 +146,10 @@ def encode(line: Line) -> bytes:
 
 def decode(raw: bytes) -> Line:
     """Parse one JSON line of a trace. Raises MsgspecError, UnicodeDecodeError or TraceError."""
-    line = _decoder.decode(raw)
+    try:
+        line = _decoder.decode(raw)
+    except RecursionError as error:
+        raise TraceError("it is nested too deeply") from error
     if isinstance(line, Header) and line.trace_version not in READABLE:
         readable = f"{', '.join(map(str, READABLE[:-1]))} and {READABLE[-1]}"
         raise TraceError(
@@ -147,7 +161,7 @@ def decode(raw: bytes) -> Line:
 def _decoded(block: bytes, path: Path, number: int) -> list[Line]:
     """Parse a block of the trace file `path` that starts at line `number`. Raises TraceError."""
     if b'"header"' not in block:
-        with suppress(msgspec.MsgspecError, UnicodeDecodeError):
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             lines = _decoder.decode_lines(block)
             if len(lines) == block.count(b"\n"):  # `decode_lines` skips empty lines
                 return lines
@@ -159,20 +173,6 @@ def _decoded(block: bytes, path: Path, number: int) -> list[Line]:
             where = f"{path}:{number + len(lines)}"
             raise TraceError(f"{where}: is not a valid trace line: {error}") from error
     return lines
-
-
-def _complete_lines(file: IO[bytes]) -> Iterator[bytes]:
-    """Yield the file in blocks of complete lines, followed by any incomplete last line."""
-    rest = b""
-    while block := file.read(_BLOCK):
-        end = block.rfind(b"\n") + 1
-        if end:
-            yield rest + block[:end]
-            rest = block[end:]
-        else:
-            rest += block
-    if rest:
-        yield rest
 
 
 def _open_for_append(path: Path) -> IO[bytes]:

@@ -105,6 +105,12 @@ def test_a_body_beyond_the_limit_is_not_read(aggregator):
         assert connection.getresponse().status == 413
 
 
+def test_a_request_line_beyond_the_limit_is_refused_before_it_ends(aggregator):
+    with socket.create_connection(("127.0.0.1", aggregator.port), timeout=20) as connection:
+        connection.sendall(b"GET /".ljust(64 * 1024 + 1, b"a"))
+        assert b" 414 " in connection.recv(100)
+
+
 def test_unfinished_requests_do_not_block_other_clients(aggregator, capfd):
     with ExitStack() as slow:
         address = ("127.0.0.1", aggregator.port)

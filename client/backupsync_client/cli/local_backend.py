@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import typer
 from msgspec import Struct, to_builtins
@@ -45,6 +45,9 @@ from backupsync_client.local.progress.status import render_status
 from backupsync_client.local.state_directory import FINISHED, JobDirectory, local_options, status_document
 from backupsync_client.local.validation import validate_update
 from backupsync_client.retired_jobs import RETIRED_ROLE
+
+_LOG_PIECE_BYTES: Final = 1 << 20
+"""How much of a log is read at a time, since a program can print more than fits in memory."""
 
 
 def print_local_logs(directory: JobDirectory, choice: LogOptions, output: Output) -> None:
@@ -137,7 +140,7 @@ def _print_one(directory: JobDirectory, path: Path, follow: bool) -> None:
     """Print a log. With `follow`, keep printing until the job stops."""
     with path.open("r", encoding="utf-8", errors="replace") as file:
         while True:
-            text = file.read()
+            text = file.read(_LOG_PIECE_BYTES)
             if text:
                 typer.echo(text, nl=False)
             elif not follow or directory.lock.holder() is None:
@@ -153,17 +156,25 @@ def _print_all(directory: JobDirectory, follow: bool) -> None:
         is_running = directory.lock.holder() is not None
         printed_nothing = True
         for path in _latest_logs(directory):
-            data = path.read_bytes()[offsets.get(path, 0) :]
-            if is_running:
-                data = data[: data.rfind(b"\n") + 1]  # the last line may be incomplete
-            offsets[path] = offsets.get(path, 0) + len(data)
-            for line in data.decode("utf-8", "replace").splitlines():
+            for data in _log_lines(path, offsets.get(path, 0), is_running=is_running):
+                offsets[path] = offsets.get(path, 0) + len(data)
                 printed_nothing = False
-                typer.echo(f"{path.stem} | {line}")
+                for line in data.decode("utf-8", "replace").splitlines():
+                    typer.echo(f"{path.stem} | {line}")
         if printed_nothing and (not follow or not is_running):
             return
         if printed_nothing:
             time.sleep(0.2)
+
+
+def _log_lines(path: Path, offset: int, *, is_running: bool) -> Iterator[bytes]:
+    """Yield a log's lines from `offset` on, very long ones in pieces, without one that is being written."""
+    with path.open("rb") as file:
+        file.seek(offset)
+        while line := file.readline(_LOG_PIECE_BYTES):
+            if is_running and not line.endswith(b"\n") and len(line) < _LOG_PIECE_BYTES:
+                return
+            yield line
 
 
 class LocalBackend(Struct, frozen=True):

@@ -8,8 +8,10 @@ from typing import Final
 
 from pydantic import ValidationError
 
+from backupsync.bounded_reading import read_bounded
 from backupsync.errors import BackupSyncError
 from backupsync.spec import ProgramSpec
+from backupsync.spec.yaml_limits import MAX_BYTES
 from backupsync_client.cluster.project_upload.project import Project
 from backupsync_client.cluster.project_upload.project_imports import is_local
 
@@ -161,7 +163,7 @@ def _lines(file: Path) -> Iterator[str]:
     UTF-16 is accepted too, because PowerShell writes the output of `pip freeze` in it.
     """
     try:
-        data = file.read_bytes()
+        data = read_bounded(file, MAX_BYTES, "list only packages in it")
     except OSError as error:
         raise BackupSyncError(
             f"--requirements {file}: cannot be read: {error.strerror}; name a local file"

@@ -9,7 +9,9 @@ import msgspec
 from msgspec import Struct
 
 from backupsync import reasons
+from backupsync.bounded_reading import line_blocks
 from backupsync.control_api import AggregatorStatus
+from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus, Replica
 from backupsync.runtime.output_records import OutputRecord
 from backupsync.spec import BackupSyncJob
@@ -44,15 +46,16 @@ def append_event(path: Path, event: Event) -> None:
 def read_events(path: Path) -> Iterator[Event]:
     """Yield a local job's events from the JSON Lines file at `path`, oldest first.
 
-    An incomplete last line is skipped, and a missing file yields nothing.
+    An incomplete last line is skipped, and a missing file yields nothing. Raises BackupSyncError.
     """
     try:
-        lines = path.read_bytes().splitlines(keepends=True)
+        with path.open("rb") as file:
+            for block in line_blocks(file, "delete the file"):
+                yield from map(_DECODER.decode, block.split(b"\n")[:-1])
     except FileNotFoundError:
         return
-    for line in lines:
-        if line.endswith(b"\n"):
-            yield _DECODER.decode(line)
+    except OSError as error:
+        raise BackupSyncError(f"{path}: cannot be read: {error.strerror}") from error
 
 
 def event(

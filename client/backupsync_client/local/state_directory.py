@@ -18,6 +18,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 from pydantic import ValidationError
 
+from backupsync.bounded_reading import MAX_STORED_BYTES, read_bounded
 from backupsync.checkpoints.layout import CheckpointKey, complete_checkpoints
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
@@ -39,6 +40,7 @@ from backupsync_client.retired_jobs import refusal
 T = TypeVar("T")
 
 FINISHED = ("Succeeded", "Failed")
+_START_OVER = "start over with `backupsync run --replace`"
 _OPTIONAL_FIELDS = frozenset(
     ("shards", "default_shards", "shard_histories", "shard_silence", "slow_shard_moves", "parts")
 )
@@ -344,7 +346,7 @@ class JobDirectory:
 
     def _read(self, path: Path) -> bytes:
         try:
-            return path.read_bytes()
+            return read_bounded(path, MAX_STORED_BYTES, _START_OVER)
         except OSError as error:
             raise BackupSyncError(f"{path}: cannot be read: {error.strerror}") from error
 
@@ -357,6 +359,6 @@ class JobDirectory:
 def _decoding(path: Path) -> Iterator[None]:
     try:
         yield
-    except msgspec.MsgspecError as error:
-        message = f"{path} is corrupt: {error}; start over with `backupsync run --replace`"
+    except (msgspec.MsgspecError, RecursionError) as error:
+        message = f"{path} is corrupt: {error}; {_START_OVER}"
         raise BackupSyncError(message) from error

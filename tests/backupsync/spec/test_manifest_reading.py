@@ -135,7 +135,7 @@ def test_anchors_and_merge_keys_are_accepted(valid):
 def test_a_bomb_of_aliases_is_refused_at_once():
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{i}: &a{i} [{', '.join([f'*a{i - 1}'] * 10)}]" for i in range(1, 30)]
-    assert mentions(refusal("\n".join(lines)), "100000 values", "aliases")
+    assert mentions(refusal("\n".join(lines)), "100,000 values", "aliases")
 
 
 def test_a_text_beyond_the_bound_is_refused_before_it_is_parsed(monkeypatch):

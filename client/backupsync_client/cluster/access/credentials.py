@@ -15,7 +15,15 @@ import msgspec
 import yaml
 from msgspec import Struct
 
-from backupsync_client.cluster.access.kubeconfig import Cluster, Context, ExecPlugin, User, read_document
+from backupsync.bounded_reading import read_bounded
+from backupsync_client.cluster.access.kubeconfig import (
+    MAX_FILE_BYTES,
+    Cluster,
+    Context,
+    ExecPlugin,
+    User,
+    read_document,
+)
 from backupsync_client.cluster.errors import ClusterError
 
 _TOKEN_FILE_SECONDS: Final = 60.0
@@ -70,7 +78,9 @@ def _content(field: str, path: str, data: str = "") -> bytes:
     if path and data:
         raise ClusterError(f"{field} and {field}-data are both set; remove one")
     try:
-        return Path(path).read_bytes() if path else base64.b64decode("".join(data.split()), validate=True)
+        if path:
+            return read_bounded(Path(path), MAX_FILE_BYTES, "it cannot hold credentials")
+        return base64.b64decode("".join(data.split()), validate=True)
     except OSError as error:
         raise ClusterError(f"{field} {path}: {error.strerror}; correct the path") from error
     except ValueError:

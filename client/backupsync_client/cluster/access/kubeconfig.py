@@ -15,8 +15,11 @@ import msgspec
 import yaml
 from msgspec import Struct, field
 
+from backupsync.bounded_reading import read_bounded
 from backupsync_client.cluster.errors import ClusterError
 
+MAX_FILE_BYTES: Final = 16 << 20
+"""The limit for a kubeconfig and for each file that it names. It fits 2,000 clusters with certificates."""
 _SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _PATH_FIELDS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
 T = TypeVar("T")
@@ -206,13 +209,16 @@ def read_document(path: Path) -> Any:
 
     Raises ClusterError, which never quotes the file, because it holds secrets.
     """
+    remedy = "name the file that kubectl uses"
     try:
-        data = path.read_bytes()
+        data = read_bounded(path, MAX_FILE_BYTES, remedy)
         with suppress(ValueError):  # PyYAML rejects JSON that is indented with tabs
             return json.loads(data) or {}
         return next(yaml.load_all(data, _Loader), None) or {}
     except OSError as error:
         raise ClusterError(f"kubeconfig {path}: cannot be read: {error.strerror}") from error
+    except RecursionError:
+        raise ClusterError(f"kubeconfig {path}: is nested too deeply; {remedy}") from None
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         where = f"line {mark.line + 1}" if mark else "its encoding"
