@@ -10,6 +10,10 @@ from typing import Any, Final, Literal
 
 LogFormat = Literal["text", "json"]
 
+_CONTROL: Final = re.compile(
+    r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff\ufffe\uffff]"
+)
+"""Matches a character that controls a terminal, breaks or reorders a line, or is invalid in UTF-8 or SVG."""
 _CUT_RECORD: Final = re.compile(r'(?:"(?:role|job|rank|attempt|epoch|process)": .*|\\n.*"|^[\w": ]*)\}$')
 """Matches the end of one of BackupSync's JSON log lines, to recognize a line whose beginning the kubelet has
 cut off."""
@@ -33,10 +37,12 @@ _DEFAULT_LEVEL: Final = _DefaultLevel(logging.INFO)
 
 def printable(text: str) -> str:
     """Escape line breaks and terminal control characters in `text`, but not tabs."""
-    return "".join(
-        char if char.isprintable() or char == "\t" else char.encode("unicode_escape").decode()
-        for char in text
-    )
+    return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+
+
+def printable_lines(text: str) -> str:
+    """Escape terminal control characters in `text`, but keep its tabs and newlines."""
+    return "\n".join(map(printable, text.split("\n")))
 
 
 def as_text(log: str, prefix: str = "") -> str:

@@ -11,6 +11,9 @@ from rich.live import Live
 from rich.spinner import Spinner
 from rich.text import Text
 
+from backupsync.runtime.logs import printable_lines
+from backupsync_client.console import LiteralConsole
+
 EVERY_SECONDS: Final = 2.0
 _INTERVAL_DIVISOR: Final = 10
 """Outside a terminal, the time between progress lines grows to the elapsed time divided by this, so that a
@@ -70,14 +73,14 @@ class PlainDisplay(Display):
         self._stream.flush()
 
     def _print(self, line: str) -> None:
-        print(line, file=self._stream, flush=True)
+        print(printable_lines(line), file=self._stream, flush=True)
 
 
 class LiveDisplay(Display):
     """Shows a job's status and recent events on a terminal, and redraws them in place."""
 
     def __init__(self, console: Console | None = None) -> None:
-        self._console = console or Console(stderr=True, highlight=False)
+        self._console = console or LiteralConsole(stderr=True)
         self._events: deque[Text] = deque(maxlen=_RECENT_EVENTS)
         self._status: RenderableType = Spinner("dots", Text("starting …", style="dim"))
         self._start_drawing()

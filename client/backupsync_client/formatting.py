@@ -87,7 +87,7 @@ def size(value: int) -> str:
 
 def metrics_text(values: Mapping[str, float]) -> str:
     """Format metrics as one line, truncating a long list."""
-    parts = [f"{name} {number(value)}" for name, value in sorted(values.items())]
+    parts = [f"{printable(name)} {number(value)}" for name, value in sorted(values.items())]
     more = [f"and {len(parts) - _MAX_METRICS} more"] if len(parts) > _MAX_METRICS else []
     return "  ".join([*parts[:_MAX_METRICS], *more])
 

@@ -467,7 +467,7 @@ class WrappedFields:
 
     def add(self, name: str, value: str, style: str = "") -> None:
         """Append a value, labelled with `name`, to those that are shown side by side."""
-        self._parts.append(Text.assemble((f"{name} ", "dim"), (value, style)))
+        self._parts.append(Text.assemble((f"{printable(name)} ", "dim"), (printable(value), style)))
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[Text]:
         """Yield the labelled values as lines that fit the console's width."""

@@ -6,12 +6,12 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-import typer
-from rich.console import Console
 from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 from typer.core import TyperCommand
+
+from backupsync_client.console import LiteralConsole, print_text
 
 
 class HelpCommand(TyperCommand):
@@ -26,7 +26,7 @@ class HelpCommand(TyperCommand):
                 # It is no error, because the last value may be meant to override that of a shell alias.
                 name = max(option.opts, key=len)
                 last = values[option.name or ""]
-                typer.echo(f"warning: {name} is given {times} times; only {last!r} is used", err=True)
+                print_text(f"warning: {name} is given {times} times; only {last!r} is used", err=True)
         return super().parse_args(ctx, args)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:  # noqa: ARG002
@@ -47,7 +47,7 @@ def print_help(command: Any, ctx: Any) -> None:
         title = getattr(parameter, "rich_help_panel", None) or f"{parameter.param_type_name.title()}s"
         default = f" (default: {value})" if (value := default_of(parameter)) else ""
         sections.setdefault(title, []).append((spelling(parameter), parameter.help + default))
-    console = Console(highlight=False, markup=False, emoji=False)
+    console = LiteralConsole()
     console.print(
         Text.assemble(("Usage: ", "bold"), " ".join([ctx.command_path, *command.collect_usage_pieces(ctx)]))
     )

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final, get_origin
 import typer
 
 from backupsync.spec.overrides import Override, Overrides
+from backupsync_client.console import print_text
 
 PANEL: Final = "Backend options"
 """Help panel of the options that select local jobs or a cluster."""
@@ -79,7 +80,7 @@ def parse_overrides(
     for earlier, later in combinations(overrides, 2):
         if earlier.path[: len(later.path)] == later.path and earlier.value not in (None, later.value):
             dropped = earlier.option or f"--set {earlier.argument}"
-            typer.echo(f"warning: {dropped} is replaced by --set {later.argument}", err=True)
+            print_text(f"warning: {dropped} is replaced by --set {later.argument}", err=True)
     return Overrides(overrides, name)
 
 

@@ -9,8 +9,8 @@ from typing import Any, Final, NoReturn
 import msgspec
 import typer
 from rich.console import Console
-from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 from typer.core import TyperGroup
 
 from backupsync.errors import BackupSyncError
@@ -18,6 +18,7 @@ from backupsync.spec.validation import LISTED_PROBLEMS, DocumentError
 from backupsync_client.cli.backend import CommandResult
 from backupsync_client.cli.help import print_help
 from backupsync_client.cli.options import Output
+from backupsync_client.console import LiteralConsole, print_text
 from backupsync_client.local.events import Event
 from backupsync_client.local.signals import SecondInterrupt
 
@@ -46,7 +47,7 @@ class CommandGroup(TyperGroup):
 
 def print_message(text: str) -> None:
     """Print a message to stderr, keeping stdout for the result."""
-    Console(stderr=True, highlight=False, soft_wrap=True).print(text, markup=False)
+    print_text(text, err=True)
 
 
 def print_warning(text: str) -> None:
@@ -56,12 +57,16 @@ def print_warning(text: str) -> None:
 
 def exit_with_error(error: BackupSyncError) -> NoReturn:
     """Print the error and exit with code 2."""
-    console = Console(stderr=True, soft_wrap=True, highlight=False)
+    console = LiteralConsole(stderr=True, soft_wrap=True)
     if isinstance(error, DocumentError):
         show_problems(console, error)
     else:
-        console.print(f"[bold red]error:[/] {escape(str(error))}")
+        console.print(_error_text(str(error)))
     raise typer.Exit(BAD_INPUT) from None
+
+
+def _error_text(message: str) -> Text:
+    return Text.assemble(("error:", "bold red"), " ", message)
 
 
 def show_problems(console: Console, error: DocumentError) -> None:
@@ -74,17 +79,17 @@ def show_problems(console: Console, error: DocumentError) -> None:
     summary = f"{count:,} problem{'s' * (count > 1)}"
     if count > len(listed):
         summary += f", of which these are the first {len(listed)}"
-    console.print(f"[bold red]error:[/] {escape(error.source)}: {summary}")
+    console.print(_error_text(f"{error.source}: {summary}"))
     if not console.is_terminal or count == 1:
         for problem in listed:
-            console.print(f"  {escape(str(problem))}")
+            console.print(f"  {problem}")
         return
     table = Table(box=None, padding=(0, 2), show_edge=False, header_style="dim")
     for heading, style in (("field", "cyan"), ("value", "yellow"), ("problem", "")):
         table.add_column(heading, style=style, overflow="fold")
     for problem in listed:
-        table.add_row(*(escape(part) for part in problem))
-    Console(stderr=True, highlight=False).print(table)
+        table.add_row(*problem)
+    LiteralConsole(stderr=True).print(table)
 
 
 def print_json(value: Any) -> None:
@@ -103,11 +108,11 @@ def print_result(result: CommandResult, output: Output) -> None:
         print_json(result.data)
     elif isinstance(result.text, list):
         for line in result.text:
-            typer.echo(line)
+            print_text(line)
     else:
-        Console(highlight=False).print(result.text)
+        LiteralConsole().print(result.text)
     if result.note and output is Output.TEXT:
-        typer.echo(result.note, err=True)
+        print_message(result.note)
     if result.code:
         raise typer.Exit(result.code)
 
@@ -130,7 +135,7 @@ def show_progress(what: str) -> Iterator[Callable[[float], None]]:
 
     A terminal's line is updated in place. Otherwise a line is printed every few seconds.
     """
-    console = Console(stderr=True, highlight=False)
+    console = LiteralConsole(stderr=True)
     if console.is_terminal:
         with console.status(f"{what} …") as status:
             yield lambda fraction: status.update(f"{what} … {fraction:.0%}")

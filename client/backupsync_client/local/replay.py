@@ -14,7 +14,6 @@ from typing import Any
 
 import msgspec
 from msgspec import Struct
-from rich.console import Console
 
 from backupsync import reasons
 from backupsync.checkpoints.layout import DOCUMENT, INITIAL, CheckpointKey
@@ -27,6 +26,7 @@ from backupsync.spec.retired import UPGRADE_STEP, is_retired
 from backupsync.spec.short_forms import with_shards
 from backupsync.trace import Ended, Gradient, Header, Membership, Resumed, Summary, read_trace
 from backupsync.trace.migration import changed_computation
+from backupsync_client.console import LiteralConsole
 from backupsync_client.local.events import NullObserver
 from backupsync_client.local.job_setup import RunOptions, prepare, start
 from backupsync_client.local.state_directory import JobDirectory
@@ -206,10 +206,10 @@ def _recompute(
 def _print_result(
     history: History, status: JobStatus, replayed: History | None, origin: ReplayOrigin | None
 ) -> int:
-    console = Console(stderr=True, highlight=False, soft_wrap=True)
+    console = LiteralConsole(stderr=True, soft_wrap=True)
     ended = replayed.ended if replayed is not None else None
     if replayed is None or ended is None or not status.trained:
-        console.print(f"replay failed: {_failure_message(status, ended)}", markup=False)
+        console.print(f"replay failed: {_failure_message(status, ended)}")
         return 1
     if replayed.header.initial_digest != history.header.initial_digest:
         console.print("replay differs: the model's initial weights do not match those of the recorded run")

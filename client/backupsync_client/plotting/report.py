@@ -4,6 +4,8 @@ The colours are Okabe and Ito's colour-blind-safe palette.
 """
 
 import math
+import re
+import warnings
 from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
@@ -13,10 +15,12 @@ from typing import Final, TypeVar
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.text import Text
 from msgspec.structs import replace
 
 from backupsync.errors import BackupSyncError
 from backupsync.report import CurvePoint, EvaluationPoint, LoggedPoint, Report
+from backupsync.runtime.logs import printable_lines
 from backupsync_client.plotting import report_panels
 from backupsync_client.plotting.report_panels import metric_panel
 from backupsync_client.plotting.waiting_panel import shares_of, time_shares
@@ -26,6 +30,8 @@ _LONG: Final = 5
 as a pause. Pauses, at most one for each resume, are cut from the time axis."""
 _COLUMNS: Final = 6
 """The columns of the figure's grid, which can be divided among one, two or three panels."""
+_MISSING_GLYPH: Final = re.compile(r"Glyph (\d+) .* missing from")
+"""Matches the warning that matplotlib gives for each character that its font lacks."""
 _Point = TypeVar("_Point", CurvePoint, EvaluationPoint, LoggedPoint)
 FORMATS: Final = ("png", "svg", "pdf")
 COLOURS: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
@@ -62,13 +68,16 @@ class PlotError(BackupSyncError):
     """A plot cannot be drawn or saved."""
 
 
-def plot(reports: Sequence[Report], out: Path, names: Sequence[str] = ()) -> None:
+def plot(reports: Sequence[Report], out: Path, names: Sequence[str] = ()) -> str:
     """Plot several run reports in one figure.
 
     Args:
         reports: The runs to compare, at most seven.
         out: The file to write: png, svg or pdf.
         names: Metrics that get an additional panel each.
+
+    Returns:
+        The characters that the font lacks.
 
     Raises:
         PlotError: There are no or too many reports, or `out` cannot be written.
@@ -78,17 +87,31 @@ def plot(reports: Sequence[Report], out: Path, names: Sequence[str] = ()) -> Non
     if len(reports) > len(COLOURS):
         raise PlotError(f"{len(reports)} reports are too many for one plot; name at most {len(COLOURS)}")
     check_format(out)
-    save_figure(draw(reports, names), out)
+    return save_figure(draw(reports, names), out)
 
 
-def save_figure(figure: Figure, out: Path) -> None:
-    """Save the figure in the format given by the file extension. Raises PlotError."""
+def save_figure(figure: Figure, out: Path) -> str:
+    """Save the figure in the format of the file extension, and return the characters that its font lacks.
+
+    Control characters are drawn as escapes. Raises PlotError.
+    """
     check_format(out)
+    for text in figure.findobj(Text):
+        text.set_text(printable_lines(text.get_text()))
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
-        figure.savefig(out, dpi=110)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.filterwarnings("always", _MISSING_GLYPH.pattern)
+            figure.savefig(out, dpi=110)
     except OSError as error:
         raise PlotError(f"{out}: cannot be written: {error}") from error
+    missing = []
+    for warning in caught:
+        if glyph := _MISSING_GLYPH.match(str(warning.message)):
+            missing.append(chr(int(glyph[1])))
+        else:
+            warnings.showwarning(warning.message, warning.category, warning.filename, warning.lineno)
+    return "".join(dict.fromkeys(missing))
 
 
 def check_format(out: Path) -> None:
@@ -129,7 +152,11 @@ def draw(reports: Sequence[Report], names: Sequence[str] = ()) -> Figure:
         apply_style(axes)
         time_shares(axes, shares)
     handles = [report_panels.legend_entry(run) for run in runs]
-    figure.legend(handles=handles, loc="outside upper center", ncols=min(len(runs), 4), frameon=False)
+    legend = figure.legend(
+        handles=handles, loc="outside upper center", ncols=min(len(runs), 4), frameon=False
+    )
+    for label in legend.get_texts():
+        label.set_parse_math(False)  # it may have a file's name
     return figure
 
 

@@ -13,6 +13,7 @@ from matplotlib.ticker import MaxNLocator
 
 from backupsync.formatting import percent
 from backupsync.report import EvaluationPoint, LoggedPoint, Report, WorkerReport
+from backupsync.runtime.logs import printable
 from backupsync_client import formatting
 from backupsync_client.formatting import seconds
 
@@ -335,7 +336,7 @@ def summary_table(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     table = axes.table(
         cellText=list(rows.values()),
         rowLabels=[name.replace("wall time", _time(runs)) for name in rows],
-        colLabels=[_short(run.report.name, _HEADER_WIDTH // len(runs)) for run in runs],
+        colLabels=[_short(printable(run.report.name), _HEADER_WIDTH // len(runs)) for run in runs],
         loc="center",
         cellLoc="right",
         edges="horizontal",
@@ -346,7 +347,7 @@ def summary_table(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     for (row, column), cell in table.get_celld().items():
         cell.set_edgecolor("0.8")
         if row == 0:
-            cell.set_text_props(color=runs[column].colour, weight="bold")
+            cell.set_text_props(color=runs[column].colour, weight="bold", parse_math=False)
 
 
 def _summary_cells(report: Report) -> tuple[str, ...]:

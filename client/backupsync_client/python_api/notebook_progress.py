@@ -5,9 +5,8 @@ import sys
 import time
 from typing import Any, Final
 
-from rich.console import Console
-
 from backupsync.spec import JobSpec
+from backupsync_client.console import LiteralConsole
 from backupsync_client.local.events import Event, Observer, Snapshot
 from backupsync_client.local.progress.output_printer import OutputPrinter
 from backupsync_client.local.progress.reporters import LiveProgress, PlainProgress
@@ -23,7 +22,7 @@ def default_progress(spec: JobSpec | None = None) -> Observer:
     If `spec` is that of a DDP job, a terminal gets plain log lines too, because its script may draw its own
     progress bars.
     """
-    if Console().is_jupyter:
+    if LiteralConsole().is_jupyter:
         return NotebookProgress()
     redraws = sys.stderr.isatty() and not (spec and spec.is_ddp)
     return LiveProgress() if redraws else PlainProgress()
@@ -58,7 +57,7 @@ class NotebookProgress:
             self._draw(self._newest)
 
     def _draw(self, snapshot: Snapshot) -> None:
-        console = Console(
+        console = LiteralConsole(
             file=io.StringIO(), record=True, width=_WIDTH, force_jupyter=False, color_system="truecolor"
         )
         console.print(render(snapshot, 16, _WIDTH))

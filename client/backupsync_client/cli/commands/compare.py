@@ -7,7 +7,6 @@ from typing import Annotated, Any, Final
 
 import typer
 from msgspec import UNSET, structs
-from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
@@ -16,12 +15,14 @@ from backupsync.formatting import percent
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report import from_trace, read_report
 from backupsync.report.comparison import ComparedRun, Result, best, compare, disambiguate
+from backupsync.runtime.logs import printable
 from backupsync.spec.retired import is_retired
 from backupsync.trace import TraceError, read_trace
 from backupsync_client.cli.backend import CommandResult
 from backupsync_client.cli.local_backend import LocalBackend
 from backupsync_client.cli.options import Output, OutputOption, StateDir
 from backupsync_client.cli.output import print_result
+from backupsync_client.console import LiteralConsole
 from backupsync_client.formatting import clock, format_metric
 from backupsync_client.local.state_directory import JobDirectory, state_root
 
@@ -65,7 +66,7 @@ def compare_jobs(
 
 def _unwrapped_lines(table: Table) -> list[str]:
     """Render a table as lines, regardless of the terminal's width."""
-    console = Console(width=1000, color_system=None)
+    console = LiteralConsole(width=1000, color_system=None)
     with console.capture() as captured:
         console.print(table)
     return [line.rstrip() for line in captured.get().splitlines()]
@@ -154,14 +155,14 @@ def _table(runs: list[ComparedRun], *, examples: bool = False) -> Table:
             row.append(_best(run.best, bests))
         rows.append(row)
     if len(settings) > max(_SETTINGS_IN_A_LINE, len(runs)):
-        transposed = [list(column) for column in zip(map(Text, headings), *rows, strict=True)]
+        transposed = [list(column) for column in zip(map(Text, map(printable, headings)), *rows, strict=True)]
         names, *rows = transposed
         for name in names:
             table.add_column(name, overflow="fold")
     else:
         for heading in headings:
             right = heading in numbers
-            table.add_column(Text(heading), justify="right" if right else "left", no_wrap=True)
+            table.add_column(Text(printable(heading)), justify="right" if right else "left", no_wrap=True)
     for row in rows:
         table.add_row(*row)
     return table
@@ -171,12 +172,12 @@ def _setting(value: Any) -> Text:
     """Format a job's setting for a table cell, as a manifest would spell it; a dash for None."""
     if value is None:
         return Text("–")
-    return Text(value if isinstance(value, str) else json.dumps(value))
+    return Text(printable(value) if isinstance(value, str) else json.dumps(value))
 
 
 def _best(run_best: Best | None, all_bests: list[Best]) -> Text:
     is_best_of_all = len(all_bests) > 1 and not any(other.beats(run_best) for other in all_bests)
-    return Text(str(run_best or "–"), style="bold green" if is_best_of_all else "")
+    return Text(printable(str(run_best or "–")), style="bold green" if is_best_of_all else "")
 
 
 def _metric(run: ComparedRun, name: str, highest: float | None) -> Text:

@@ -16,6 +16,7 @@ from backupsync_client.cli.backend import Backend
 from backupsync_client.cli.backend_selection import with_backend, with_local_default
 from backupsync_client.cli.options import JobName, Output, OutputOption
 from backupsync_client.cli.output import print_message, print_result
+from backupsync_client.console import print_text
 
 _SUFFIX: Final = ".backupsync"
 """The file name suffix of exported TensorBoard event files, by which a later export finds and replaces
@@ -136,7 +137,7 @@ def export(
                 events = events or opened.enter_context(closing(EventFile(tensorboard / job)))
                 events.catch_up(trace)
     for destination in filter(None, (table, tensorboard and tensorboard / job)):
-        typer.echo(str(destination))
+        print_text(str(destination))
 
 
 def _refuse_ddp(trace: Path, job: str) -> None:

@@ -17,6 +17,7 @@ import typer
 from backupsync.errors import BackupSyncError
 from backupsync.spec import ManifestError, parse_manifest
 from backupsync_client.cli.job_source import job_name_of
+from backupsync_client.console import print_text
 
 _SCRIPT: Final = "train.py"
 _MANIFEST: Final = "job.yaml"
@@ -101,8 +102,8 @@ def init(
         is_terminal = all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout))
         template = _ask_for_template() if is_terminal else Template.LOOP
     _write(directory, _render(template, name))
-    typer.echo(f"Wrote {directory / _SCRIPT} and {directory / _MANIFEST} for the job {name}.")
-    typer.echo(_next_steps(directory, template))
+    print_text(f"Wrote {directory / _SCRIPT} and {directory / _MANIFEST} for the job {name}.")
+    print_text(_next_steps(directory, template))
 
 
 def _refuse_to_overwrite(directory: Path) -> None:
@@ -120,9 +121,9 @@ def _ask_for_template() -> Template:
     An empty answer chooses `program`. Raises BackupSyncError if the input ends.
     """
     answers = {"": Template.PROGRAM}
-    typer.echo("Which example do you want to start from?\n")
+    print_text("Which example do you want to start from?\n")
     for number, (template, description) in enumerate(_DESCRIPTIONS.items(), start=1):
-        typer.echo(f"  {number}  {template:<9}  {description}")
+        print_text(f"  {number}  {template:<9}  {description}")
         answers[str(number)] = template
         answers[template.value] = template
     while True:
@@ -138,7 +139,7 @@ def _ask_for_template() -> Template:
             raise
         if answer.lower() in answers:
             return answers[answer.lower()]
-        typer.echo(f"{answer!r} is not a template; enter a name from the list, or its number.")
+        print_text(f"{answer!r} is not a template; enter a name from the list, or its number.")
 
 
 def _render(template: Template, name: str) -> dict[str, str]:

@@ -23,6 +23,7 @@ from backupsync_client.cli.job_source import JobSource
 from backupsync_client.cli.options import Output, OutputOption, PlotOption, SetOption, parse_overrides
 from backupsync_client.cli.output import print_json, print_message
 from backupsync_client.cli.validation import raise_problems, read_job
+from backupsync_client.console import print_text
 from backupsync_client.local.job_setup import RunOptions
 from backupsync_client.local.trial_run import TRIAL_UPDATES, run_trial
 from backupsync_client.local.validation import require_training_packages, torch_problems_in_fork
@@ -221,6 +222,6 @@ def _print_advice(advice: "Advice", run: TraceStats, network: "Network", output:
     if output is Output.JSON:
         print_json(advice)
         return
-    typer.echo("\n".join(plan_output.format_advice(advice, run)))
+    print_text("\n".join(plan_output.format_advice(advice, run)))
     if hint := plan_output.network_hint(run, network):
         print_message(f"\n{hint}")

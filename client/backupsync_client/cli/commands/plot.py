@@ -10,6 +10,8 @@ from msgspec import structs
 from backupsync.report import Report, from_trace, read_report
 from backupsync.trace import read_trace
 from backupsync_client.cli.options import StateDir
+from backupsync_client.cli.output import print_warning
+from backupsync_client.console import print_text
 from backupsync_client.local.state_directory import JobDirectory, state_root
 
 _MAX_SERIES = 60
@@ -41,8 +43,12 @@ def plot(
     from backupsync_client.plotting import plot as draw  # noqa: PLC0415
     from backupsync_client.plotting.report_panels import metric_names  # noqa: PLC0415
 
-    draw(reports, output, metric_names(reports)[:_MAX_SERIES])
-    typer.echo(str(output))
+    if missing := draw(reports, output, metric_names(reports)[:_MAX_SERIES]):
+        print_warning(
+            f"{output} shows boxes for the characters {missing}, which its font lacks; name a font that has "
+            "them as font.family in a file matplotlibrc in the working directory"
+        )
+    print_text(str(output))
 
 
 def disambiguate_names(reports: Sequence[Report], files: Sequence[str]) -> list[Report]:

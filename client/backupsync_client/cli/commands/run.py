@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from rich.console import Console
 
 from backupsync.checkpoints.resume_iteration import already_used
 from backupsync.errors import BackupSyncError
@@ -27,6 +26,7 @@ from backupsync_client.cli.output import INTERRUPTED, print_message, print_warni
 from backupsync_client.cli.script_rerun import reason_to_replace
 from backupsync_client.cli.validation import check_job, raise_problems, read_job
 from backupsync_client.cli.worker_template import parse_variables
+from backupsync_client.console import LiteralConsole, print_text
 from backupsync_client.formatting import defaults_text, with_option
 from backupsync_client.local.events import NullObserver, Observer
 from backupsync_client.local.job_kinds import kind_of
@@ -248,10 +248,10 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
         facts.append(f"{aggregation.wire.compression} compression")
     if processes > 1:
         facts.append(f"{processes} processes per worker")
-    typer.echo(f"{manifest}: valid: {', '.join(facts)}")
+    print_text(f"{manifest}: valid: {', '.join(facts)}")
     for place, resolved in (("locally", resolved_job(job, Backend())), ("on a cluster", expected_job(job))):
         if values := defaults_of(resolved):
-            typer.echo(f"  defaults {place}: {defaults_text(values)}")
+            print_text(f"  defaults {place}: {defaults_text(values)}")
     for remark in (*warnings, *manifest_warnings(manifest), *torch_warnings(job)):
         print_message(f"{manifest}: {remark}")
 
@@ -342,7 +342,7 @@ def _run(prepared: PreparedJob, outputs: Outputs, options: RunOptions, quiet: bo
         outputs.finish()
     ending = outputs.ending(engine.job, status, _resume_hint(prepared))
     # Do not wrap lines in redirected output, so that it can be searched.
-    console = Console(stderr=True, highlight=False, width=None if sys.stderr.isatty() else 1000)
+    console = LiteralConsole(stderr=True, width=None if sys.stderr.isatty() else 1000)
     console.print(render_summary(ending))
     if outputs.problem:
         print_message(outputs.problem)
@@ -353,7 +353,7 @@ def _run(prepared: PreparedJob, outputs: Outputs, options: RunOptions, quiet: bo
 
 def _import_spinner(quiet: bool) -> AbstractContextManager[object]:
     """Return a context that shows an "importing torch" spinner on a terminal, unless `quiet` is set."""
-    console = Console(stderr=True)
+    console = LiteralConsole(stderr=True)
     return console.status("importing torch …") if console.is_terminal and not quiet else nullcontext()
 
 

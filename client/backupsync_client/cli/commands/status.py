@@ -10,6 +10,7 @@ from backupsync_client.cli.backend import Backend
 from backupsync_client.cli.backend_selection import with_backend
 from backupsync_client.cli.options import JobName, Output, OutputOption
 from backupsync_client.cli.output import print_result
+from backupsync_client.console import print_text
 from backupsync_client.formatting import wrap_lines
 
 
@@ -69,4 +70,4 @@ def explain(
     text = "\n".join(jobs.describe(job, everything=everything))
     if sys.stdout.isatty():  # in a pipe, `head -3` gets the whole answer
         text = "\n".join(wrap_lines(text, shutil.get_terminal_size().columns))
-    typer.echo(text)
+    print_text(text)

@@ -20,6 +20,7 @@ from backupsync_client.cluster.project_upload.project_archive import fits_client
 from backupsync_client.cluster.references import claim_warnings
 from backupsync_client.cluster.submission import Submission, with_fallback
 from backupsync_client.cluster.watch import UNTIL, failure_reason
+from backupsync_client.console import print_text
 
 TIMED_OUT: Final = 124
 """Exit code for a timeout, as in timeout(1)."""
@@ -116,7 +117,7 @@ def submit(
     if output is Output.JSON:
         print_json(job)
     elif not follow:
-        typer.echo(f"job {job.name}: follow it with `{_logs_command(pack(True), target, job)}`")
+        print_text(f"job {job.name}: follow it with `{_logs_command(pack(True), target, job)}`")
     if follow and job.state != "Succeeded":
         raise typer.Exit(ENDED)
 
@@ -150,7 +151,7 @@ def wait(
     if output is Output.JSON:
         print_json(reached)
     else:
-        typer.echo(f"job {job}: deleted" if state == "deleted" else job_line(reached))
+        print_text(f"job {job}: deleted" if state == "deleted" else job_line(reached))
 
 
 def _send(client: Client, pods: PodOptions, replace: bool, resume: bool, submission: Submission) -> Job:
