@@ -192,6 +192,16 @@ def test_a_requirements_file_and_a_certificate_are_limited_too(tmp_path):
         credentials.certificate_authority(kubeconfig.Cluster(server="", certificate_authority=str(big)))
 
 
+def test_logs_are_printed_whole_although_they_are_read_in_pieces(tmp_path, monkeypatch):
+    monkeypatch.setattr("backupsync_client.cli.local_backend._LOG_PIECE_BYTES", 4)
+    shutil.copytree(STORED / "f588b6e8/local/jobs", tmp_path / "jobs", ignore=shutil.ignore_patterns("*.log"))
+    (tmp_path / "jobs/rollback/logs/worker-0-1-0.log").write_text("ab\n123456\nend")
+    command = f"logs rollback --local --state-dir {tmp_path}"
+    assert call(f"{command} --rank 0").stdout == "ab\n123456\nend"
+    lines = call(f"{command} --all").stdout.replace("worker-0-1-0 | ", "").splitlines()
+    assert lines == ["ab", "1234", "56", "end"]
+
+
 def test_the_manual_states_each_limit():
     page = (ROOT / "docs/reference/limits.md").read_text()
     sizes = (
