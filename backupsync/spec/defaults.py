@@ -20,6 +20,7 @@ Value = str | int | float | bool
 Defaults = Mapping[str, Value]
 """Values for unset fields, by their path below `spec`."""
 NO_DEFAULTS: Final[Defaults] = MappingProxyType({})
+MODE_PATH: Final = "stragglers.mode"
 VOLUME_SIZE: Final = "25Gi"
 """The chart's default for `jobs.checkpointStorage`, which holds 350 M parameters with AdamW."""
 CHECKPOINT_SECONDS: Final = 300
@@ -112,7 +113,7 @@ RULES: Final = (
     Rule("aggregation.shards", _shards),
     Rule("aggregation.overlapForward", _overlap_forward),
     Rule("aggregation.belowQuorum.policy", _below_quorum_policy, otherwise="Wait"),
-    Rule("stragglers.mode", _straggler_mode, otherwise="Observe"),
+    Rule(MODE_PATH, _straggler_mode, otherwise="Observe"),
 )
 
 

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 
 from backupsync import reasons
-from backupsync.lifecycle.moves.straggler_rule import MODE_PATH
 from backupsync.lifecycle.roles.ddp.workers import replacement_counts, why_no_restart
 from backupsync.lifecycle.state.descriptions import can_detect
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.spec.defaults import MODE_PATH
 from backupsync.spec.stragglers import StragglerMode, StragglerRule
 from backupsync.stragglers.detection import max_gap
 

@@ -9,8 +9,8 @@ from backupsync.lifecycle.roles.pending_pods import SLOW_REASONS
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, RuleChoice, StartTimer
 from backupsync.spec import Mode, StragglerMode, StragglerRule
+from backupsync.spec.defaults import MODE_PATH
 
-MODE_PATH: Final = "stragglers.mode"
 CHECK_SECONDS: Final = 2.0
 """While the start of new workers is being timed, the shortest pause between two checks for their first
 iteration. The checks need a timer, because an iteration triggers no reconcile."""

@@ -133,9 +133,7 @@ class OverlapCheck:
             return call(module, *args, **kwargs)
         self._compared_modules.add(id(module))
         if len(self._compared_modules) > _MAX_COMPARED_MODULES:
-            self.obstacle = (
-                f"the script calls over {_MAX_COMPARED_MODULES} parts of its model one by one"
-            )
+            self.obstacle = f"the script calls over {_MAX_COMPARED_MODULES} parts of its model one by one"
         return self.compare(partial(call, module), *args, **kwargs)
 
     def _run_extra_pass(
