@@ -10,6 +10,7 @@ import itertools
 import logging
 import math
 import re
+import ssl
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, Final
@@ -231,7 +232,7 @@ class Informers:
 
         @kopf.on.login(registry=registry)
         async def login(**_: Any) -> kopf.ConnectionInfo:
-            return kopf.ConnectionInfo(**await self._login())
+            return _ConnectionInfo(**await self._login())
 
         for kind in self._kinds:
             if kind.namespaced or scope is None:
@@ -270,6 +271,15 @@ class Informers:
     def _enqueue(self, keys: Iterable[Key]) -> None:
         for key in keys:
             self._queue.add(key)
+
+
+class _ConnectionInfo(kopf.ConnectionInfo):
+    """Verifies the API server's certificate like `Api`, without demanding the extensions of RFC 5280."""
+
+    def as_ssl_context(self) -> ssl.SSLContext:
+        context = super().as_ssl_context()
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        return context
 
 
 class _EndlessBackoffs(Iterable[float]):

@@ -83,6 +83,8 @@ class Api:
         # Ignore proxy variables, as the informers do: looking them up sends every request through a thread,
         # which costs a busy event loop milliseconds each time.
         configuration.client_session_kwargs = {"trust_env": False}
+        # Python 3.13 demands extensions that the certificates of many clusters lack, and kubectl does not.
+        configuration.disable_strict_ssl_verification = True
         self.configuration = configuration
         self._client = ApiClient(configuration)
         self._client.user_agent = f"backupsync-operator/{backupsync.__version__}"
