@@ -18,6 +18,8 @@ MAX_RESPONSE_BYTES: Final = 16 * 1024 * 1024
 """Maximum response size in bytes; the samples of 500 workers take about a sixth of it."""
 MAX_ERROR_BYTES: Final = 4096
 _JSON: Final = "application/json"
+_STREAMED_JSON: Final = "application/stream+json"
+"""The content type of VictoriaMetrics's answer to a range selector, which is one JSON document too."""
 
 
 class Server(NamedTuple):
@@ -120,7 +122,7 @@ class PrometheusClient:
         if response.status >= 300 and response.status not in (400, 422):
             body = await response.content.read(MAX_ERROR_BYTES) if response.status >= 500 else b""
             raise self._http_error(response, error_message(body))
-        if response.content_type != _JSON:
+        if response.content_type not in (_JSON, _STREAMED_JSON):
             message = (
                 f"{self.server.url} returned {quote(response.content_type)} instead of {_JSON}; check that "
                 "it is a Prometheus server"
@@ -208,6 +210,7 @@ class PrometheusClient:
             text = Path(self.server.ca).read_bytes()
             if self._trust is None or self._trust[0] != text:
                 context = ssl.create_default_context(cadata=text.decode("ascii"))
+                context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as for the API server, whose CA it may be
                 self._trust = (text, context)
         except (OSError, ValueError) as error:
             raise QueryError(

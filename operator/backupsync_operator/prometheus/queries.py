@@ -28,6 +28,9 @@ _MAX_SKEW_FRACTION: Final = 0.5
 make fresh samples look stale, or stale ones fresh."""
 ONE_SCRAPE_SECONDS: Final = 0.05
 """Tolerance for rounding in the timestamps of one scrape; consecutive scrapes are never this close."""
+DELIVERY_SECONDS: Final = 10.0
+"""How long the series of one scrape may take to arrive. Remote write sends them in several batches, each of
+which waits up to 5 s to fill."""
 MAX_QUOTE_LENGTH: Final = 200
 
 
@@ -175,8 +178,10 @@ def _samples(targets: dict[frozenset[tuple[str, str]], _Scrapes], query: JobQuer
             f"{_differences(list(targets))}"
         )
         return _no_samples(query, reasons.METRICS_AMBIGUOUS, text)
+    # Scrapes may be half of `stale_after` apart, so a longer wait would make the previous one stale.
+    rows = _without_partial_scrapes(newest.rows, now - min(DELIVERY_SECONDS, query.stale_after / 2))
     # A series whose last sample is from an earlier scrape has ended since, and is left out.
-    continued = sorted({at for row in newest.rows for at, _ in row.values[:-1]})
+    continued = sorted({at for row in rows for at, _ in row.values[:-1]})
     series = [
         Series(
             name=row.metric.get("__name__", ""),
@@ -184,10 +189,21 @@ def _samples(targets: dict[frozenset[tuple[str, str]], _Scrapes], query: JobQuer
             value=float(row.values[-1][1]),
             at=row.values[-1][0],
         )
-        for row in newest.rows
+        for row in rows
         if not _near(row.values[-1][0], continued)
     ]
     return samples_of(series, epoch=query.epoch, now=now, stale_after=query.stale_after)
+
+
+def _without_partial_scrapes(rows: list[_Row], delivered_until: float) -> list[_Row]:
+    """Drop the scrapes after the Unix time `delivered_until` that lack a series, which may still arrive."""
+    times = [at for row in rows for at, _ in row.values]
+    last_delivered = max((at for at in times if at <= delivered_until), default=min(times))
+    ends = (row.values[-1][0] for row in rows)
+    last_whole = min(end for end in ends if end >= last_delivered - ONE_SCRAPE_SECONDS)
+    until = last_whole + ONE_SCRAPE_SECONDS
+    shortened = (_Row(row.metric, [(at, text) for at, text in row.values if at <= until]) for row in rows)
+    return [row for row in shortened if row.values]
 
 
 def _by_target(data: _Data | None, query: JobQuery) -> dict[frozenset[tuple[str, str]], _Scrapes]:

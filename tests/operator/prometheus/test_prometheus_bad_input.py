@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import json
+import random
 import time
 from email.utils import formatdate
 from typing import Any
@@ -14,6 +15,7 @@ from monitoring.metrics_page import BUSY, page
 from monitoring.prometheus_connection import ASKED, HEALTHY, PAGE, Connection, plain, run
 from waiting import until
 
+from backupsync.stragglers import Samples
 from backupsync_operator.prometheus import PrometheusClient, SampleSource, Server
 from backupsync_operator.prometheus.client import MAX_RESPONSE_BYTES
 from backupsync_operator.prometheus.poller import MAX_CONCURRENT_QUERIES, OUTAGE_THRESHOLD
@@ -215,6 +217,10 @@ def of(rank: str) -> list[dict[str, Any]]:
     return [r for r in matrix(page(2, BUSY | {(9, 1): 5.0}), 0.0) if r["metric"].get("rank", "") == rank]
 
 
+def samples_at(now: float, *series: dict[str, Any], stale_after: float = 60.0) -> Samples:
+    return parse_response(json.dumps(answer(*series)).encode(), ASKED._replace(stale_after=stale_after), now)
+
+
 def ranks_in(*made: list[dict[str, Any]]) -> list[int]:
     """Return the ranks that have samples in these series."""
     received: list[int] = []
@@ -229,8 +235,44 @@ def ranks_in(*made: list[dict[str, Any]]) -> list[int]:
 
 
 def test_a_series_missing_from_later_scrapes_has_ended() -> None:
-    now = time.time()
-    assert ranks_in(at(of("") + of("0"), now - 15, now), at(of("9"), now - 30, now - 15)) == [0]
+    last = time.time() - 11
+    assert ranks_in(at(of("") + of("0"), last - 15, last), at(of("9"), last - 30, last - 15)) == [0]
+
+
+@pytest.mark.parametrize("times", [(970, 985, 1000), (990, 995, 1000)])
+@pytest.mark.parametrize("seed", range(5))
+def test_a_scrape_that_has_arrived_in_part_is_not_used_yet(seed: int, times: tuple[float, ...]) -> None:
+    """Remote write divides the series of a scrape between batches."""
+    series = matrix(PAGE, 0.0)
+    random.Random(seed).shuffle(series)
+    half = len(series) // 2
+    partial = samples_at(1003, *at(series[:half], *times), *at(series[half:], *times[:-1]))
+    assert partial.workers
+    assert partial == samples_at(1003, *at(series, *times[:-1]))
+
+
+def test_a_series_may_lag_by_several_short_scrapes() -> None:
+    received = samples_at(1001, *at(of("") + of("0"), 994, 996, 998, 1000), *at(of("9"), 994, 996))
+    assert (received.at, [worker.rank for worker in received.workers]) == (996, [0, 9])
+
+
+def test_a_whole_scrape_is_used_at_once_also_if_a_series_has_ended_earlier() -> None:
+    received = samples_at(1001, *at(of("") + of("0"), 970, 985, 1000), *at(of("9"), 970))
+    assert (received.at, [worker.rank for worker in received.workers]) == (1000, [0])
+
+
+def test_waiting_for_a_series_never_makes_the_samples_stale() -> None:
+    received = samples_at(1006, *at(of("") + of("0"), 995, 1000), *at(of("9"), 995), stale_after=10)
+    assert (received.problem, received.at) == ("", 1000)
+
+
+def test_the_content_type_of_victoriametrics_is_accepted() -> None:
+    async def body(connection: Connection) -> None:
+        samples = await connection.ask()
+        assert (samples.problem, samples.window_id) == ("", 1)
+
+    text = json.dumps(answer(*matrix(PAGE, time.time())))
+    run(body, plain(text, "application/stream+json; charset=utf-8"))
 
 
 def test_series_of_two_replicas_are_combined() -> None:
@@ -250,7 +292,7 @@ def test_a_store_that_is_down_hides_no_job_of_another() -> None:
 
 def test_a_failed_scrape_is_ignored() -> None:
     """VictoriaMetrics has NaN at its time, in every series."""
-    now = time.time()
+    now = time.time() - 11
     failed = [now, "NaN"]
     well = at(of("") + of("0") + of("1"), now - 30, now - 15)
     assert ranks_in([{**r, "values": [*r["values"], failed]} for r in well]) == [0, 1]
