@@ -33,9 +33,10 @@ because a spot instance gives only two minutes' notice."""
 RETRY_SECONDS: Final = 60.0
 """The first pause before trying again to replace a slow pod. It is short because an autoscaler may just have
 added a node for the previous try's pod."""
-MAX_RETRY_SECONDS: Final = 900.0
-"""The longest pause between two tries to start a replacement pod; the pause doubles up to this. A try costs
-only a pending pod, and a node may become free at any time."""
+MAX_RETRY_SECONDS: Final = 480.0
+"""The longest pause between two tries to start a replacement pod; the pause doubles up to this. Cluster
+Autoscaler removes a node after ten empty minutes, so one that came too late for a try is still there for the
+next."""
 _MAX_DOUBLINGS: Final = 32
 """The most doublings of a backoff. Every cap is reached sooner. Without a limit, the power would overflow
 after about 1,000 tries."""

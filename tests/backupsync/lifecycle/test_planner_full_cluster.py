@@ -126,7 +126,7 @@ def run_ddp(world, seconds):
 def test_a_replacement_without_room_uses_no_budget_and_is_tried_again_with_a_backoff():
     world = Cluster({"fast": 2, "slow": 1}).run(4000)
     messages = [event.message for event in world.events("SurgeCancelled")]
-    for text, backoff in zip(messages, [60, 120, 240, 480, 900, 900], strict=True):
+    for text, backoff in zip(messages, [60, 120, 240, 480, 480, 480, 480], strict=True):
         assert mentions(text, "after 300 s", f"again in {backoff} s", "add a node")
     assert (used_budget(world), len(world.events("ReplacementPending"))) == (0, 1)
     assert "room on another node" in world.condition("StragglersPresent").message

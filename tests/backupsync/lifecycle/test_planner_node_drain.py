@@ -85,7 +85,7 @@ def test_a_replacement_that_never_delivers_a_gradient_is_cancelled(moving):
 
 def test_a_node_that_stays_cordoned_for_weeks_gets_one_try_an_hour():
     backoff = POLICIES[Cause.NOTICE].backoff
-    assert backoff.after_tries(20) == backoff.after_tries(5000) == 900
+    assert backoff.after_tries(20) == backoff.after_tries(5000) == 480
 
 
 def test_a_crashed_replacement_is_retried_after_a_backoff_despite_clock_changes(moving):

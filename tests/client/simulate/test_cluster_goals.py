@@ -3,7 +3,9 @@
 import pytest
 
 from backupsync_client.simulate import FIRST_SEED
-from backupsync_client.simulate.cluster.scenarios import BY_NAME
+from backupsync_client.simulate.cluster.job import Job
+from backupsync_client.simulate.cluster.scenarios import BY_NAME, ClusterScenario, steady_nodes
+from backupsync_client.simulate.cluster.scheduler import Cluster, Scheduler
 
 PARAMETER_SERVER = "parameter-server"
 DDP = "ddp"
@@ -32,6 +34,23 @@ def simulate(name, kind, jobs=1):
 )
 def test_a_job_leaves_its_slow_node(name, goal, kind):
     assert simulate(name, kind).time_ratio <= goal
+
+
+@pytest.mark.parametrize("node_minutes", [4, 7, 9])
+def test_after_a_shortage_the_slow_worker_gets_the_first_node_that_is_added(monkeypatch, node_minutes):
+    autoscale = Scheduler._autoscale
+    nodes = set()
+
+    def autoscale_after_an_hour(scheduler, requests, now):
+        nodes.update(scheduler.nodes)
+        if now >= scheduler.training_began + 3600:
+            autoscale(scheduler, requests, now)
+
+    monkeypatch.setattr(Scheduler, "_autoscale", autoscale_after_an_hour)
+    cluster = Cluster(nodes=steady_nodes(1, 1.4, 1, 1), add_node_seconds=60.0 * node_minutes)
+    result = ClusterScenario("shortage", "", cluster, Job(step_seconds=8.0, hours=6)).simulate(range(1))
+    assert (len(nodes), result.jobs[0].replacements) == (5, 1)
+    assert result.time_ratio <= 1.07
 
 
 def test_a_long_start_costs_little_if_training_continues():
