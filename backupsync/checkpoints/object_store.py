@@ -48,6 +48,7 @@ _TRANSIENT_CLASSES: Final = (
 retried. They are matched by name, as these packages are optional."""
 _Result = TypeVar("_Result")
 _S3: Final = ("s3://", "s3a://")
+_AZURE: Final = ("az://", "abfs://", "abfss://")
 _REMEDIES: Final[dict[type, str]] = {
     PermissionError: "check the credentials in the environment and their permissions",
     FileNotFoundError: "check the address: the bucket must exist",
@@ -60,6 +61,9 @@ _TRANSIENT_REMEDY: Final = (
 )
 _PART_BYTES: Final = 16 * 2**20
 _PARTS_AT_ONCE: Final = 4
+_AZURE_BLOCKS_AT_ONCE: Final = 8
+"""How many blocks of 4 MiB an upload to Azure holds. adlfs would derive that from the limit on open files,
+and then hold the whole file."""
 _MOST_PARTS: Final = 10_000
 """S3's limit on the parts of one upload."""
 _VERSION_FIELDS: Final = (
@@ -230,7 +234,7 @@ class ObjectStore:
         return before != data and self.read(name) == data
 
     def upload(self, file: Path, name: str) -> None:
-        """Upload a file. Uploads to S3 are multipart, so memory use does not grow with the file's size."""
+        """Upload a file. S3 and Azure get a few parts at a time, which limits the memory use."""
         from fsspec.callbacks import Callback  # noqa: PLC0415 -- the operator has none
 
         cancellation = current_cancellation()  # fsspec reports the progress on a thread of its own
@@ -377,6 +381,9 @@ def _connect(address: str) -> tuple[Any, str]:
     if not is_store_url(address):
         return fsspec.filesystem("file"), str(Path(address).absolute())
     options: dict[str, Any] = {"use_listings_cache": False, "skip_instance_cache": True}
+    if address.startswith(_AZURE):
+        azure_settings = fsspec.config.apply_config(fsspec.get_filesystem_class("abfs"), {})
+        options["max_concurrency"] = int(azure_settings.get("max_concurrency", _AZURE_BLOCKS_AT_ONCE))
     if not address.startswith(_S3):
         files, root = fsspec.core.url_to_fs(address, **options)
         return files, root

@@ -315,9 +315,50 @@ def test_a_copy_that_never_ends_is_an_error(lazy):
         lazy.copy("new", "absent")
 
 
-@pytest.mark.parametrize("first_end", ["success", "failed", "aborted"])
-def test_a_copy_in_azure_is_awaited_and_repeated_if_it_fails(s3, monkeypatch, first_end):
+@pytest.fixture
+def azure(s3, monkeypatch):
+    """The test server as Azure's endpoint; a test answers its requests in `around`."""
     pytest.importorskip("adlfs")
+    endpoint = s3.environment["AWS_ENDPOINT_URL"]
+    monkeypatch.setenv(
+        "AZURE_STORAGE_CONNECTION_STRING",
+        f"AccountName=tests;AccountKey=dGVzdHM=;BlobEndpoint={endpoint}/tests",
+    )
+    return s3
+
+
+@pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning")  # from aiohttp, for each block
+def test_an_upload_to_azure_does_not_hold_the_file_in_memory(azure, tmp_path, monkeypatch):
+    received = []
+
+    def discard(request, _):
+        while piece := request.stream.read(2**16):
+            received.append(len(piece))
+        return Response(status=201)
+
+    monkeypatch.setitem(fsspec.config.conf, "gather_batch_size", 1000)  # as with a high limit on open files
+    azure.around = discard
+    store = ObjectStore("az://models/run")
+    with (tmp_path / "file").open("wb") as file:
+        file.truncate(200 * MIB)
+    tracemalloc.start()
+    try:
+        store.upload(tmp_path / "file", "file")
+        assert tracemalloc.get_traced_memory()[1] < 150 * MIB
+    finally:
+        tracemalloc.stop()
+    assert sum(received) >= 200 * MIB
+
+
+@pytest.mark.parametrize("scheme", ["az", "abfs", "abfss"])
+def test_the_user_may_choose_how_many_blocks_go_to_azure_at_once(azure, monkeypatch, scheme):
+    assert ObjectStore(f"{scheme}://models/run")._files.max_concurrency == 8
+    monkeypatch.setitem(fsspec.config.conf, "abfs", {"max_concurrency": 16})
+    assert ObjectStore(f"{scheme}://models/run")._files.max_concurrency == 16
+
+
+@pytest.mark.parametrize("first_end", ["success", "failed", "aborted"])
+def test_a_copy_in_azure_is_awaited_and_repeated_if_it_fails(azure, first_end):
     ends, statuses = [first_end, "success"], []
 
     def blob_service(request, _):
@@ -326,12 +367,7 @@ def test_a_copy_in_azure_is_awaited_and_repeated_if_it_fails(s3, monkeypatch, fi
             return Response(status=202, headers={"x-ms-copy-status": "pending"})
         return Response(headers={"x-ms-copy-status": statuses.pop(0), "x-ms-blob-type": "BlockBlob"})
 
-    s3.around = blob_service
-    endpoint = s3.environment["AWS_ENDPOINT_URL"]
-    monkeypatch.setenv(
-        "AZURE_STORAGE_CONNECTION_STRING",
-        f"AccountName=tests;AccountKey=dGVzdHM=;BlobEndpoint={endpoint}/tests",
-    )
+    azure.around = blob_service
     ObjectStore("az://models/run").copy("aside", "model")
     assert (statuses, len(ends)) == ([], first_end == "success")
 
