@@ -5,10 +5,10 @@ into one `state.safetensors`, which needs neither torch nor memory for the model
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, BinaryIO, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -24,7 +24,12 @@ GROUPED_FORMAT: Final = 4
 """The checkpoint format number of a job that batches examples of similar length together (`groupByLength`).
 The files are laid out as in other jobs. The number keeps out older readers, which would continue without
 grouping."""
+ELEMENT_BYTES: Final = {
+    "F64": 8, "F32": 4, "BF16": 2, "F16": 2, "I64": 8, "I32": 4, "I16": 2, "I8": 1, "U8": 1, "BOOL": 1,
+}  # fmt: skip
+"""The size of one element, by the name that safetensors gives to its dtype."""
 _COPY_BYTES: Final = 16 * 1024 * 1024
+_Tensor = TypeVar("_Tensor")
 
 
 class StoredPiece(NamedTuple):
@@ -51,6 +56,16 @@ def is_sharded(document: Mapping[str, Any]) -> bool:
     if document.get("format") in (KEYED_FORMAT, GROUPED_FORMAT):
         return "tensors" in document
     return document.get("format") == SHARDED_FORMAT
+
+
+def in_aligned_order(
+    tensors: Mapping[str, _Tensor], element_bytes: Callable[[_Tensor], int]
+) -> dict[str, _Tensor]:
+    """Put the largest elements first, so that each tensor's offset in a file is a multiple of their size.
+
+    Tensors with equally large elements keep their order.
+    """
+    return dict(sorted(tensors.items(), key=lambda item: -element_bytes(item[1])))
 
 
 def safetensors_header(
@@ -84,7 +99,7 @@ def merge_shard_files(folder: Path, document: Mapping[str, Any], target: Path) -
         raise ValueError(f"the checkpoint's list of tensors is invalid: {error}") from error
     sizes = {}
     pieces: list[StoredPiece] = []
-    for key, tensor in tensors.items():
+    for key, tensor in in_aligned_order(tensors, lambda tensor: ELEMENT_BYTES.get(tensor.dtype, 0)).items():
         sizes[key] = (tensor.dtype, tensor.shape, sum(piece.size for piece in tensor.pieces))
         pieces += tensor.pieces
     with ExitStack() as stack, target.open("xb") as merged:

@@ -21,7 +21,7 @@ from safetensors.torch import load_file
 
 from backupsync.checkpoints.background_write import current_cancellation
 from backupsync.checkpoints.model_metadata import FROZEN_DIGEST_KEY
-from backupsync.checkpoints.shard_files import safetensors_header
+from backupsync.checkpoints.shard_files import in_aligned_order, safetensors_header
 from backupsync.errors import CheckpointError
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import TensorEntry
@@ -54,7 +54,11 @@ Tensors = Mapping[str, torch.Tensor | StreamedTensor]
 
 
 def write_tensors(path: Path, tensors: Tensors, metadata: Mapping[str, str]) -> str:
-    """Durably write a new safetensors file and return its SHA-256 (hex). Raises OSError."""
+    """Durably write a new safetensors file and return its SHA-256 (hex). Raises OSError.
+
+    Streamed tensors are read in the order of `in_aligned_order`.
+    """
+    tensors = in_aligned_order(tensors, lambda tensor: tensor.dtype.itemsize)
     sizes = {
         name: (DTYPES[tensor.dtype], tuple(tensor.shape), math.prod(tensor.shape) * tensor.dtype.itemsize)
         for name, tensor in tensors.items()

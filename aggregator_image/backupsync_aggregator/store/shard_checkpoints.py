@@ -16,7 +16,7 @@ import msgspec
 import torch
 
 from backupsync.checkpoints.layout import AGGREGATOR_STATE, SCRATCH, shard_state_file
-from backupsync.checkpoints.shard_files import SHARDED_FORMAT, StoredPiece, StoredTensor
+from backupsync.checkpoints.shard_files import SHARDED_FORMAT, StoredPiece, StoredTensor, in_aligned_order
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import TensorEntry
@@ -152,6 +152,8 @@ class ShardCheckpoints:
         if digests := self._write_on_shards(folder, copied):
             return self._index(remote, document, digests)
         # One read for all tensors, so that each small one does not wait for a busy shard in turn.
+        # They must therefore arrive in the order in which the file is written.
+        remote = in_aligned_order(remote, lambda tensor: tensor.dtype.itemsize)
         all_ranges = chain.from_iterable(tensor.ranges for tensor in remote.values())
         pieces = read(self._parts, all_ranges) if copied is None else read(copied, all_ranges)
         streamed = {

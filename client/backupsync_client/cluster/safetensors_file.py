@@ -14,9 +14,8 @@ from typing import Any, BinaryIO, Final
 from msgspec import Struct
 
 from backupsync.checkpoints.layout import BEST_KEY, ITERATION_KEY, state_key_prefix
-from backupsync.checkpoints.shard_files import safetensors_header
+from backupsync.checkpoints.shard_files import ELEMENT_BYTES, in_aligned_order, safetensors_header
 from backupsync.errors import CheckpointError
-from backupsync.wire.schema import ITEM_BYTES
 
 _LARGEST_HEADER: Final = 100_000_000
 """The largest header of a safetensors file that is accepted, in bytes, as in the safetensors library."""
@@ -24,7 +23,6 @@ _NAMES: Final = {
     "float64": "F64", "float32": "F32", "bfloat16": "BF16", "float16": "F16", "int64": "I64", "int32": "I32",
     "int16": "I16", "int8": "I8", "uint8": "U8", "bool": "BOOL",
 }  # fmt: skip
-_SIZES: Final = {_NAMES[dtype]: size for dtype, size in ITEM_BYTES.items()}
 
 
 class Tensor(Struct, frozen=True):
@@ -55,7 +53,7 @@ def read_header(path: Path) -> tuple[dict[str, Tensor], int]:
             raise CheckpointError(f"{path}: cannot parse the safetensors header: {error}") from error
     offset = 0
     for name, tensor in sorted(tensors.items(), key=lambda item: (item[1].begin, item[1].end)):
-        bytes_wanted = math.prod(tensor.shape) * _SIZES.get(tensor.dtype, 0)
+        bytes_wanted = math.prod(tensor.shape) * ELEMENT_BYTES.get(tensor.dtype, 0)
         if tensor.begin != offset or tensor.end - tensor.begin != bytes_wanted:
             raise CheckpointError(
                 f"{path}: the file is damaged: the byte range of tensor {name} does not match its shape"
@@ -107,7 +105,7 @@ def extract_model(
             "the job keeps no moving average of its weights; set spec.training.emaDecay to keep one"
         )
     sizes: dict[str, tuple[str, tuple[int, ...], int]] = {}
-    pieces: list[tuple[Tensor, str]] = []
+    sources: dict[str, Tensor] = {}
     for entry in entries:
         role = state_key_prefix(entry["role"])
         if averaged and role == "trainable":
@@ -116,16 +114,17 @@ def extract_model(
         if stored is None:
             raise CheckpointError(f"{state}: lacks the tensor {role}.{entry['name']}")
         dtype_name = _NAMES[entry["dtype"]]
-        size = math.prod(stored.shape) * _SIZES[dtype_name]
+        size = math.prod(stored.shape) * ELEMENT_BYTES[dtype_name]
         for name in (entry["name"], *entry.get("aliases", ())):
             sizes[name] = dtype_name, stored.shape, size
-            pieces.append((stored, dtype_name))
+            sources[name] = stored
+    sizes = in_aligned_order(sizes, lambda size: ELEMENT_BYTES[size[0]])
     with state.open("rb") as source, target.open("xb") as file:
         metadata = {} if iteration is None else {ITERATION_KEY: str(iteration)}
         file.write(safetensors_header(sizes, {"format": "pt", **(origin or {}), **metadata}))
-        for tensor, dtype in pieces:
-            source.seek(data_offset + tensor.begin)
-            _copy(source, file, tensor, dtype)
+        for name, (dtype, _, _) in sizes.items():
+            source.seek(data_offset + sources[name].begin)
+            _copy(source, file, sources[name], dtype)
 
 
 def _copy(source: BinaryIO, target: BinaryIO, tensor: Tensor, dtype: str) -> None:
