@@ -358,6 +358,8 @@ spec:
         app.kubernetes.io/name: backupsync
         app.kubernetes.io/version: 0.1.0
         helm.sh/chart: backupsync-0.1.0
+      annotations:
+        cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp
     spec:
       enableServiceLinks: false
       serviceAccountName: backupsync

@@ -120,6 +120,15 @@ def test_the_pod_monitor_and_the_bundled_prometheus_have_the_same_relabelings(he
     assert not {"podTargetLabels", "jobLabel"} & monitor.keys()
 
 
+def test_every_relabeling_states_its_action_so_that_the_crd_adds_none(helm):
+    values = {"metrics": MONITOR["metrics"] | {"observedJobs": {"enabled": True}}}
+    monitors = helm.template(values).of("PodMonitor")
+    assert len(monitors) == 2
+    for monitor in monitors:
+        for endpoint in monitor["spec"]["podMetricsEndpoints"]:
+            assert [rule for rule in endpoint["relabelings"] if "action" not in rule] == []
+
+
 def test_a_pod_cannot_set_its_identity_or_timestamps(helm, bundled):
     scrape = scrape_of(bundled)
     assert scrape["honor_labels"] is False

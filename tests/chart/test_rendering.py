@@ -245,7 +245,7 @@ def test_pod_values_reach_the_pod(everything):
     assert EVERYTHING["podSecurityContext"].items() <= pod["securityContext"].items()
     assert EVERYTHING["securityContext"].items() <= pod["containers"][0]["securityContext"].items()
     assert pod["containers"][0]["resources"] == EVERYTHING["resources"]
-    assert template["metadata"]["annotations"] == EVERYTHING["podAnnotations"]
+    assert EVERYTHING["podAnnotations"].items() <= template["metadata"]["annotations"].items()
     assert EVERYTHING["podLabels"].items() <= template["metadata"]["labels"].items()
     (spread,) = pod["topologySpreadConstraints"]
     assert spread["labelSelector"] == everything.operator()["spec"]["selector"]
@@ -423,3 +423,16 @@ def test_openshift_removes_the_ids_from_both_deployments_and_reaches_the_operato
     assert contexts == [{"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}] * 2
     (container,) = rendered.operator()["spec"]["template"]["spec"]["containers"]
     assert Settings.from_environment({v["name"]: v.get("value", "pod") for v in container["env"]}).openshift
+
+
+@pytest.mark.parametrize("size", ["", "8Gi"])
+def test_no_empty_dir_keeps_cluster_autoscaler_from_removing_a_node(helm, size):
+    values = {"prometheus": {"bundled": True, "storage": {"size": size}}, "grafana": {"bundled": True}}
+    pods = [deployment["spec"]["template"] for deployment in helm.template(values).of("Deployment")]
+    assert len(pods) == 3
+    for pod in pods:
+        local = [volume["name"] for volume in pod["spec"]["volumes"] if "emptyDir" in volume]
+        evictable = pod["metadata"]["annotations"].get(
+            "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes", ""
+        )
+        assert evictable == ",".join(local)

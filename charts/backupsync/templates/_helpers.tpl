@@ -168,7 +168,8 @@ annotations:
 
 {{/* Relabelings that identify a job pod, shared by the PodMonitor and the bundled Prometheus. All labels come from
      service discovery, none from the pod, and only our own ports are scraped. Only workers get `rank` and `attempt`:
-     the aggregator reports on every rank under the same labels. */}}
+     the aggregator reports on every rank under the same labels. Every rule states its action, because Argo CD would show
+     the CRD's default as a difference. */}}
 {{- define "backupsync.jobRelabelings" -}}
 {{- $pod := "__meta_kubernetes_pod" -}}
 {{- $job := "__meta_kubernetes_pod_label_backupsync_dev" -}}
@@ -180,22 +181,30 @@ annotations:
   action: drop
 - sourceLabels: [__meta_kubernetes_namespace]
   targetLabel: namespace
+  action: replace
 - sourceLabels: [{{ $pod }}_name]
   targetLabel: pod
+  action: replace
 - sourceLabels: [{{ $pod }}_node_name]
   targetLabel: node
+  action: replace
 - sourceLabels: [{{ $job }}_job]
   targetLabel: job_name
+  action: replace
 - sourceLabels: [{{ $job }}_job_uid]
   targetLabel: job_uid
+  action: replace
 - sourceLabels: [{{ $job }}_role]
   targetLabel: role
+  action: replace
 - sourceLabels: [{{ $job }}_role, {{ $job }}_rank]
   regex: worker;(.+)
   targetLabel: rank
+  action: replace
 - sourceLabels: [{{ $job }}_role, {{ $job }}_attempt]
   regex: worker;(.+)
   targetLabel: attempt
+  action: replace
 - regex: container|endpoint
   action: labeldrop
 {{- end -}}
@@ -219,25 +228,33 @@ backupsync.dev/observe: "true"
   action: keep
 - sourceLabels: [__meta_kubernetes_namespace]
   targetLabel: namespace
+  action: replace
 - sourceLabels: [{{ $pod }}_name]
   targetLabel: pod
+  action: replace
 - sourceLabels: [{{ $pod }}_node_name]
   targetLabel: node
+  action: replace
 - sourceLabels: [{{ $pod }}_name]
   targetLabel: job_name
   replacement: Pod/$1
+  action: replace
 - sourceLabels: [{{ $pod }}_controller_kind, {{ $pod }}_controller_name]
   regex: (.+);(.+)
   targetLabel: job_name
   replacement: $1/$2
+  action: replace
 - sourceLabels: [{{ $jobSet }}_jobset_name]
   regex: (.+)
   targetLabel: job_name
   replacement: JobSet/$1
+  action: replace
 - sourceLabels: [{{ $pod }}_uid]
   targetLabel: job_uid
+  action: replace
 - targetLabel: role
   replacement: aggregator
+  action: replace
 - regex: container|endpoint
   action: labeldrop
 {{- end -}}

@@ -22,10 +22,10 @@ spec:
     metadata:
       labels:
         {{- toYaml (merge (include "backupsync.labels" . | fromYaml) .Values.podLabels) | nindent 8 }}
-      {{- with .Values.podAnnotations }}
       annotations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- /* Cluster Autoscaler would otherwise keep the node of a pod with an emptyDir. */}}
+        {{- $evictable := dict "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" "tmp" }}
+        {{- toYaml (merge (dict) (default dict .Values.podAnnotations) $evictable) | nindent 8 }}
     spec:
       enableServiceLinks: false
       serviceAccountName: {{ include "backupsync.serviceAccountName" . }}

@@ -50,6 +50,7 @@ spec:
         {{- include "backupsync.grafanaLabels" . | nindent 8 }}
       annotations:
         checksum/config: {{ sha256sum $files }}
+        cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: data,tmp
     spec:
       enableServiceLinks: false
       automountServiceAccountToken: false

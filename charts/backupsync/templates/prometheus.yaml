@@ -60,6 +60,9 @@ spec:
       annotations:
         # Prometheus reads its configuration only at startup.
         checksum/config: {{ printf "%s\n%s" $config $alerts | sha256sum }}
+        {{- if not .Values.prometheus.storage.size }}
+        cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: data
+        {{- end }}
     spec:
       enableServiceLinks: false
       serviceAccountName: {{ $name }}
