@@ -11,6 +11,7 @@ import pytest
 from support.cli import Cli
 from support.manifest import endless, job_manifest
 from support.namespace import SOURCES, Namespace
+from support.waiting import wait
 from support.warning_events import LOST_AGGREGATOR, LOST_WORKER
 from support.wheels import wheel_of
 
@@ -175,7 +176,12 @@ def test_a_work_tree_is_uploaded_only_if_the_cluster_allows_it(
 
     submitted = cli("submit", "--as", "ada", "--ddp", "--workers", "1", script=("train.py",))
 
+    if obstacle:
+        assert submitted.code == 2, submitted.err
+        assert obstacle in submitted.err
+        assert "--exclude" in submitted.err
+        wait(lambda: ns.api.find("job", ns.name, "train") is None)
+        return
     assert submitted.code == 0, submitted.err
-    assert obstacle in submitted.err
     ns.job("train").wait_until_succeeded()
-    assert [file["path"] for file in cli("files", "train", "-o", "json").json] == [f"found-{not obstacle}"]
+    assert [file["path"] for file in cli("files", "train", "-o", "json").json] == ["found-True"]

@@ -32,6 +32,7 @@ _SEPARATORS: Final = {
 }
 """pip's repeatable options, each with the character that separates its values in the equivalent PIP_*
 environment variable."""
+_DISTRIBUTIONS: Final = (".whl", ".tar.gz", ".zip")
 _OPTION: Final = re.compile(r"(?:--([\w-]+)=?|-(\w))\s*(.*)")
 _HASH: Final = re.compile(r"\s+--hash[= ]\S+|^--require-hashes$")
 
@@ -44,7 +45,7 @@ class Requirements:
         self.packages: list[str] = []
         self.variables: dict[str, str] = {}
         self.uploads: list[Path] = []
-        """Local wheels and directories of wheels, which pip needs in the pod."""
+        """Local wheels and other distributions, which pip needs in the pod."""
         self.directories: list[Path] = []
         """Local packages that pip builds, such as `-e .`."""
         self.notes: list[str] = []
@@ -60,9 +61,7 @@ class Requirements:
 
         Such a file is added to `uploads` if it is below the current directory. Anything else is unchanged.
         """
-        return (
-            self._upload(Path(package), package) if package.endswith((".whl", ".tar.gz", ".zip")) else package
-        )
+        return self._upload(Path(package), package) if package.endswith(_DISTRIBUTIONS) else package
 
     def check_uploaded(self, project: Project) -> None:
         """Raise BackupSyncError if a local package would have no pyproject.toml or setup.py in the pod.
@@ -146,14 +145,17 @@ class Requirements:
         self.packages.append(line)
 
     def _upload(self, path: Path, written: str) -> str:
-        """Add `path` to the files to upload, and return the relative path by which the pod finds it.
+        """Upload a file, or the distributions in a directory, and return the path by which the pod finds it.
 
         For a URL, or a path that is missing or outside the current directory, nothing is uploaded and
         `written`, the user's own spelling, is returned.
         """
         if "://" in written or not is_local(path) or not path.exists():
             return written
-        self.uploads.append(path)
+        if path.is_dir():
+            self.uploads += [file for file in sorted(path.iterdir()) if file.name.endswith(_DISTRIBUTIONS)]
+        else:
+            self.uploads.append(path)
         return f"./{path.as_posix()}"
 
 

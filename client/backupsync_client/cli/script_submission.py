@@ -226,7 +226,8 @@ class UploadOptions(NamedTuple):
         _upload_option(
             "--include",
             metavar="PATH",
-            help="Also upload this file or directory, even if it is in .gitignore; can be repeated.",
+            help="Also upload this file or directory, even if it is in .gitignore. A file that may hold "
+            "secrets must be named itself. Can be repeated.",
         ),
     ] = None
     programs: Annotated[
@@ -234,8 +235,7 @@ class UploadOptions(NamedTuple):
         _upload_option(
             "--program",
             metavar="PATH",
-            help="Upload only this file or directory; can be repeated. Unlike with --project, a directory "
-            "of up to 1 MiB keeps all files that are not hidden.",
+            help="Upload only this file, or this directory as with --project; can be repeated.",
         ),
     ] = None
     no_program: Annotated[

@@ -4,7 +4,6 @@ import copy
 import time
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -38,7 +37,6 @@ from backupsync_client.cluster.submission import (
     check_on_server,
     read_submission,
     send,
-    with_fallback,
 )
 from backupsync_client.cluster.suspected_nodes import clear_node, list_suspicions
 from backupsync_client.cluster.types import File, LogLine, Run, Suspicion, job_of
@@ -124,8 +122,8 @@ class Client:
         Args:
             manifest: Path to the manifest.
             program: File or directory to upload. Defaults to the one that `spec.program` names, next to the
-                manifest, with the modules that it imports. A directory above 1 MiB is filtered as by
-                `submit --project`.
+                manifest, with the modules that it imports. Directories are filtered as by
+                `submit --project`, with a warning that names what is left out.
             pack: Set to False if the program is already in the worker image.
 
         Returns:
@@ -137,11 +135,9 @@ class Client:
             Conflict: A job with this name already exists.
         """
         packed = None if program is None else Path(program)
-        read = partial(read_submission, Path(manifest), None, self.namespace, packed, pack)
-        return with_fallback(lambda archives: read(archives=archives), self._warn_and_send, warnings.warn)
-
-    def _warn_and_send(self, submission: Submission) -> Job:
-        for warning in claim_warnings(self._connection, submission.job, submission.others):
+        submission = read_submission(Path(manifest), None, self.namespace, packed, pack)
+        about_claims = claim_warnings(self._connection, submission.job, submission.others)
+        for warning in (*submission.remarks, *about_claims):
             warnings.warn(warning, stacklevel=1)
         return self.send(submission)
 

@@ -1,12 +1,11 @@
 """Submits a job: validates the manifest, packs the program, and creates the objects on the cluster."""
 
-from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from msgspec import Struct, structs
+from msgspec import Struct
 
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
@@ -42,7 +41,6 @@ from backupsync_client.cluster.project_upload.project_selection import (
     select_project,
 )
 from backupsync_client.cluster.project_upload.upload import (
-    UploadFailed,
     UploadProgress,
     check_permissions,
     upload,
@@ -54,9 +52,6 @@ _SHOWN = 5
 """How many of the uploaded files `submit` names in its message. The rest are only counted."""
 _CREATE: Final = (("fieldManager", FIELD_MANAGER), ("fieldValidation", "Strict"))
 _DRY_RUN: Final = (*_CREATE, ("dryRun", "All"))
-OPTIONAL_UPLOAD_SECONDS: Final = 120.0
-"""How long `submit` waits for the pod that receives a large project, if it can fall back to uploading only
-the files that fit into a ConfigMap."""
 
 
 class Submission(Struct, frozen=True, kw_only=True):
@@ -77,8 +72,6 @@ class Submission(Struct, frozen=True, kw_only=True):
     archive: bytes | None = None
     """The tar.gz of the job's code, if it is too large for a ConfigMap and must be uploaded to a volume; else
     None."""
-    upload_timeout: float = 600.0
-    """Seconds to wait for the pod to which the archive of the job's code is uploaded."""
     remarks: tuple[str, ...] = ()
     """What the user is told before the job is sent, such as the files that are left out."""
 
@@ -96,15 +89,12 @@ def read_submission(
     pack: bool = True,
     changes: Overrides = NO_OVERRIDES,
     text: str | None = None,
-    modules: Sequence[Path] = (),
     project: Project | None = None,
-    archives: bool = True,
 ) -> Submission:
     """Read a manifest, apply `changes` and pack the program. Raises BackupSyncError listing every problem.
 
-    `packed` is the file or directory to pack, by default the one that `spec.program` names, and `modules` are
-    further files beside it. `project` replaces both. If `pack` is false, nothing is packed unless `packed` or
-    `project` is given. Without `archives`, only what fits into a ConfigMap uncompressed is packed.
+    `packed` is the file or directory to pack, by default the one that `spec.program` names. `project`
+    replaces it. If `pack` is false, nothing is packed unless `packed` or `project` is given.
 
     `text` replaces the content of the manifest file. `namespace` must not contradict the manifest's, and
     `default_namespace` applies if neither is set.
@@ -130,7 +120,7 @@ def read_submission(
     if not place.durable:
         warnings.append(place.message)
     note = "; ".join(warnings)
-    selection = Selection(program=packed, include=modules, work_tree=False, archives=archives)
+    selection = Selection(program=packed, work_tree=False)
     if project is None and (pack or packed):
         project = select_project(manifest, checked, selection)
     if project is None:
@@ -146,6 +136,7 @@ def read_submission(
         others=others,
         program_source=_describe(project, result),
         note=note,
+        remarks=project.omissions,
     )
 
 
@@ -186,29 +177,6 @@ def _where_expected(job: BackupSyncJob, pack: bool) -> str:
     )
 
 
-def with_fallback(
-    read: Callable[[bool], Submission], submit: Callable[[Submission], Job], warn: Callable[[str], object]
-) -> Job:
-    """Submit a job. If the cluster does not accept the archive of its code, try again with fewer files.
-
-    The second try has only the files that fit into a ConfigMap. `read` builds the submission, and is told
-    whether it may pack an archive. It raises BackupSyncError if the program cannot do without one, and then
-    there is no second try.
-    """
-    whole = read(True)
-    plain = None
-    if "archive" in whole.job["spec"]["program"]:
-        with suppress(BackupSyncError):
-            plain = read(False)
-    if plain is None:
-        return submit(whole)
-    try:
-        return submit(structs.replace(whole, upload_timeout=OPTIONAL_UPLOAD_SECONDS))
-    except UploadFailed as error:
-        warn(f"{error}\nsubmitting job {whole.name} with only the files that fit into a ConfigMap")
-    return submit(plain)
-
-
 def check_on_server(connection: Connection, submission: Submission) -> bool:
     """Validate a job with a server-side dry run, and return False if its name is already taken.
 
@@ -244,7 +212,7 @@ def send(connection: Connection, submission: Submission, progress: UploadProgres
         with_retries(partial(_apply, connection, document, namespace))
     if submission.archive is not None:
         created = _create(connection, job, path, what)
-        return job_of(upload(connection, created, submission.archive, progress, submission.upload_timeout))
+        return job_of(upload(connection, created, submission.archive, progress))
     packed = submission.program
     if packed is None:
         return job_of(_create(connection, job, path, what))

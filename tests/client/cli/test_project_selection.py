@@ -14,6 +14,7 @@ import yaml
 from documents import manifest_text
 from message_facts import mentions
 
+from backupsync_client.cluster.project_upload import project_scan
 from backupsync_client.cluster.project_upload.project import MAX_PROJECT_BYTES
 
 from .command_line import call
@@ -162,7 +163,44 @@ def test_the_program_is_uploaded_even_if_it_is_ignored():
     sent = upload("train.py")
     assert sent.paths == {"train.py", "local_settings.py", ".gitignore"}
     assert sent.says("uploaded anyway", "local_settings.py")
-    assert "local_data.csv" in upload("--program . train.py").paths
+    assert "local_data.csv" not in upload("--program . train.py").paths
+
+
+@pytest.mark.parametrize("in_git", [False, True])
+@pytest.mark.parametrize("target", ["job.yaml", "-m digits.fit", "train.py", "--program . job.yaml"])
+def test_the_programs_package_is_filtered_but_keeps_its_generated_code(target, in_git):
+    if in_git:
+        git("init")
+    put("job.yaml", manifest_text("workers: 1"))
+    put("train.py", "import digits")
+    put("digits/__init__.py", "class Digits: ...")
+    put(".gitignore", "credentials.json\nprivate.csv\n*_pb2.py\n*.so\nbuilt/\n")
+    kept = {"fit.py", "labels.txt", "rows_pb2.py", "fast.abi3.so", "built/version.py", "built/kernel.so"}
+    private = {
+        "credentials.json",
+        "secrets.yaml",
+        "id_rsa",
+        "private.csv",
+        "built/log.txt",
+        "secrets/keys.py",
+    }
+    write(*(f"digits/{name}" for name in (*kept, *private, "mine.py", ".venv/lib/six.py")))
+    sent = upload(f"--exclude mine.py {target}")
+    in_package = {path.removeprefix("digits/") for path in sent.paths if path.startswith("digits/")}
+    assert in_package == {"__init__.py", *kept}
+    assert sent.says("left out", "secrets", "digits/id_rsa") and sent.says("left out", "digits/private.csv")
+    included = upload(
+        f"--include digits/id_rsa --include digits/private.csv --include digits/secrets {target}"
+    )
+    assert {"digits/id_rsa", "digits/private.csv", "digits/secrets/keys.py"} <= included.paths
+    assert "digits/credentials.json" not in included.paths
+
+
+def test_find_links_uploads_only_the_distributions_in_its_directory():
+    put("requirements.txt", "--find-links .\nshop")
+    put(".gitignore", "*.csv\n*.whl")
+    write("shop-1-py3-none-any.whl", "private.csv")
+    assert upload("--requirements requirements.txt train.py").paths == {"train.py", "shop-1-py3-none-any.whl"}
 
 
 @pytest.mark.parametrize("target", ["tools/fit.py", "-m tools.fit", "job.yaml"])
@@ -190,25 +228,36 @@ def test_a_subdirectory_of_a_work_tree_follows_the_rules_above_it():
     assert sent.paths == {"train.py", "a.yaml"} and sent.says("work tree", "--project")
 
 
-def test_a_project_over_the_limit_is_refused_only_if_it_was_asked_for():
+def test_a_project_over_the_limit_is_refused():
     git("init")
     write("big.bin", "a.yaml")
     os.truncate("big.bin", MAX_PROJECT_BYTES + 1)
-    sent = upload("train.py a.yaml big.bin")
-    assert sent.paths == {"train.py", "a.yaml"} and sent.says("only part", "big.bin", "limit")
-    for option in ("--project .", "--program .", "--include big.bin"):
+    assert upload("--exclude big.bin train.py").paths == {"train.py", "a.yaml"}
+    for option in ("", "--project .", "--program .", "--include big.bin"):
         refused = call(f"submit --dry-run {option} train.py")
         assert refused.exit_code == 2 and mentions(refused.stderr, option, "big.bin", "--exclude", "--mount")
 
 
-def test_a_dry_run_still_fits_kubectl_apply_in_a_larger_work_tree():
+@pytest.mark.parametrize("options", ["", "--project .", "--program .", "--program train.py --include data"])
+def test_a_project_with_too_many_files_is_refused_and_never_cut(options, monkeypatch):
+    git("init")
+    images = {f"data/{label}/{number}.png" for label in range(4) for number in range(5)}
+    write(*images)
+    monkeypatch.setattr(project_scan, "MAX_FILES", 27)  # with train.py and six directories
+    assert upload(f"{options} train.py").paths == {"train.py", *images}
+    monkeypatch.setattr(project_scan, "MAX_FILES", 22)  # more than the files alone
+    refused = call(f"submit --dry-run {options} train.py")
+    assert (refused.exit_code, refused.stdout) == (2, "")
+    assert mentions(refused.stderr, "22 files and directories", "data/3", "--exclude")
+
+
+def test_a_dry_run_prints_the_whole_work_tree_or_nothing():
     git("init")
     put("data.bin", 300_000)
     sent = upload("train.py")
-    assert sent.paths == {"train.py"} and sent.says("data.bin", "omit --dry-run")
-    assert "data.bin" in upload("--project . train.py").paths
+    assert sent.paths == {"train.py", "data.bin"} and sent.says("--server-side")
     put("data.bin", 2_000_000)
-    refused = call("submit --dry-run --project . train.py")
+    refused = call("submit --dry-run train.py")
     assert (refused.exit_code, refused.stdout) == (2, "") and "omit --dry-run" in refused.stderr
 
 

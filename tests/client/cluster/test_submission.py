@@ -10,13 +10,11 @@ from message_facts import mentions
 from backupsync.errors import BackupSyncError
 from backupsync.spec import ManifestError, ProgramSpec
 from backupsync_client.cluster import Conflict, Forbidden, Invalid
-from backupsync_client.cluster.project_upload import program_configmap as program_module
 from backupsync_client.cluster.project_upload.program_configmap import (
     config_map,
     find_program,
     keys_of,
     mounts_program,
-    read_files,
     with_program,
 )
 from backupsync_client.cluster.submission import read_submission
@@ -238,16 +236,16 @@ def test_the_program_beside_a_manifest_is_a_module_a_package_or_a_script(folder)
     assert find_program(manifest, ProgramSpec(entrypoint="package.net:Net")) == folder / "package"
 
 
-def test_directories_keep_their_paths_and_lose_their_caches(folder):
-    inner = folder / "package" / "sub"
-    inner.mkdir(parents=True)
-    (inner / "a.py").write_text("a")
-    (folder / "package" / "__pycache__").mkdir()
-    (folder / "package" / "__pycache__" / "x.pyc").write_bytes(b"")
-    (folder / "package" / ".secret").write_text("")
-    files = read_files(folder / "package", folder)
-    assert files == {"package/sub/a.py": b"a"}
-    assert keys_of(files) == {"package/sub/a.py": "package_sub_a.py"}
+def test_the_python_client_names_the_files_that_it_leaves_out_of_a_package(client, fake, folder):
+    (folder / "digits.py").unlink()
+    (folder / ".gitignore").write_text("private.csv")
+    for name in ("sub/a.py", "__pycache__/a.pyc", "id_rsa", "private.csv"):
+        (folder / "digits" / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / "digits" / name).write_text("a")
+    with pytest.warns(UserWarning, match="left out") as warned:
+        client.submit(folder / "job.yaml")
+    assert mentions(" ".join(str(warning.message) for warning in warned), "id_rsa", "private.csv")
+    assert fake.objects[f"{CONFIG_MAPS}/digits-program"]["data"] == {"digits_sub_a.py": "a"}
 
 
 def test_config_map_keys_are_unique():
@@ -261,21 +259,11 @@ def test_binary_files_are_packed_too():
     assert base64.b64decode(packed["binaryData"]["w.bin"]) == b"\xff\x00"
 
 
-def test_a_program_larger_than_a_config_map_is_refused_with_its_largest_files(folder, monkeypatch):
-    monkeypatch.setattr(program_module, "MAX_BYTES", 100)
-    (folder / "data.bin").write_bytes(bytes(90))
-    with pytest.raises(BackupSyncError) as raised:
-        read_files(folder)
-    assert mentions(str(raised.value), "at most 100", "job.yaml")
-    assert "data.bin (90 bytes)" in str(raised.value)
-    assert "build a custom image" in str(raised.value)
-
-
 @pytest.mark.parametrize("name", ["absent.py", "empty"])
 def test_a_missing_or_empty_program_is_refused(folder, name):
     (folder / "empty").mkdir()
     with pytest.raises(BackupSyncError, match=f"--program .*{name}: (no such file|contains no files)"):
-        read_files(folder / name)
+        read_submission(folder / "job.yaml", None, "team", packed=folder / name)
 
 
 def test_a_template_keeps_its_contents():

@@ -1,7 +1,7 @@
 """`backupsync submit` and `backupsync wait`."""
 
 from collections.abc import Iterable
-from functools import cache, partial
+from functools import partial
 from typing import Annotated, Final
 
 import typer
@@ -18,7 +18,7 @@ from backupsync_client.cli.upload_progress import upload_progress
 from backupsync_client.cluster import Client, Ended, Job, TimedOut
 from backupsync_client.cluster.project_upload.project_archive import fits_client_side_apply
 from backupsync_client.cluster.references import claim_warnings
-from backupsync_client.cluster.submission import Submission, with_fallback
+from backupsync_client.cluster.submission import Submission
 from backupsync_client.cluster.watch import UNTIL, failure_reason
 from backupsync_client.console import print_text
 
@@ -102,22 +102,14 @@ def submit(
             _print_notes([f"this output is for a new job, without {'--resume' if resume else '--replace'}"])
         return
     with target.client() as client:
-
-        @cache
-        def pack(archives: bool) -> Submission:
-            return read(
-                selection and selection._replace(archives=archives), default_namespace=client.namespace
-            )
-
-        job = with_fallback(
-            pack, partial(_send, client, pods, replace, resume), lambda why: _print_notes(why.splitlines())
-        )
+        submission = read(selection, default_namespace=client.namespace)
+        job = _send(client, pods, replace, resume, submission)
         if follow:
             job = _follow(client.within(job.namespace), job, target)
     if output is Output.JSON:
         print_json(job)
     elif not follow:
-        print_text(f"job {job.name}: follow it with `{_logs_command(pack(True), target, job)}`")
+        print_text(f"job {job.name}: follow it with `{_logs_command(submission, target, job)}`")
     if follow and job.state != "Succeeded":
         raise typer.Exit(ENDED)
 

@@ -2,7 +2,7 @@
 
 import base64
 import copy
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,9 +17,6 @@ MAX_BYTES: Final = 1024 * 1024
 """The API server's size limit for a ConfigMap, in bytes."""
 MANAGER: Final = "backupsync-cli"
 """The managed-by label's value on a ConfigMap of uploaded code, which shows that `submit` created it."""
-_IMAGE_REMEDY: Final = (
-    "build a custom image based on the worker image (see docs/advanced/bring-your-own-image.md)"
-)
 
 
 def find_program(manifest: Path, program: ProgramSpec) -> Path | None:
@@ -34,26 +31,6 @@ def find_program(manifest: Path, program: ProgramSpec) -> Path | None:
         if (path.is_dir() and any(path.glob("**/*.py"))) or path.is_file():
             return path
     return None
-
-
-def read_files(path: Path, base: Path | None = None, modules: Sequence[Path] = ()) -> dict[str, bytes]:
-    """Return a program's files, keyed by their path relative to `base` (default: the program's directory).
-
-    `path` is the program's file or directory, and `modules` are further files to include. Hidden files and
-    caches in the directory are skipped. Raises BackupSyncError if there are no files, or if they are
-    unreadable or too large for a ConfigMap.
-    """
-    if not path.exists():
-        raise BackupSyncError(f"--program {path}: no such file or directory")
-    root = base or (path if path.is_dir() else path.parent)
-    sources = {file.relative_to(root).as_posix(): file for file in (*sorted(_files(path)), *modules)}
-    if not sources:
-        raise BackupSyncError(f"--program {path}: contains no files")
-    try:
-        _check_size(path, {name: file.stat().st_size for name, file in sources.items()})
-        return {name: file.read_bytes() for name, file in sources.items()}
-    except OSError as error:
-        raise BackupSyncError(f"--program {error.filename}: cannot be read: {error.strerror}") from error
 
 
 def config_map(job: str, namespace: str, files: dict[str, bytes]) -> dict[str, Any]:
@@ -168,26 +145,3 @@ def _worker(template: dict[str, Any] | None) -> dict[str, Any]:
     containers = ((template or {}).get("spec") or {}).get("containers") or []
     workers = (c for c in containers if isinstance(c, dict) and c.get("name") == "worker")
     return next(workers, {})
-
-
-def _files(path: Path) -> Iterator[Path]:
-    if path.is_file():
-        yield path
-        return
-    for file in path.rglob("*"):
-        parts = file.relative_to(path).parts
-        hidden = any(part.startswith(".") or part == "__pycache__" for part in parts)
-        if file.is_file() and not hidden and file.suffix != ".pyc":
-            yield file
-
-
-def _check_size(path: Path, sizes: dict[str, int]) -> None:
-    total = sum(sizes.values())
-    if total <= MAX_BYTES:
-        return
-    largest = sorted(sizes.items(), key=lambda item: -item[1])[:3]
-    listed = ", ".join(f"{name} ({size:,} bytes)" for name, size in largest)
-    raise BackupSyncError(
-        f"--program {path}: the files have {total:,} bytes, but a ConfigMap holds at most {MAX_BYTES:,}; "
-        f"largest files: {listed}; select fewer files with --program, or {_IMAGE_REMEDY}"
-    )

@@ -24,8 +24,8 @@ class Project(NamedTuple):
     empty_directories: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     """Messages for the user about which files were left out of the upload, and why."""
-    archives: bool = True
-    """Whether the files may be uploaded as a tar.gz archive, rather than as separate keys of a ConfigMap."""
+    omissions: tuple[str, ...] = ()
+    """Those of the notes that name files which the filter has left out, such as git-ignored ones."""
 
     @property
     def size(self) -> int:

@@ -21,8 +21,8 @@ _APPLY_BYTES: Final = 255 * 1024
 """The size of the largest object that client-side `kubectl apply` can create. It copies the object into an
 annotation, which holds 256 KiB."""
 _MAX_ITEMS: Final = 200
-"""The most files that become items of a ConfigMap, unless the project may not be packed as an archive. More
-files go into an archive, because each item of a ConfigMap is listed in every pod."""
+"""The most files that become items of a ConfigMap. More files go into an archive, because each item is listed
+in every pod."""
 _PATH_LENGTH_LIMIT: Final = 248
 """A file's path must be shorter than this to become a ConfigMap's key. A key has at most 253 characters, and
 `keys_of` may append a number to make it unique."""
@@ -53,11 +53,11 @@ def pack_project(job: dict[str, Any], project: Project) -> PackedProject:
     archive = build_archive(project)
     reference = {"sha256": hashlib.sha256(archive).hexdigest()}
     choices = []
-    if fits_items(project, any_number=not project.archives) and not _builds_a_package(job):
+    if _fits_items(project) and not _builds_a_package(job):
         files = {file.path: _read(file) for file in project.files}
         mounted = with_program(job, files, {file.path for file in project.files if file.executable})
         choices.append(PackedProject(mounted, config_map(name, namespace, files)))
-    if len(archive) <= MAX_BYTES and (project.archives or not choices):
+    if len(archive) <= MAX_BYTES:
         unpacking = _with_archive(job, reference | {"configMap": names.program_name(name)})
         choices.append(PackedProject(unpacking, config_map(name, namespace, {names.ARCHIVE_KEY: archive})))
     if not choices:
@@ -70,7 +70,7 @@ def fits_manifest(project: Project) -> bool:
 
     Raises BackupSyncError if a file cannot be read.
     """
-    return fits_items(project) or len(build_archive(project, MAX_BYTES)) <= MAX_BYTES
+    return _fits_items(project) or len(build_archive(project, MAX_BYTES)) <= MAX_BYTES
 
 
 def fits_client_side_apply(document: dict[str, Any] | None) -> bool:
@@ -107,16 +107,13 @@ def build_archive(project: Project, limit: int | None = None) -> bytes:
     return buffer.getvalue()
 
 
-def fits_items(project: Project, *, any_number: bool = False) -> bool:
-    """Whether a project's files can be stored as separate keys of a ConfigMap, without an archive.
-
-    With `any_number`, the limit on the number of files does not apply.
-    """
+def _fits_items(project: Project) -> bool:
+    """Whether a project's files can be stored as separate keys of a ConfigMap, without an archive."""
     paths = [file.path for file in project.files]
     has_valid_paths = all(
         path.isprintable() and len(path) < _PATH_LENGTH_LIMIT and not path.startswith("..") for path in paths
     )
-    has_few_files = any_number or len(paths) <= _MAX_ITEMS
+    has_few_files = len(paths) <= _MAX_ITEMS
     return has_valid_paths and has_few_files and project.size <= MAX_BYTES and not project.empty_directories
 
 

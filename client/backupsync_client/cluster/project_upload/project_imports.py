@@ -11,7 +11,7 @@ from backupsync_client.cluster.project_upload.project_scan import absolute
 
 
 def program_code(root: Path, program: ProgramSpec) -> tuple[dict[str, Path], set[Path]]:
-    """Find the Python files of a program, by following its imports without running it.
+    """Find the Python files and shared libraries of a program, by following its imports without running it.
 
     Returns the files, keyed by their path relative to `root`, and the directories of the local packages that
     they belong to.
@@ -29,8 +29,12 @@ def program_code(root: Path, program: ProgramSpec) -> tuple[dict[str, Path], set
         if script.is_symlink():  # Python searches the directory of its target
             target = script.resolve()
             sources = _with_imports([target], target.parent) | sources
+    packages = {import_root / name.parts[0] for name in sources if (import_root / name.parts[0]).is_dir()}
+    for package in sorted(packages):
+        libraries = sorted([*package.glob("**/*.so"), *package.glob("**/*.so.[0-9]*")])
+        sources |= {file.relative_to(import_root): file for file in libraries if file.is_file()}
     code = {(import_root / name).relative_to(root).as_posix(): file for name, file in sources.items()}
-    return code, {import_root / name.parts[0] for name in sources if (import_root / name.parts[0]).is_dir()}
+    return code, packages
 
 
 def named_paths(argv: Sequence[str]) -> list[Path]:

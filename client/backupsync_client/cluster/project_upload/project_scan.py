@@ -23,7 +23,11 @@ from backupsync_client.cluster.project_upload.project_ignore import (
 )
 
 MAX_FILES: Final = 50_000
-"""The number of files and directories beyond which a scan stops, since a link may lead to a whole dataset."""
+"""The most files and directories that one scan collects, since a link may lead to a whole dataset."""
+REMEDIES: Final = (
+    "leave files out with --exclude PATTERN or .gitignore, put data on a volume and pass --mount "
+    "CLAIM:/PATH:ro, or build a custom image"
+)
 _CACHES: Final = GitIgnoreSpec.from_lines([
     ".git", ".hg/", ".svn/", ".jj/", "**/.dvc/cache/", "__pycache__/", "*.pyc", ".*_cache/", ".hypothesis/",
     ".ipynb_checkpoints/", ".idea/", ".vscode/", ".DS_Store", ".backupsync*",
@@ -59,7 +63,7 @@ class Scan:
     """Walks local directories, following links, to collect the files that `submit` uploads.
 
     `files` is keyed by the path in the job's working directory. `left_out` has the reason for each skipped
-    path.
+    path. Each method that adds files raises BackupSyncError beyond `MAX_FILES`.
     """
 
     def __init__(self, exclude: Sequence[str] = ()) -> None:
@@ -67,41 +71,48 @@ class Scan:
         self.directories: list[str] = []
         self.left_out: dict[str, Omission] = {}
         self._excluded = GitIgnoreSpec.from_lines(map(_exclude_pattern, exclude))
+        self._secret_names = _SECRETS
         self._unconfirmed: dict[Path, dict[Path, str]] = {}
         """Collected files that `git check-ignore` has yet to check, grouped by the directory in which to run
         it. Each local path maps to the file's path in the upload."""
 
-    @property
-    def overflowed(self) -> bool:
-        """Whether the scan stopped early, because it found more than `MAX_FILES` files and directories."""
-        return len(self.files) + len(self.directories) > MAX_FILES
-
-    def excludes(self, name: str) -> bool:
-        """Whether `--exclude` matches `name`, a path in the upload that ends in "/" for a directory."""
-        return self._excluded.match_file(name)
-
     def add_file(self, path: Path, name: str) -> None:
         """Add a file to the upload as `name`, even if .gitignore lists it.
 
-        It is still left out if `--exclude` matches it, or if it is a cache or may hold secrets.
+        Every other reason to leave it out still applies.
         """
+        for directory, parent in zip(path.parents, PurePosixPath(name).parents[:-1], strict=False):
+            if _is_environment(directory):
+                self.left_out[f"{parent}/"] = Omission.ENVIRONMENT
+                return
         self._visit(path, name, None, ())
 
     def add_package(self, path: Path, name: str) -> None:
         """Add a package's directory to the upload as `name`, unless it is itself ignored or excluded."""
+        first = len(self.directories)
         self._visit(path, name, _own_rules(path.parent), (path.parent.resolve(),))
         self._ask_git()
+        self._add_tracked(path, name, self.directories[first + 1 :])
 
-    def add_directory(self, path: Path, name: str, *, gitignore: bool = True) -> None:
-        """Add the contents of a directory to the upload, below the relative path `name` ("." for the top).
-
-        If `gitignore` is false, files that git ignores are added too.
-        """
+    def add_directory(self, path: Path, name: str) -> None:
+        """Add the contents of a directory to the upload, below the relative path `name` ("." for the top)."""
         first = len(self.directories)
-        self._enter(path, name, _own_rules(path) if gitignore else None, ())
+        self._enter(path, name, _own_rules(path), ())
         self._ask_git()
-        if gitignore and Omission.IGNORED in self.left_out.values():
-            self._add_tracked(path, name, self.directories[first + 1 :])
+        self._add_tracked(path, name, self.directories[first + 1 :])
+
+    def include(self, path: Path, name: str) -> None:
+        """Add what `--include` names: any file, or a directory with the files that git ignores.
+
+        Files in the directory that may hold secrets are added only if its own name says the same.
+        """
+        if not path.is_dir():
+            self.files[name] = project_file(path, name)
+            return
+        if _SECRETS.match_file(f"{name.lower()}/"):
+            self._secret_names = GitIgnoreSpec.from_lines([])
+        self._enter(path, name, None, ())
+        self._secret_names = _SECRETS
 
     def _add_tracked(self, path: Path, name: str, subdirectories: Sequence[str]) -> None:
         """Add the files that git tracks in spite of .gitignore, in `path` and in nested repositories.
@@ -109,6 +120,8 @@ class Scan:
         `name` is the directory's path in the upload. `subdirectories`, also paths in the upload, are where to
         look for nested repositories.
         """
+        if Omission.IGNORED not in self.left_out.values():
+            return
         inner = (path / PurePosixPath(subdirectory).relative_to(name) for subdirectory in subdirectories)
         repositories = [directory for directory in inner if os.path.lexists(directory / ".git")]
         for tree in (path, *repositories):
@@ -129,8 +142,7 @@ class Scan:
         above = (*above, path.resolve())
         self.directories.append(name)
         for entry in entries:
-            if not self.overflowed:
-                self._visit(entry, str(PurePosixPath(name, entry.name)), rules, above)
+            self._visit(entry, str(PurePosixPath(name, entry.name)), rules, above)
 
     def _visit(self, path: Path, name: str, rules: IgnoreRules | None, above: tuple[Path, ...]) -> None:
         slash = "/" if os.path.isdir(path) else ""  # noqa: PTH112 -- never raises
@@ -146,6 +158,11 @@ class Scan:
         except OSError as error:
             by_errno = {errno.ELOOP: Omission.CYCLE, errno.ENOENT: Omission.BROKEN_LINK}
             self.left_out[name + slash] = by_errno.get(error.errno or 0, Omission.UNREADABLE)
+        if len(self.files) + len(self.directories) > MAX_FILES:
+            raise BackupSyncError(
+                f"the project is too large: it exceeds the limit of {MAX_FILES:,} files and directories at "
+                f"{name!r}; {REMEDIES}"
+            )
 
     def omission(
         self, path: Path, name: str, slash: str, rules: IgnoreRules | None = None
@@ -156,12 +173,13 @@ class Scan:
         """
         if _CACHES.match_file(name + slash):
             return Omission.CACHE
-        if self.excludes(name + slash):
+        if self._excluded.match_file(name + slash):
             return Omission.EXCLUDED
         if slash and _is_environment(path):
             return Omission.ENVIRONMENT
         target = Path(os.path.realpath(path)).parts[-2:] if path.is_symlink() else (name,)
-        if any(_SECRETS.match_file(candidate.lower() + slash) for candidate in (name, "/".join(target))):
+        candidates = (name, "/".join(target))
+        if any(self._secret_names.match_file(candidate.lower() + slash) for candidate in candidates):
             return Omission.SECRET
         return Omission.IGNORED if rules and rules.ignores(path, slash) else None
 

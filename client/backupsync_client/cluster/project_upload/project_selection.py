@@ -1,7 +1,7 @@
 """Decides which files `submit` uploads, and explains what it leaves out.
 
-The program's own files are always uploaded. The rest of the project is added if an option asks for it, or
-if the program is in a git work tree and the project is not too large.
+That is the program's code and its packages, and the rest of the project if an option asks for it or the
+program is in a git work tree. `Scan` filters all of them. A project beyond a limit is refused.
 """
 
 import os
@@ -16,10 +16,10 @@ from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import BackupSyncJob, ProgramSpec
 from backupsync_client.cluster.project_upload import program_configmap
 from backupsync_client.cluster.project_upload.project import MAX_PROJECT_BYTES, Project, ProjectFile
-from backupsync_client.cluster.project_upload.project_archive import build_archive, fits_items, fits_manifest
+from backupsync_client.cluster.project_upload.project_archive import fits_manifest
 from backupsync_client.cluster.project_upload.project_imports import is_local, named_paths, program_code
 from backupsync_client.cluster.project_upload.project_scan import (
-    MAX_FILES,
+    REMEDIES,
     Omission,
     Scan,
     absolute,
@@ -28,16 +28,7 @@ from backupsync_client.cluster.project_upload.project_scan import (
 )
 from backupsync_client.formatting import size
 
-_SMALL_FILE_BYTES: Final = 64_000
-"""When a program's packages hold too much data to upload, only data files up to this size are kept."""
-_APPLY_ARCHIVE_BYTES: Final = 190_000
-"""The largest archive of code that client-side `kubectl apply` accepts in a ConfigMap. In base64, it must fit
-into the 256 KiB annotation in which kubectl keeps a copy of the object."""
 _LISTED: Final = 8
-_REMEDIES: Final = (
-    "leave files out with --exclude PATTERN or .gitignore, put data on a volume and pass --mount "
-    "CLAIM:/PATH:ro, or build a custom image"
-)
 _Files = dict[str, ProjectFile]
 
 
@@ -54,8 +45,6 @@ class Selection(NamedTuple):
     dry_run: bool = False
     work_tree: bool = True
     """Whether to upload the git work tree around the program by default, without `--project`."""
-    archives: bool = True
-    """Whether the cluster accepts an archive. Otherwise the files must fit into a ConfigMap as they are."""
 
     @property
     def root(self) -> Path | None:
@@ -142,11 +131,7 @@ def select_project(manifest: Path, job: BackupSyncJob, selection: Selection) -> 
 
 
 class _Selector:
-    """Chooses the files of one upload, by trying ever smaller sets until one is within the size limit.
-
-    This module creates one for each upload, and calls `select` once. It only reads the project. Every set
-    that it tries includes the program's own files.
-    """
+    """Chooses the files of one upload. It only reads the project."""
 
     def __init__(self, root: Path, manifest: Path, program: ProgramSpec, selection: Selection) -> None:
         self._manifest = manifest
@@ -160,79 +145,26 @@ class _Selector:
 
     def select(self, main: Path | None) -> Project:
         """Choose the files to upload. `main` is the program's own file or directory, if it is known."""
-        selection = self._selection
-        own = self._own_files(main)
-        required_files = own | self._included.files
-        if selection.program is not None and selection.program.is_file():
-            self._require(required_files)
-            return self._project(required_files, self._included)
-        paths, packages = program_code(self._root, self._program)
-        code = {name: project_file(path, name) for name, path in paths.items()}
-        if selection.script_root or self._program.module or not own:
-            required_files = code | required_files
-        elif self._program.script in code:  # --exclude cannot remove the script
-            required_files = {self._program.script: code[self._program.script]} | required_files
+        named_files: _Files = {}
+        if main is not None and main.is_file():
+            name = main.relative_to(self._root).as_posix()
+            named_files[name] = project_file(main, name)
+        named_files |= self._included.files
+        if self._selection.program is not None and self._selection.program.is_file():
+            return self._project(named_files, self._included)
+        code, packages = program_code(self._root, self._program)
+        script = self._program.script
+        if script is not None and script in code:  # --exclude cannot remove the script
+            named_files.setdefault(script, project_file(code[script], script))
         whole = self._whole_project()
-        if whole is None:
-            return self._essentials(required_files, code, packages, "")
-        scan = self._scan(whole, [package for package in packages if not package.is_relative_to(whole)])
-        files = code | required_files | scan.files
-        required = bool(selection.project or (selection.program and not own))
-        problem = self._size_problem(files, scan, required=required or files == required_files)
-        if not problem:
+        scan = self._scan(whole, packages, code)
+        files = named_files | scan.files
+        if whole is not None:
             return self._project(files, scan, *self._rest_of_work_tree())
-        if required:
-            raise self._too_large(problem)
-        return self._essentials(required_files, code, packages, problem)
-
-    def _essentials(
-        self, required_files: _Files, code: _Files, packages: Iterable[Path], problem: str
-    ) -> Project:
-        """Choose a minimal upload: the code, the data in its packages, and the files that its arguments name.
-
-        If that is too large, it is reduced as far as `required_files`; BackupSyncError is raised if even
-        those are too large. `problem` says why the whole project cannot be uploaded, and is empty if that was
-        not tried.
-        """
-        scan = self._scan(None, packages)
-        small = {name: file for name, file in scan.files.items() if file.size <= _SMALL_FILE_BYTES}
-        files = code | required_files | scan.files
-        if excess := self._size_problem(files, scan, required=files == required_files):
-            self._require(required_files)
-            scan.directories.clear()
-            fewer = (code | required_files | small, code | required_files)
-            files = next(
-                (candidate for candidate in fewer if not self._size_problem(candidate, scan)), required_files
-            )
         rest = _listed(self._rest(files, scan))
-        problem = problem or excess
-        if problem:
-            notes = [
-                f"only part of the project is uploaded, because {problem}",
-                f"left out (project too large): {rest}",
-            ]
-        else:
-            option = f"--project {_shown(self._root)}"
-            notes = [f"left out (not in a git work tree; upload them with {option}): {rest}"] if rest else []
+        option = f"--project {_shown(self._root)}"
+        notes = [f"left out (not in a git work tree; upload them with {option}): {rest}"] if rest else []
         return self._project(files, scan, *notes)
-
-    def _own_files(self, main: Path | None) -> _Files:
-        """Return the file `main`, or the files in the directory `main` that are neither hidden nor excluded.
-
-        `main` is the user's program. The result is empty if it is None, or is a directory that is too large
-        for a ConfigMap.
-        """
-        if main is None:
-            return {}
-        if main.is_file():
-            names = [main.relative_to(self._root).as_posix()]
-        else:
-            try:
-                files = program_configmap.read_files(main, self._root)
-            except BackupSyncError:
-                return {}
-            names = [name for name in files if not self._included.excludes(name)]
-        return {name: project_file(self._root / name, name) for name in names}
 
     def _include(self, given: Path) -> None:
         path = absolute(given)
@@ -245,10 +177,7 @@ class _Selector:
             raise BackupSyncError(
                 f"--include {given}: would replace {other} in the upload; rename one of them"
             )
-        if path.is_dir():
-            self._included.add_directory(path, name, gitignore=False)
-        else:
-            self._included.files[name] = project_file(path, name)
+        self._included.include(path, name)
 
     def _whole_project(self) -> Path | None:
         """Return the directory to upload as a whole: the one that an option names, or the git work tree.
@@ -275,66 +204,53 @@ class _Selector:
                 f"job at its top, pass --project {tree}"
             )
 
-    def _scan(self, whole: Path | None, packages: Iterable[Path]) -> Scan:
+    def _scan(self, whole: Path | None, packages: Iterable[Path], code: Mapping[str, Path]) -> Scan:
         scan = Scan(self._selection.exclude)
         if whole is not None:
             scan.add_directory(whole, whole.relative_to(self._root).as_posix())
         for package in sorted(packages):
-            scan.add_package(package, package.relative_to(self._root).as_posix())
+            if whole is None or not package.is_relative_to(whole):
+                scan.add_package(package, package.relative_to(self._root).as_posix())
+        for name, path in code.items():  # code that git ignores was generated, and is needed
+            scan.add_file(path, name)
         for path in self._named:
             if is_local(path) and path.is_file():
                 inner = self._root / path
                 scan.add_file(inner if inner.exists() else absolute(path), path.as_posix())
         return scan
 
-    def _size_problem(self, files: _Files, scan: Scan, *, required: bool = False) -> str:
-        """Return why these files are too large or too many to upload, with the remedies; "" if they are not.
-
-        `scan` is the directory walk that found them, whose empty directories count too. `required` says that
-        there is no smaller set to fall back to, which relaxes some limits.
-        """
-        project = Project(tuple(files.values()), self._empty_directories(files, scan))
-        remedies = _REMEDIES
-        can_be_printed = fits_manifest if required else _fits_kubectl_apply
+    def _check_size(self, project: Project) -> None:
+        remedies = REMEDIES
         if project.size > MAX_PROJECT_BYTES:
             limit = f"the limit is {MAX_PROJECT_BYTES // 2**20} MiB"
-        elif max(len(files), len(project.empty_directories)) > MAX_FILES:
-            limit = f"the limit is {MAX_FILES:,} files"
-        elif not (self._selection.archives or fits_items(project, any_number=required)):
-            limit = "it must fit into a ConfigMap"
-        elif self._selection.dry_run and not can_be_printed(project):
+        elif self._selection.dry_run and not fits_manifest(project):
             limit = "--dry-run can print only a small project"
             remedies = f"omit --dry-run, {remedies}"
         else:
-            return ""
+            return
         by_size = sorted(project.files, key=lambda file: -file.size)
         largest = ", ".join(f"{file.path} ({size(file.size)})" for file in by_size[:3])
-        total = f"{size(project.size)} in {len(files):,} files"
-        if scan.overflowed:
-            total = f"more than {total}"
-        return f"it has {total}, but {limit}; largest files: {largest}; {remedies}"
-
-    def _too_large(self, problem: str) -> BackupSyncError:
-        return BackupSyncError(f"{self._selection.option or self._root}: the project is too large: {problem}")
-
-    def _require(self, files: _Files) -> None:
-        if problem := self._size_problem(files, self._included, required=True):
-            raise self._too_large(problem)
-
-    def _empty_directories(self, files: _Files, scan: Scan) -> tuple[str, ...]:
-        empty = {*scan.directories, *self._included.directories} - _parents(files)
-        return tuple(sorted(empty)) if self._selection.archives else ()
+        raise BackupSyncError(
+            f"{self._selection.option or self._root}: the project is too large: it has {size(project.size)} "
+            f"in {len(project.files):,} files, but {limit}; largest files: {largest}; {remedies}"
+        )
 
     def _project(self, files: _Files, scan: Scan, *notes: str) -> Project:
+        """Return the upload of `files`, which `scan` found. Raises BackupSyncError if it is too large."""
         left_out = {
             name: why
             for name, why in scan.left_out.items()
             if name not in self._included.files and name.rstrip("/") not in self._included.directories
         }
-        empty = self._empty_directories(files, scan)
-        present = {*files, *_parents(files), *empty}
-        notes += (*_omission_notes(left_out | self._included.left_out, files), *self._argument_notes(present))
-        return Project(tuple(files.values()), empty, notes, self._selection.archives)
+        left_out |= self._included.left_out
+        parents = _parents(files)
+        empty = tuple(sorted({*scan.directories, *self._included.directories} - parents))
+        omissions = tuple(_omission_notes(left_out, files))
+        notes += (*omissions, *_exception_notes(left_out, files))
+        notes += tuple(self._argument_notes({*files, *parents, *empty}))
+        project = Project(tuple(files.values()), empty, notes, omissions)
+        self._check_size(project)
+        return project
 
     def _rest(self, files: _Files, scan: Scan) -> Iterator[str]:
         """Yield the paths that are next to the uploaded `files` but not uploaded, for a note to the user.
@@ -369,25 +285,25 @@ class _Selector:
                 )
 
 
-def _fits_kubectl_apply(project: Project) -> bool:
-    return len(build_archive(project, _APPLY_ARCHIVE_BYTES)) <= _APPLY_ARCHIVE_BYTES
-
-
 def _omission_notes(left_out: Mapping[str, Omission], files: _Files) -> Iterator[str]:
-    """Yield notes that list the files left out of an upload, one note per reason, such as .gitignore.
-
-    Caches get no note. Further notes list those of the uploaded `files` that are included in spite of a
-    reason, because they are part of the program.
-    """
-    for reason in Omission:
-        if reason is Omission.CACHE:
-            continue
-        names = {name for name, why in left_out.items() if why is reason}
+    """Yield a note for each reason, such as .gitignore, that lists what it keeps out of `files`."""
+    for reason, names in _by_reason(left_out):
         if absent := sorted(names - files.keys()):
             yield f"left out ({reason}): {_listed(absent)}"
+
+
+def _exception_notes(left_out: Mapping[str, Omission], files: _Files) -> Iterator[str]:
+    """Yield a note for each reason that lists the `files` which are uploaded in spite of it."""
+    for reason, names in _by_reason(left_out):
         directories = tuple(name for name in names if name.endswith("/"))
         if kept := [name for name in files if name in names or name.startswith(directories)]:
             yield f"uploaded anyway, as part of the program ({reason}): {_listed(kept)}"
+
+
+def _by_reason(left_out: Mapping[str, Omission]) -> Iterator[tuple[Omission, set[str]]]:
+    for reason in Omission:
+        if reason is not Omission.CACHE:  # nobody misses a cache
+            yield reason, {name for name, why in left_out.items() if why is reason}
 
 
 def _parents(names: Iterable[str]) -> set[str]:

@@ -27,8 +27,11 @@ StorageClass. Such a claim is bound within this time if a matching volume exists
 RETRY_SECONDS: Final = 10.0
 """How long to wait after a failed upload of a project's archive before sending it again. The receiving pod
 exits once it has the archive, which can look like a failure until its status is updated."""
+WAIT_SECONDS: Final = 600.0
+"""How long to wait for the operator, or for the pod that receives the archive, whose image may be pulled."""
 _TRIES: Final = 3
 _CHUNK: Final = 1 << 18
+_SMALLER: Final = "make the project smaller than 1 MiB with --exclude PATTERN"
 
 
 class UploadFailed(ClusterError):  # noqa: N818 -- the condition's reason
@@ -57,7 +60,7 @@ def check_permissions(connection: Connection, namespace: str, name: str) -> None
     if missing:
         raise UploadFailed(
             f"job {name}: a project above 1 MiB needs permissions that you lack in namespace {namespace}: "
-            f"{', '.join(missing)}; ask for the `edit` role"
+            f"{', '.join(missing)}; ask for the `edit` role, or {_SMALLER}"
         )
 
 
@@ -74,23 +77,23 @@ def _is_denied(connection: Connection, attributes: Object) -> bool:
     return False
 
 
-def upload(
-    connection: Connection, job: Object, archive: bytes, progress: UploadProgress | None, timeout: float
-) -> Object:
+def upload(connection: Connection, job: Object, archive: bytes, progress: UploadProgress | None) -> Object:
     """Send a project's archive to the pod that receives it for a new job, and return the updated job.
 
-    `progress` gets the number of bytes sent and what the upload is waiting for. `timeout` limits, in seconds,
-    each wait for the pod or the operator. If the upload fails or is interrupted, the job is deleted.
+    `progress` gets the number of bytes sent and what the upload is waiting for. If the upload fails or is
+    interrupted, the job is deleted.
     """
     created = job_of(job)
     connection = connection.within(created.namespace)
     try:
-        return _upload(connection, job, archive, progress or (lambda _sent, _waiting: None), timeout)
+        return _upload(connection, job, archive, progress or (lambda _sent, _waiting: None))
     except Ended:
         raise
     except ClusterError as error:
         if _delete(connection, created):
-            raise UploadFailed(f"job {created.name}: {error}; the job was deleted") from error
+            raise UploadFailed(
+                f"job {created.name}: {error}; the job was deleted; correct that, or {_SMALLER}"
+            ) from error
         remedy = "the job cannot start without its project, so submit it again with --replace"
         error.args = (f"job {created.name}: {error}; {remedy}",)
         raise
@@ -99,9 +102,7 @@ def upload(
         raise
 
 
-def _upload(
-    connection: Connection, job: Object, archive: bytes, progress: UploadProgress, timeout: float
-) -> Object:
+def _upload(connection: Connection, job: Object, archive: bytes, progress: UploadProgress) -> Object:
     failures: list[ClusterError] = []
     sent = 0
     due = time.monotonic()
@@ -119,8 +120,8 @@ def _upload(
             except ClusterError as error:
                 failures.append(error)
             due = time.monotonic() + RETRY_SECONDS
-        elif time.monotonic() > due + timeout:
-            raise TimedOut(f"gave up after {timeout:.0f} s of {waiting}")
+        elif time.monotonic() > due + WAIT_SECONDS:
+            raise TimedOut(f"gave up after {WAIT_SECONDS:.0f} s of {waiting}")
         elif not (sent or failures):
             progress(0, waiting)
             if time.monotonic() > due + BINDING_SECONDS:

@@ -1,4 +1,4 @@
-"""A cluster that does not accept a large project still runs the script, unless the project was asked for."""
+"""A large project that the cluster does not accept is refused, and no job gets a part of it."""
 
 import random
 from pathlib import Path
@@ -9,7 +9,7 @@ from message_facts import mentions
 from typer.testing import CliRunner
 
 from backupsync_client.cli.app import app
-from backupsync_client.cluster import submission
+from backupsync_client.cluster import ClusterError
 from backupsync_client.cluster.project_upload import upload
 
 from .cluster_objects import JOBS
@@ -42,30 +42,20 @@ def no_storage_class(fake):
     return "StorageClass"
 
 
-def assert_only_the_script_was_sent(fake, result, cause):
-    assert result.exit_code == 0, result.stderr
-    assert cause in result.stderr and mentions(result.stderr, "left out", "rows.bin")
-    assert fake.objects[PROGRAM]["data"] == {"train.py": "pass"}
-    assert "archive" not in fake.objects[JOB]["spec"]["program"]
+def no_operator(_):
+    return "waiting for the operator"
 
 
-@pytest.mark.parametrize("obstacle", [no_exec, no_storage_class])
-def test_the_script_is_submitted_without_its_work_tree(fake, obstacle):
+@pytest.mark.parametrize("obstacle", [no_exec, no_storage_class, no_operator])
+def test_a_work_tree_that_cannot_be_uploaded_is_refused(fake, obstacle, monkeypatch):
+    if obstacle is no_operator:
+        monkeypatch.setattr(upload, "WAIT_SECONDS", 0)
     cause = obstacle(fake)
-    assert_only_the_script_was_sent(fake, submit(), cause)
-
-
-@pytest.mark.parametrize("obstacle", [no_exec, no_storage_class])
-@pytest.mark.parametrize("option", ["--project=.", "--include=rows.bin", "--program=."])
-def test_files_that_were_asked_for_are_never_left_out(fake, obstacle, option):
-    cause, result = obstacle(fake), submit(option)
-    assert result.exit_code == 2 and cause in result.stderr
-    assert JOB not in fake.objects
-
-
-def test_the_wait_for_an_optional_upload_ends(fake, monkeypatch):
-    monkeypatch.setattr(submission, "OPTIONAL_UPLOAD_SECONDS", 0)
-    assert_only_the_script_was_sent(fake, submit(), "waiting for the operator")
+    result = submit()
+    assert result.exit_code == 2 and mentions(result.stderr, cause, "--exclude")
+    assert not {JOB, PROGRAM} & fake.objects.keys()
+    assert submit("--exclude", "rows.bin").exit_code == 0
+    assert fake.objects[PROGRAM]["data"] == {"train.py": "pass"}
 
 
 def test_a_job_with_its_own_aggregator_image_gets_the_whole_project(fake):
@@ -80,9 +70,9 @@ def test_a_job_that_is_deleted_during_its_upload_is_not_submitted_again(fake):
     assert submit().exit_code != 0 and PROGRAM not in fake.objects
 
 
-def test_the_python_client_leaves_out_the_file_of_an_argument_with_a_warning(fake, client):
+def test_the_python_client_never_leaves_out_the_file_of_an_argument(fake, client):
     printed = submit("--dry-run", "--no-program", "--set", "program.argv=[rows.bin]")
     Path("job.yaml").write_text(printed.stdout)
-    with pytest.warns(UserWarning, match=no_exec(fake)):
+    with pytest.raises(ClusterError, match=no_exec(fake)):
         client.submit("job.yaml")
-    assert fake.objects[PROGRAM]["data"] == {"train.py": "pass"}
+    assert fake.objects == {}
