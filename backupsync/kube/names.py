@@ -186,6 +186,11 @@ def program_name(job: str) -> str:
     return f"{job}-program"
 
 
+def variables_name(job: str) -> str:
+    """Return the name of the Secret in which `backupsync submit` stores values of `--env`, and passwords."""
+    return f"{job}-submit-env"
+
+
 def upload_name(job: str) -> str:
     """Return the name of the pod that receives a large uploaded project.
 

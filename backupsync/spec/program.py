@@ -65,7 +65,8 @@ class ProgramSpec(SpecModel):
     "0.1"]`. They do not pass through a shell."""
     requirements: list[str] | None = None
     """On a cluster, packages that pip installs when a worker's pod starts, such as
-    `["transformers==4.57.1", "peft"]`. The image's torch is kept. A local run installs nothing."""
+    `["transformers==4.57.1", "peft"]`. The image's torch is kept. In an address, `${NAME}` stands for a
+    variable of the worker, such as a password from a Secret. A local run installs nothing."""
     archive: ArchiveSpec | None = None
     """Set by `backupsync submit` for a project that does not fit into a ConfigMap as separate files. It is
     unpacked at /program in the workers' pods. A local run ignores it."""

@@ -128,6 +128,34 @@ def test_a_requirement_that_cannot_be_met_is_named(installer, tmp_path, requirem
     assert len(image.message.read_bytes()) <= termination_message.GUARANTEED_BYTES
 
 
+@pytest.mark.integration
+def test_variables_are_inserted_into_requirements_and_no_message_repeats_them(installer, tmp_path):
+    image = Image(tmp_path, installer)
+    image.add_placeholder("torch", "2.7.1")
+    image.add_placeholder("numpy", "2.2.0")
+    (private := tmp_path / "MADE-UP").mkdir()
+    write_wheel(private, "first", "1.0")
+    write_wheel(private, "second", "1.0")
+    address = f"file://{tmp_path}/${{TOKEN}}"
+
+    done = image.start(
+        f"first @ {address}/first-1.0-py3-none-any.whl", "second", PIP_FIND_LINKS=address, TOKEN="MADE-UP"
+    )
+    assert STARTED in done.stderr and "first 1.0" in done.stderr and "second 1.0" in done.stderr
+    failed = image.start(f"first @ {address}/first-2.0-py3-none-any.whl", TOKEN="MADE-UP")
+
+    assert "****/first-2.0" in image.message.read_text()
+    assert "MADE-UP" not in done.stderr + failed.stderr + image.message.read_text()
+
+
+def test_the_installer_hides_the_tokens_in_addresses(monkeypatch):
+    monkeypatch.setenv("PIP_INDEX_URL", "https://host/MADE-UP/team/simple/")
+    assert bootstrap.hide_secrets("retrying /MADE-UP/team/simple/a/") == "retrying /****/simple/a/"
+    said = "git clone 'https://a@b:MADE-UP@host/a.git@v1' failed; retrying /a.whl?sv=1&sig=MADE-UP now"
+    hidden = "git clone 'https://****@host/a.git@v1' failed; retrying /a.whl?sv=****&sig=**** now"
+    assert bootstrap.hide_secrets(said) == hidden
+
+
 def write_wheel(folder, name, version, requires=()):
     lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
     lines += [f"Requires-Dist: {one}" for one in requires]

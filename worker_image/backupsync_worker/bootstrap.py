@@ -38,6 +38,11 @@ the package index may only be down for a while."""
 _GKE_DRIVER = Path("/usr/local/nvidia/lib64")
 _PIP = ("install", "--quiet", "--no-input", "--no-compile", "--no-cache-dir", "--disable-pip-version-check")
 _PIP_DESTINATIONS = ("PIP_PREFIX", "PIP_ROOT", "PIP_TARGET", "PIP_USER")
+_VARIABLE = re.compile(r"\$\{([A-Z0-9_]+)\}")
+"""A reference to an environment variable, as pip allows in a requirements file."""
+_CREDENTIALS = re.compile(r"(://)[^\s/]+(?=@)|([?&][\w.-]+=)[^\s&'\"]+")
+_INDEX_PATH = re.compile(r"https?://[^\s/]+/(\S+?)/simple\b")
+"""The part of an index's address in which some hosts expect a token."""
 _ERROR_CHARACTERS = 1200
 """How many characters of a failed pip's output go into the container's termination message, which must also
 have room for BackupSync's own text."""
@@ -170,13 +175,17 @@ def _install_requirements(here: Path, packages: Path, requirements: list[str], t
     `here` is this script's directory, `packages` the new virtual environment's `site-packages`, and `torch`
     the image's torch version. The process exits if pip fails.
     """
-    _say(f"installing {', '.join(requirements)}")
+    _say(f"installing {hide_secrets(', '.join(requirements))}")
     environment = {name: value for name, value in os.environ.items() if name not in _PIP_DESTINATIONS}
+    environment.update(
+        {name: _expand(value) for name, value in environment.items() if name.startswith("PIP_")}
+    )
     files = constraint_files(_pip_command(here))
     lines = list(constraints_in(files))
     outdated = _outdated_constraints(lines, here, packages)
     if outdated:
-        _say(f"ignoring pip's constraints on packages that the worker needs: {', '.join(outdated)}")
+        ignored = hide_secrets(", ".join(outdated))
+        _say(f"ignoring pip's constraints on packages that the worker needs: {ignored}")
         kept = here / "venv" / "image-constraints.txt"
         kept.write_text("".join(f"{line}\n" for line in lines if line not in outdated), encoding="utf-8")
         environment["PIP_CONSTRAINT"] = kept.as_uri()  # pip splits the value at spaces
@@ -184,15 +193,37 @@ def _install_requirements(here: Path, packages: Path, requirements: list[str], t
     pins.write_text("".join(f"{pin}\n" for pin in _pins_of_torch()), encoding="utf-8")
     # As constraints, the worker's requirements would not protect their own dependencies.
     worker_requirements = ["-r", str(here / "requirements.txt"), "--constraint", str(pins)]
-    error = _pip(here, ["--no-user", *worker_requirements, "--", *requirements], environment)
+    error = _pip(here, ["--no-user", *worker_requirements, "--", *map(_expand, requirements)], environment)
     if error:
-        constrained = f" and with {' '.join(files)[:80]} (PIP_CONSTRAINT={os.devnull} turns that off)"
+        listed = hide_secrets(json.dumps(requirements))[:300]
+        constrained = (
+            f" and with {hide_secrets(' '.join(files))[:80]} (PIP_CONSTRAINT={os.devnull} turns that off)"
+        )
         _fail(
             INSTALLATION_FAILED,
-            f"spec.program.requirements = {json.dumps(requirements)[:300]}: pip could not install them; they "
+            f"spec.program.requirements = {listed}: pip could not install them; they "
             f"must work with the image's torch {torch}{constrained if lines else ''}, and the pod must reach "
             f"a package index (set PIP_INDEX_URL in the worker's template to use your own):\n{error}",
         )
+
+
+def _expand(text: str) -> str:
+    """Replace each `${NAME}` by the variable's value. As with pip, it stays if there is none."""
+    return _VARIABLE.sub(lambda match: os.environ.get(match[1]) or match[0], text)
+
+
+def hide_secrets(text: str) -> str:
+    """Return `text` without the logins and queries of addresses, and the values that `_expand` inserts.
+
+    Everyone who may view a pod can read its log and termination message, and pip and git repeat addresses.
+    """
+    settings = " ".join(value for name, value in os.environ.items() if name.startswith("PIP_"))
+    names = _VARIABLE.findall(f"{os.environ.get(REQUIREMENTS_VARIABLE, '')} {settings}")
+    values = [os.environ.get(name, "") for name in names] + _INDEX_PATH.findall(settings)
+    text = _CREDENTIALS.sub(lambda match: f"{match[1] or match[2]}****", text)
+    for value in sorted(filter(None, values), key=len, reverse=True):
+        text = text.replace(value, "****")
+    return text
 
 
 def constraint_files(pip: list[str]) -> list[str]:
@@ -305,11 +336,12 @@ def _pip(here: Path, arguments: list[str], environment: dict[str, str]) -> str:
         errors="replace",
         check=False,
     )
-    if result.returncode == 0 or len(result.stdout) > _ERROR_CHARACTERS:
-        sys.stderr.write(result.stdout)
+    output = hide_secrets(result.stdout)
+    if result.returncode == 0 or len(output) > _ERROR_CHARACTERS:
+        sys.stderr.write(output)
     if result.returncode == 0:
         return ""
-    return result.stdout.strip()[-_ERROR_CHARACTERS:] or f"pip exited with code {result.returncode}"
+    return output.strip()[-_ERROR_CHARACTERS:] or f"pip exited with code {result.returncode}"
 
 
 def _describe_additions(packages: Path) -> str:

@@ -1181,7 +1181,8 @@ spec:
                   requirements:
                     description: >-
                       On a cluster, packages that pip installs when a worker's pod starts, such as `["transformers==4.57.1",
-                      "peft"]`. The image's torch is kept. A local run installs nothing.
+                      "peft"]`. The image's torch is kept. In an address, `${NAME}` stands for a variable
+                      of the worker, such as a password from a Secret. A local run installs nothing.
                     type: array
                     items:
                       type: string

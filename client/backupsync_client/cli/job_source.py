@@ -199,7 +199,7 @@ class JobOptions(NamedTuple):
             "--env",
             metavar="NAME=VALUE",
             help="Set an environment variable for your code; can be repeated. NAME alone passes on this "
-            "shell's value.",
+            "shell's value. On a cluster, the values are stored in a Secret.",
         ),
     ] = None
 

@@ -2,9 +2,9 @@
 
 import codecs
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from pydantic import ValidationError
 
@@ -12,6 +12,7 @@ from backupsync.bounded_reading import read_bounded
 from backupsync.errors import BackupSyncError
 from backupsync.spec import ProgramSpec
 from backupsync.spec.yaml_limits import MAX_BYTES
+from backupsync_client.cluster.passwords import PIP_VARIABLE, has_password, hide_passwords
 from backupsync_client.cluster.project_upload.project import Project
 from backupsync_client.cluster.project_upload.project_imports import is_local
 
@@ -49,12 +50,31 @@ class Requirements:
         self.directories: list[Path] = []
         """Local packages that pip builds, such as `-e .`."""
         self.notes: list[str] = []
+        self.file_names: set[str] = set()
         self._constraints: list[str] = []
         self._read_already: set[tuple[Path, bool]] = set()
         for file in files:
             self._read(file, constrains=False)
         listed = set(map(_package_name, self.packages))
         self.packages += [line for line in self._constraints if _package_name(line) in listed]
+
+    @property
+    def secret_variables(self) -> list[str]:
+        """The names of those `variables` that contain a password."""
+        return [name for name, value in self.variables.items() if has_password(value)]
+
+    def check_variables(self, container: Mapping[str, Any]) -> None:
+        """Raise BackupSyncError if the worker's `container` cannot have a variable that `${NAME}` names."""
+        if container.get("envFrom"):
+            return
+        defined = {entry.get("name") for entry in container.get("env") or ()}
+        for line in (*self.packages, *self.variables.values()):
+            for name in PIP_VARIABLE.findall(line):
+                if name not in defined:
+                    raise BackupSyncError(
+                        f"the requirement {hide_passwords(line)!r} needs the variable {name} in the pods; "
+                        f"pass --env {name}, or --secret with a Secret that has it"
+                    )
 
     def with_upload(self, package: str) -> str:
         """Return a pip requirement, with the path of a local wheel or archive rewritten for the pod.
@@ -73,7 +93,8 @@ class Requirements:
             if uploaded.isdisjoint((path / name).as_posix() for name in ("pyproject.toml", "setup.py")):
                 raise BackupSyncError(
                     f"--requirements: lists the directory {path.as_posix()}/, whose pyproject.toml is not "
-                    "uploaded; pass --project . in a directory that contains it, or remove that line"
+                    "uploaded; pass --project . in a directory that contains it, remove any password from "
+                    "it, or remove that line"
                 )
 
     def _read(self, file: Path, *, constrains: bool) -> None:
@@ -81,17 +102,11 @@ class Requirements:
         if key in self._read_already:
             return
         self._read_already.add(key)
+        self.file_names.add(file.name)
         for written in _lines(file):
             line, hashes = _HASH.subn("", written)
             if hashes:
                 self.notes.append(f"{file}: its hashes are not checked; build an image if you need that")
-            if "${" in line:
-                raise _bad_line(
-                    file,
-                    line,
-                    "would store a variable's value in the job; put PIP_INDEX_URL or "
-                    "PIP_EXTRA_INDEX_URL into a Secret, and pass --secret",
-                )
             if option := _OPTION.fullmatch(line):
                 self._option(
                     file, line, option[1] or _SHORT_OPTIONS.get(option[2], ""), option[3].strip("'\"")
@@ -108,6 +123,8 @@ class Requirements:
         if bool(value) != needs_value or has_second_option:
             raise _bad_line(file, line, "is not one option with its value; put each option on its own line")
         if name in ("requirement", "constraint"):
+            if "://" in value:
+                raise _bad_line(file, line, "names an address; download that file, and name it instead")
             self._read(file.parent / value, constrains=name == "constraint")
             if name == "constraint":
                 self.notes.append(
@@ -181,4 +198,4 @@ def _package_name(line: str) -> str:
 
 
 def _bad_line(file: Path, line: str, problem: str) -> BackupSyncError:
-    return BackupSyncError(f"--requirements {file}: {line!r} {problem}")
+    return BackupSyncError(f"--requirements {file}: {hide_passwords(line)!r} {problem}")

@@ -11,7 +11,7 @@ from msgspec import structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.kube.cluster_backend import expected_job
-from backupsync.kube.template_validation import template_problems
+from backupsync.kube.template_validation import container_of, template_problems
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec.defaults import VOLUME_SIZE, defaults_of
 from backupsync.spec.manifest import parse_manifest_file
@@ -280,7 +280,8 @@ def submission_of(
     if not source.is_script:
         pods.reject_script_options(source.file)
     if selection is not None:
-        selection = selection._replace(include=(*selection.include, *pip.uploads))
+        include = (*selection.include, *pip.uploads)
+        selection = selection._replace(include=include, requirement_files=pip.file_names)
         if source.is_script and not source.is_module:
             source, selection = _locate_script(source, selection, pods.image)
     sections = pods.sections(shared_volume=source.enables("resumes"))
@@ -295,6 +296,7 @@ def submission_of(
     text = source.text(**sections)
     changes = _with_options(source, text, pods, pip, selection)
     job = parse_manifest_file(text, str(source.manifest), changes).job
+    pip.check_variables(container_of(job, "worker"))
     project = select_project(source.manifest, job, selection) if selection else None
     if selection and project:
         pip.check_uploaded(project)
@@ -310,6 +312,7 @@ def submission_of(
         changes,
         text,
         project=project,
+        secret_variables=(*parse_variables(source.env), *pip.secret_variables),
     )
     notes = (*dict.fromkeys(pip.notes), *(project.notes if project else ()))
     return structs.replace(submission, remarks=notes)

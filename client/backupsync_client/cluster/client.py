@@ -25,6 +25,7 @@ from backupsync_client.cluster.explain import (
     read_details,
 )
 from backupsync_client.cluster.files import read_files
+from backupsync_client.cluster.job_secret import secret_of
 from backupsync_client.cluster.logs import Selection, follow_logs, read_logs
 from backupsync_client.cluster.outdated_model import outdated_model_warning
 from backupsync_client.cluster.pods import Endpoint, endpoints_of, list_pods
@@ -37,6 +38,7 @@ from backupsync_client.cluster.submission import (
     check_on_server,
     read_submission,
     send,
+    with_stored_values,
 )
 from backupsync_client.cluster.suspected_nodes import clear_node, list_suspicions
 from backupsync_client.cluster.types import File, LogLine, Run, Suspicion, job_of
@@ -118,6 +120,7 @@ class Client:
         """Create a job from a manifest file, and upload its program.
 
         The manifest is validated locally and by a server-side dry run before anything is created.
+        Passwords in the addresses of its requirements and variables are stored in a Secret that the job owns.
 
         Args:
             manifest: Path to the manifest.
@@ -163,8 +166,12 @@ class Client:
             Invalid: The API server rejected the job.
             NotFound: A required Secret or claim is missing.
         """
+        submission = with_stored_values(self._connection, submission)
         check_on_server(self._connection, submission)
-        about_references = check_references(self._connection, submission.job, submission.others, required)
+        created = (
+            [*submission.others, secret_of(submission.job)] if submission.secret_data else submission.others
+        )
+        about_references = check_references(self._connection, submission.job, created, required)
         return [*about_references, *claim_warnings(self._connection, submission.job, submission.others)]
 
     def replace(

@@ -49,6 +49,12 @@ def references_in(template: Any) -> Iterator[Reference]:
             yield from references_in(value)
 
 
+def references_of(job: Object) -> Iterator[Reference]:
+    """Yield the Secrets and PersistentVolumeClaims that a job's pod templates require."""
+    for role in ("worker", "aggregator", "shard"):
+        yield from references_in(value_at(job, "spec", role, "template"))
+
+
 def check_references(
     connection: Connection, job: Object, others: Sequence[Object], required: Sequence[Reference]
 ) -> list[str]:
@@ -57,8 +63,7 @@ def check_references(
     Raises NotFound if one in `required` is missing. Any other missing object only adds to the returned
     warnings, because it may be created later. `others` are the objects that are created along with the job.
     """
-    templates = [(job["spec"].get(role) or {}).get("template") for role in ("worker", "aggregator", "shard")]
-    references = list(references_in(templates))
+    references = list(references_of(job))
     if config_map := value_at(job, "spec", "program", "configMap"):
         references.append(Reference(_CONFIG_MAP, config_map))
     created = {(other["kind"], (other.get("metadata") or {}).get("name")) for other in others}

@@ -23,7 +23,7 @@ from backupsync_client.cluster.errors import Conflict, Ended, Forbidden, Invalid
 from backupsync_client.cluster.project_upload.upload import UploadProgress
 from backupsync_client.cluster.references import find_object
 from backupsync_client.cluster.resume import resuming, with_checkpoint_fields
-from backupsync_client.cluster.submission import Submission, check_on_server, send
+from backupsync_client.cluster.submission import Submission, check_on_server, send, with_stored_values
 from backupsync_client.cluster.types import job_of
 from backupsync_client.cluster.watch import describe_job, find_job, wait_for_job
 from backupsync_client.job_types import Job
@@ -73,6 +73,7 @@ def replace_job(
         _require_usable_claim(connection, submission, claim, option)
     if run is not None and resumed_uid is None:
         submission = _in_directory(submission, run)
+    submission = with_stored_values(connection, submission)
     check_on_server(connection, submission)
     if claim is not None:  # with an owner, it would be deleted with the earlier job
         owners = [

@@ -1,11 +1,12 @@
 """Submits a job: validates the manifest, packs the program, and creates the objects on the cluster."""
 
+from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
@@ -20,8 +21,9 @@ from backupsync.kube.template_validation import (
 from backupsync.spec import BackupSyncJob, ManifestError
 from backupsync.spec.manifest import NO_OVERRIDES, parse_manifest_file
 from backupsync.spec.overrides import Overrides
+from backupsync.spec.pods import value_at
 from backupsync.spec.validation import read_text
-from backupsync_client.cluster import paths
+from backupsync_client.cluster import job_secret, paths
 from backupsync_client.cluster.checkpoint_volume import owned_by
 from backupsync_client.cluster.connection import (
     APPLY_PATCH,
@@ -31,6 +33,7 @@ from backupsync_client.cluster.connection import (
     Object,
     with_retries,
 )
+from backupsync_client.cluster.deletion import request_deletion
 from backupsync_client.cluster.errors import ClusterError, Conflict, Invalid, NotFound, Unreachable
 from backupsync_client.cluster.project_upload import program_configmap
 from backupsync_client.cluster.project_upload.project import Project
@@ -45,6 +48,7 @@ from backupsync_client.cluster.project_upload.upload import (
     check_permissions,
     upload,
 )
+from backupsync_client.cluster.secret_values import move_secret_values
 from backupsync_client.cluster.types import job_of
 from backupsync_client.job_types import Job
 
@@ -74,6 +78,8 @@ class Submission(Struct, frozen=True, kw_only=True):
     None."""
     remarks: tuple[str, ...] = ()
     """What the user is told before the job is sent, such as the files that are left out."""
+    secret_data: dict[str, str] = {}
+    """The `data` of the job's Secret, which is created only if there is any."""
 
     @property
     def name(self) -> str:
@@ -90,6 +96,7 @@ def read_submission(
     changes: Overrides = NO_OVERRIDES,
     text: str | None = None,
     project: Project | None = None,
+    secret_variables: Collection[str] = (),
 ) -> Submission:
     """Read a manifest, apply `changes` and pack the program. Raises BackupSyncError listing every problem.
 
@@ -97,7 +104,8 @@ def read_submission(
     replaces it. If `pack` is false, nothing is packed unless `packed` or `project` is given.
 
     `text` replaces the content of the manifest file. `namespace` must not contradict the manifest's, and
-    `default_namespace` applies if neither is set.
+    `default_namespace` applies if neither is set. `secret_variables` names those of the worker's variables
+    whose values belong into the job's Secret.
     """
     text = read_text(manifest, ManifestError) if text is None else text
     checked, document, others = parse_manifest_file(text, str(manifest), changes)
@@ -113,6 +121,8 @@ def read_submission(
     warnings += [*gpu_warnings(checked), *(warning.message for warning in template_warnings(checked))]
     if problems := [*template_problems(checked), *invalid]:
         raise ManifestError(str(manifest), problems)
+    document, secret_data = move_secret_values(document, secret_variables)
+    others = tuple(other for other in others if not job_secret.is_printed_secret(other, document))
     expected = expected_job(checked)
     if problem := sharing_problem(expected) or resume_problem(expected):
         raise BackupSyncError(f"{manifest}: {problem}")
@@ -125,7 +135,14 @@ def read_submission(
         project = select_project(manifest, checked, selection)
     if project is None:
         source = _where_expected(checked, pack)
-        return Submission(job=document, program=None, others=others, program_source=source, note=note)
+        return Submission(
+            job=document,
+            program=None,
+            others=others,
+            program_source=source,
+            note=note,
+            secret_data=secret_data,
+        )
     result = pack_project(document, project)
     if result.config_map is not None:
         _check_name_clash(manifest, result.config_map, others)
@@ -137,6 +154,7 @@ def read_submission(
         program_source=_describe(project, result),
         note=note,
         remarks=project.omissions,
+        secret_data=secret_data,
     )
 
 
@@ -177,6 +195,18 @@ def _where_expected(job: BackupSyncJob, pack: bool) -> str:
     )
 
 
+def with_stored_values(connection: Connection, submission: Submission) -> Submission:
+    """Return the submission with the values that it takes over from an earlier job's Secret."""
+    name = names.variables_name(submission.name)
+    if any(
+        (other["kind"], value_at(other, "metadata", "name")) == ("Secret", name)
+        for other in submission.others
+    ):
+        return submission  # the manifest's file has its own
+    data = job_secret.complete_data(connection, submission.job, submission.secret_data)
+    return structs.replace(submission, secret_data=data)
+
+
 def check_on_server(connection: Connection, submission: Submission) -> bool:
     """Validate a job with a server-side dry run, and return False if its name is already taken.
 
@@ -186,6 +216,8 @@ def check_on_server(connection: Connection, submission: Submission) -> bool:
     what = f"job {submission.name} in namespace {namespace}"
     if submission.archive is not None:
         check_permissions(connection, namespace, submission.name)
+    if submission.secret_data:
+        job_secret.check_secret(connection, submission.job, submission.secret_data)
     try:
         connection.request("POST", paths.jobs(namespace), what, query=_DRY_RUN, body=submission.job)
     except Conflict:
@@ -194,13 +226,12 @@ def check_on_server(connection: Connection, submission: Submission) -> bool:
 
 
 def send(connection: Connection, submission: Submission, progress: UploadProgress | None = None) -> Job:
-    """Create a job on the cluster, with its code and the manifest's other objects, and return the job.
+    """Create a job on the cluster, with its code, its Secret and the manifest's other objects, and return it.
 
     `progress` is called while an archive of the code is uploaded. Raises Conflict if the job already exists.
     """
-    job = submission.job
+    submission = with_stored_values(connection, submission)
     namespace = str(submission.job["metadata"]["namespace"])
-    path = paths.jobs(namespace)
     what = f"job {submission.name} in namespace {namespace}"
     if not check_on_server(connection, submission):
         raise Conflict(
@@ -211,14 +242,14 @@ def send(connection: Connection, submission: Submission, progress: UploadProgres
     for document in submission.others:
         with_retries(partial(_apply, connection, document, namespace))
     if submission.archive is not None:
-        created = _create(connection, job, path, what)
+        created = _create_job(connection, submission, what)
         return job_of(upload(connection, created, submission.archive, progress))
     packed = submission.program
     if packed is None:
-        return job_of(_create(connection, job, path, what))
+        return job_of(_create_job(connection, submission, what))
     with_retries(partial(_create_config_map, connection, packed))
     try:
-        created = _create(connection, job, path, what)
+        created = _create_job(connection, submission, what)
     except Unreachable:
         raise  # the job may have been created anyway, and then needs its program
     except ClusterError:
@@ -228,11 +259,33 @@ def send(connection: Connection, submission: Submission, progress: UploadProgres
     return job_of(created)
 
 
-def _create(connection: Connection, job: Object, path: str, what: str) -> Object:
-    """Create the job, retrying while the API server is unreachable, and return the created object.
+def _create_job(connection: Connection, submission: Submission, what: str) -> Object:
+    """Create the job and its Secret, or neither, and return the job. `what` names it in errors.
 
-    `path` is the API path of the namespace's jobs, and `what` names the job in errors. A dry run has just
-    found the name free, so a conflict on a retry means that an earlier try succeeded.
+    The Secret comes second, so that it never exists without its owner. Pods wait for it.
+    """
+    job = submission.job
+    namespace = job["metadata"]["namespace"]
+    if not submission.secret_data:
+        return _create(connection, job, paths.jobs(namespace), what)
+    job_secret.delete_earlier_secret(connection, job, submission.secret_data)
+    created = _create(connection, job, paths.jobs(namespace), what)
+    secret = job_secret.secret_of(job, submission.secret_data)
+    secret["metadata"] |= owned_by(created)
+    try:
+        _create(connection, secret, paths.core(namespace, "secrets"), f"Secret {secret['metadata']['name']}")
+    except BaseException:
+        with suppress(ClusterError):
+            request_deletion(connection.within(namespace), job_of(created))
+        raise
+    return created
+
+
+def _create(connection: Connection, document: Object, path: str, what: str) -> Object:
+    """Create an object, retrying while the API server is unreachable, and return it.
+
+    `path` is the API path of its kind, and `what` names it in errors. A dry run has just found the name free,
+    so a conflict on a retry means that an earlier try succeeded.
     """
     tries = 0
 
@@ -240,12 +293,12 @@ def _create(connection: Connection, job: Object, path: str, what: str) -> Object
         nonlocal tries
         tries += 1
         try:
-            return connection.request("POST", path, what, query=_CREATE, body=job)
+            return connection.request("POST", path, what, query=_CREATE, body=document)
         except Conflict:
             if tries == 1:
                 raise
             # An earlier try created it, but the response was lost.
-            return connection.request("GET", f"{path}/{job['metadata']['name']}", what)
+            return connection.request("GET", f"{path}/{document['metadata']['name']}", what)
 
     return with_retries(create)
 

@@ -38,9 +38,10 @@ def test_the_options_reach_every_kind_of_job(target, monkeypatch):
         f"--package peft --mount sets:/data:ro --mount sets:/out --cpus 0.5 --memory 2Gi {target}"
     )
     container = container_of(job, "worker")
+    secret = f"{job.metadata.name}-submit-env"
     assert container["env"] == [
-        {"name": "TEXT", "value": "a 'b' = $$(HOME) $$$$"},
-        {"name": "PASSED", "value": "no"},
+        {"name": "TEXT", "valueFrom": {"secretKeyRef": {"name": secret, "key": "TEXT"}}},
+        {"name": "PASSED", "valueFrom": {"secretKeyRef": {"name": secret, "key": "PASSED"}}},
         {"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "wandb", "key": "key"}}},
     ]
     assert container["envFrom"] == [{"secretRef": {"name": "hub"}}]

@@ -176,22 +176,14 @@ def test_the_programs_package_is_filtered_but_keeps_its_generated_code(target, i
     put("digits/__init__.py", "class Digits: ...")
     put(".gitignore", "credentials.json\nprivate.csv\n*_pb2.py\n*.so\nbuilt/\n")
     kept = {"fit.py", "labels.txt", "rows_pb2.py", "fast.abi3.so", "built/version.py", "built/kernel.so"}
-    private = {
-        "credentials.json",
-        "secrets.yaml",
-        "id_rsa",
-        "private.csv",
-        "built/log.txt",
-        "secrets/keys.py",
-    }
+    private = {"credentials.json", "secrets.yaml", "id_rsa", "private.csv", "built/log", "secrets/keys.py"}
     write(*(f"digits/{name}" for name in (*kept, *private, "mine.py", ".venv/lib/six.py")))
     sent = upload(f"--exclude mine.py {target}")
     in_package = {path.removeprefix("digits/") for path in sent.paths if path.startswith("digits/")}
     assert in_package == {"__init__.py", *kept}
     assert sent.says("left out", "secrets", "digits/id_rsa") and sent.says("left out", "digits/private.csv")
-    included = upload(
-        f"--include digits/id_rsa --include digits/private.csv --include digits/secrets {target}"
-    )
+    includes = "--include digits/id_rsa --include digits/private.csv --include digits/secrets"
+    included = upload(f"{includes} {target}")
     assert {"digits/id_rsa", "digits/private.csv", "digits/secrets/keys.py"} <= included.paths
     assert "digits/credentials.json" not in included.paths
 

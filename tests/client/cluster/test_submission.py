@@ -244,7 +244,7 @@ def test_the_python_client_names_the_files_that_it_leaves_out_of_a_package(clien
         (folder / "digits" / name).write_text("a")
     with pytest.warns(UserWarning, match="left out") as warned:
         client.submit(folder / "job.yaml")
-    assert mentions(" ".join(str(warning.message) for warning in warned), "id_rsa", "private.csv")
+    assert mentions(" ".join(str(warning.message) for warning in warned), "private.csv", "id_rsa")
     assert fake.objects[f"{CONFIG_MAPS}/digits-program"]["data"] == {"digits_sub_a.py": "a"}
 
 

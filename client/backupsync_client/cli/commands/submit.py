@@ -7,6 +7,7 @@ from typing import Annotated, Final
 import typer
 
 from backupsync.errors import BackupSyncError
+from backupsync.kube import names
 from backupsync_client.cli.backend_selection import with_cluster
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.cluster_status import ENDED, follow_job, job_line
@@ -16,6 +17,7 @@ from backupsync_client.cli.output import print_json, print_message
 from backupsync_client.cli.script_submission import PodOptions, UploadOptions, submission_of
 from backupsync_client.cli.upload_progress import upload_progress
 from backupsync_client.cluster import Client, Ended, Job, TimedOut
+from backupsync_client.cluster.job_secret import secret_of
 from backupsync_client.cluster.project_upload.project_archive import fits_client_side_apply
 from backupsync_client.cluster.references import claim_warnings
 from backupsync_client.cluster.submission import Submission
@@ -77,7 +79,8 @@ def submit(
     manifest, and runs in DDP mode: `backupsync submit --workers 7 --backup-workers 1 train.py --lr 3e-4`.
 
     The job is validated locally and by the API server before anything is created. With --dry-run, the output
-    includes the uploaded code, so that `kubectl apply` can create the job.
+    includes the uploaded code, so that `kubectl apply` can create the job. It shows the Secret for --env
+    and for passwords without its values.
 
     In a git work tree, or with --project, the whole project is uploaded. Otherwise, only the script, the
     modules and packages beside it that it imports, and the files that its arguments name are uploaded.
@@ -96,7 +99,7 @@ def submit(
         submission = read(selection, default_namespace="")
         _print_objects(submission, output)
         print_message(f"job {submission.name}: not submitted; program: {submission.program_source}")
-        _print_notes([*submission.remarks, submission.note])
+        _print_notes([*submission.remarks, submission.note, _secret_note(submission)])
         _print_notes(claim_warnings(None, submission.job, submission.others))
         if replace or resume:
             _print_notes([f"this output is for a new job, without {'--resume' if resume else '--replace'}"])
@@ -182,13 +185,26 @@ def _print_objects(submission: Submission, output: Output) -> None:
     if not fits_client_side_apply(submission.program):
         print_message("note: the program's ConfigMap exceeds 256 KiB, so use `kubectl apply --server-side`")
     objects = [*submission.others]
-    for created in filter(None, (submission.program, submission.job)):
+    secret = secret_of(submission.job) if submission.secret_data else None
+    for created in filter(None, (secret, submission.program, submission.job)):
         metadata = {key: value for key, value in created["metadata"].items() if value}
         objects.append(created | {"metadata": metadata})
     if output is Output.JSON:
         print_json({"apiVersion": "v1", "kind": "List", "items": objects})
     else:
         typer.echo(to_yaml(*objects), nl=False)
+
+
+def _secret_note(submission: Submission) -> str:
+    """Say how to fill the Secret that `--dry-run` prints. Empty values would let the job run with them."""
+    if not submission.secret_data:
+        return ""
+    name = names.variables_name(submission.name)
+    literals = " ".join(f"--from-literal {key}=VALUE" for key in submission.secret_data)
+    return (
+        f"Secret {name} is shown without its values, for which the pods would wait; before `kubectl apply`, "
+        f"run `kubectl create secret generic {name} {literals}`"
+    )
 
 
 def _follow(client: Client, job: Job, target: ClusterBackend) -> Job:

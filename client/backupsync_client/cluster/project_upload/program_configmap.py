@@ -16,7 +16,7 @@ from backupsync.spec.pods import has_program_volume, program_mount_in, value_at
 MAX_BYTES: Final = 1024 * 1024
 """The API server's size limit for a ConfigMap, in bytes."""
 MANAGER: Final = "backupsync-cli"
-"""The managed-by label's value on a ConfigMap of uploaded code, which shows that `submit` created it."""
+"""The managed-by label's value on a ConfigMap or Secret, which shows that `submit` created it."""
 
 
 def find_program(manifest: Path, program: ProgramSpec) -> Path | None:

@@ -4,7 +4,7 @@ import errno
 import os
 import re
 import stat
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path, PurePosixPath
@@ -13,6 +13,7 @@ from typing import Final
 from pathspec import GitIgnoreSpec
 
 from backupsync.errors import BackupSyncError
+from backupsync_client.cluster.passwords import has_password
 from backupsync_client.cluster.project_upload.project import ProjectFile
 from backupsync_client.cluster.project_upload.project_ignore import (
     IgnoreRules,
@@ -43,6 +44,15 @@ _SECRETS: Final = GitIgnoreSpec.from_lines([
     "secrets/", "secret.y*ml", "secrets.y*ml", "secrets.json", "secrets.toml", ".token", ".*[-_]token",
     "hf_token", "hf_token.txt", "token.json", "**/huggingface/token",
 ])  # fmt: skip
+_PACKAGE_LISTS: Final = GitIgnoreSpec.from_lines([
+    "*requirements*.txt", "*requirements*.in", "*constraints*.txt", "**/requirements/*.txt", "pip.conf",
+    "pip.ini", "pipfile", "pyproject.toml", "uv.toml", "*.lock", "environment*.y*ml",
+])  # fmt: skip
+_PIP_LINE: Final = re.compile(r"(?m)^[ \t]*(?:--?[a-z]|git\+|[\w.,\[\]-]+ *@ *[a-z+]+://).*")
+"""A line that shows a text file of any name to be a requirements file, as one that `-r` names may be."""
+_SECRET_OBJECT: Final = re.compile(r"(?m)^kind: *Secret\s*$")
+_SEARCHED_BYTES: Final = 4 * 1024 * 1024
+"""How much of a file is searched for passwords. No manifest is larger, and a file of data may be huge."""
 
 
 class Omission(StrEnum):
@@ -51,6 +61,7 @@ class Omission(StrEnum):
     EXCLUDED = "--exclude"
     IGNORED = ".gitignore"
     SECRET = "may hold secrets"  # noqa: S105
+    PASSWORD = "contains a password"  # noqa: S105
     ENVIRONMENT = "environment"
     CACHE = "cache"
     CYCLE = "link cycle"
@@ -66,7 +77,9 @@ class Scan:
     path. Each method that adds files raises BackupSyncError beyond `MAX_FILES`.
     """
 
-    def __init__(self, exclude: Sequence[str] = ()) -> None:
+    def __init__(self, exclude: Sequence[str] = (), job_files: Collection[str] = ()) -> None:
+        """`job_files` are the names of the manifest and the requirements files, which may have passwords."""
+        self._job_files = job_files
         self.files: dict[str, ProjectFile] = {}
         self.directories: list[str] = []
         self.left_out: dict[str, Omission] = {}
@@ -151,6 +164,8 @@ class Scan:
                 self.left_out[name + slash] = reason
             elif slash:
                 self._enter(path, name, rules and rules.inside(path), above)
+            elif self._contains_password(path):
+                self.left_out[name] = Omission.PASSWORD
             elif name not in self.files:
                 self.files[name] = project_file(path, name)
                 if rules and rules.top:
@@ -163,6 +178,20 @@ class Scan:
                 f"the project is too large: it exceeds the limit of {MAX_FILES:,} files and directories at "
                 f"{name!r}; {REMEDIES}"
             )
+
+    def _contains_password(self, path: Path) -> bool:
+        """Whether a file is the manifest or a list of packages, and has a password. Raises OSError."""
+        short_name = f"{path.parent.name}/{path.name}".lower()
+        is_known = path.name in self._job_files or _PACKAGE_LISTS.match_file(short_name)
+        if not is_known and path.suffix not in (".txt", ".in", ".pip"):
+            return False
+        with path.open("rb") as file:
+            data = file.read(_SEARCHED_BYTES)
+        text = data.replace(b"\0", b"").decode("ascii", "ignore")  # which also reads UTF-16
+        text = re.sub(r"\\\r?\n", "", text)
+        if is_known:
+            return has_password(text) or _SECRET_OBJECT.search(text) is not None
+        return any(map(has_password, _PIP_LINE.findall(text)))
 
     def omission(
         self, path: Path, name: str, slash: str, rules: IgnoreRules | None = None

@@ -6,7 +6,7 @@ program is in a git work tree. `Scan` filters all of them. A project beyond a li
 
 import os
 import shlex
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
@@ -45,6 +45,8 @@ class Selection(NamedTuple):
     dry_run: bool = False
     work_tree: bool = True
     """Whether to upload the git work tree around the program by default, without `--project`."""
+    requirement_files: Collection[str] = ()
+    """The names of the files that `--requirements` has read."""
 
     @property
     def root(self) -> Path | None:
@@ -139,7 +141,10 @@ class _Selector:
         self._program = program
         self._selection = selection
         self._named = named_paths(program.argv or ())
-        self._included = Scan(selection.exclude)
+        self._job_files = set(selection.requirement_files)
+        if manifest.suffix != ".py":  # a script without a manifest stands in for it
+            self._job_files.add(manifest.name)
+        self._included = Scan(selection.exclude, self._job_files)
         for path in selection.include:
             self._include(path)
 
@@ -205,7 +210,7 @@ class _Selector:
             )
 
     def _scan(self, whole: Path | None, packages: Iterable[Path], code: Mapping[str, Path]) -> Scan:
-        scan = Scan(self._selection.exclude)
+        scan = Scan(self._selection.exclude, self._job_files)
         if whole is not None:
             scan.add_directory(whole, whole.relative_to(self._root).as_posix())
         for package in sorted(packages):
