@@ -22,11 +22,15 @@ from backupsync_client.cluster.download import fetch_stored
 
 from .running_aggregator import SIZE, manifest
 from .test_small_volume import MODEL as MODEL_BYTES
-from .test_small_volume import Job, warnings
+from .test_small_volume import Job
 
 LOWER_RATE = {"optimizer": {"name": "Adam", "lr": 0.001}}
 EVALUATED = {"evaluation": {"everyIterations": 1}}
 BEST_LOSS = {"metric": "loss", "direction": "Minimize"}
+
+
+def warnings(status) -> dict[str, str]:
+    return {remark.reason: remark.message for remark in status.remarks}
 
 
 class JobWithHistory(Job):
