@@ -165,7 +165,6 @@ def _values() -> list[str]:
     registry = (os.environ.get("REGISTRY") if _is_foreign() else None) or "localhost"
     # On a reused cluster the new image has the same tag, so force the operator to restart.
     values = ["operator.progressSeconds=3", f"podAnnotations.run=by-process-{os.getpid()}"]
-    values.append("admissionPolicy.enabled=true")
     for image, place in zip(IMAGES, ("image", "worker.image", "aggregator.image"), strict=True):
         values += [f"{place}.repository={registry}/backupsync-{image}", f"{place}.tag={_tag()}"]
     values += [f"prometheus.{value}" for value in ("bundled=true", "scrapeInterval=1s", "intervalSeconds=1")]

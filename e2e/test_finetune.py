@@ -111,7 +111,6 @@ def assert_loads_and_has_learned(weights: Path, pretrained: Path) -> None:
 @pytest.mark.needs_own_cluster
 @pytest.mark.timeout(1500)
 @pytest.mark.allow_warnings(reasons.MEMORY_TOO_LOW, reasons.SHARD_REPLACED, *LOSSY_SUSPENSION, *SLOW_WORKER)
-@pytest.mark.allow_warnings(reasons.VOLUME_PERMISSIONS)  # the workers write bytecode beside their packages
 def test_the_example_survives_a_lost_shard_within_the_memory_that_it_asks_for(
     ns: Namespace, cli: Cli, faults: FaultInjector
 ) -> None:

@@ -5,10 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from backupsync import reasons
 from backupsync.kube import names
 from backupsync.kube.security_context import USER
-from backupsync.kube.shared_claims import KEEP, PERMISSIONS_ANNOTATION
+from backupsync.kube.shared_claims import CHANGE, PERMISSIONS_ANNOTATION
 from support.api import Object
 from support.cli import Cli
 from support.manifest import PROGRAMS, job_manifest, merged, pod_template, worker_template
@@ -78,7 +77,7 @@ def test_a_job_reads_a_teams_volume_and_writes_its_checkpoints_to_another(ns: Na
         **reading("dataset", read_only=True),
     )
 
-    job = ns.start("careful", merged(manifest, {"metadata": {"annotations": {PERMISSIONS_ANNOTATION: KEEP}}}))
+    job = ns.start("careful", manifest)
     job.wait_until_succeeded()
     fetched = cli("get-model", "careful", "--out", "model")
 
@@ -93,7 +92,6 @@ def test_a_ddp_script_works_on_a_teams_volume(ns: Namespace, cli: Cli) -> None:
     (cli.folder / "fit.py").write_text(SCRIPT)
     options = ["--ddp", "--workers", "2", "--cpus", "0.1", "--mount", "team:/team"]
     options += ["--set", "checkpoint.path=/team/runs/fit"]
-    options += ["--set", r"metadata.annotations.backupsync\.dev/volume-permissions=Keep"]
     options += ["--set", f"worker.template.spec.securityContext.supplementalGroups=[{TEAM}]"]
 
     submitted = cli("submit", *options, script=("fit.py",))
@@ -104,12 +102,14 @@ def test_a_ddp_script_works_on_a_teams_volume(ns: Namespace, cli: Cli) -> None:
     assert permissions(team) == before
 
 
-@pytest.mark.allow_warnings(reasons.VOLUME_PERMISSIONS)
-def test_a_writable_mount_without_the_annotation_changes_the_volume_and_is_warned_of(ns: Namespace) -> None:
+def test_a_writable_mount_changes_the_volume_only_if_the_job_asks_for_that(ns: Namespace) -> None:
     dataset = team_volume(ns, "dataset")
+    before = permissions(dataset)
 
-    job = ns.start_durable("careless", **reading("dataset", read_only=False))
-    job.wait_until_succeeded()
+    ns.start_durable("careful", **reading("dataset", read_only=False)).wait_until_succeeded()
+    assert permissions(dataset) == before
 
+    manifest = job_manifest("asking", **reading("dataset", read_only=False))
+    changes = {"metadata": {"annotations": {PERMISSIONS_ANNOTATION: CHANGE}}}
+    ns.start("asking", merged(manifest, changes)).wait_until_succeeded()
     assert permissions(dataset)["private"] == (COLLEAGUE, USER, "0o100660")
-    assert job.has_event(reasons.VOLUME_PERMISSIONS)

@@ -55,6 +55,9 @@ def test_a_job_gets_its_options_and_is_replaced_after_an_edit(
     claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "sets"}, "spec": spec}
     (cli.folder / "claim.json").write_text(json.dumps(claim))
     ns.api.kubectl("-n", ns.name, "create", "-f", str(cli.folder / "claim.json"))
+    ns.api.kubectl(
+        "-n", ns.name, "wait", "pvc/sets", "--for=jsonpath={.status.phase}=Bound", "--timeout=120s"
+    )
 
     for result in ("first", "later"):
         (cli.folder / "tools/settings.py").write_text(f"RESULT = {result!r}")

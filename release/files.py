@@ -14,10 +14,8 @@ from release.project import CHART, LOCAL_REGISTRY, ROOT, helm, run, version
 NAMESPACE: Final = "backupsync-system"
 MANIFESTS: Final = {"install.yaml": [], "install-with-prometheus.yaml": ["--set", "prometheus.bundled=true"]}
 """The helm arguments of each manifest for kubectl."""
-POLICY: Final = "admission-policy.yaml"
-"""Apart from the manifests, which must also install without the right to create it."""
 CHECKSUMS: Final = "SHA256SUMS"
-_PATTERNS: Final = ("backupsync-*.whl", "backupsync-*.tar.gz", "backupsync-*.tgz", *MANIFESTS, POLICY)
+_PATTERNS: Final = ("backupsync-*.whl", "backupsync-*.tar.gz", "backupsync-*.tgz", *MANIFESTS)
 _HELM_LINES: Final = re.compile(
     r"^(# Source: .*| *helm\.sh/chart: .*| *app\.kubernetes\.io/managed-by: Helm)\n", re.MULTILINE
 )
@@ -29,10 +27,6 @@ apiVersion: v1
 kind: Namespace
 metadata:
   name: {namespace}
-"""
-_POLICY_HEADER: Final = """\
-# BackupSync {version}. Makes kubectl warn about a job that will not keep its model.
-# Install or upgrade it with: kubectl apply --server-side -f {name}
 """
 
 
@@ -97,9 +91,6 @@ def build_manifests(out: Path) -> None:
         objects = _render(out, "--set", "crds.keep=false", *values)
         header = _HEADER.format(version=version(), name=name, namespace=NAMESPACE)
         (out / name).write_text(header + objects, encoding="utf-8")
-    policy = _render(out, "--set", "admissionPolicy.enabled=true", "--show-only", f"templates/{POLICY}")
-    header = _POLICY_HEADER.format(version=version(), name=POLICY)
-    (out / POLICY).write_text(header + policy, encoding="utf-8")
 
 
 def _render(out: Path, *options: str) -> str:

@@ -48,10 +48,7 @@ TESTS_BY_PATH: Final = {
     "backupsync/waiting/": _STRAGGLER_TESTS,
     "backupsync/wire/": "tests/backupsync/wire/ tests/aggregator/ tests/worker/test_* e2e/test_upgrade.py",
     "bench/": "tests/bench/",
-    "charts/": (
-        "tests/chart/ tests/alerts/ "
-        "e2e/test_chart.py e2e/test_crd.py e2e/test_admission_* e2e/test_release.py"
-    ),
+    "charts/": ("tests/chart/ tests/alerts/ e2e/test_chart.py e2e/test_crd.py e2e/test_release.py"),
     "client/": "tests/client/ tests/acceptance/test_answers.py",
     f"{_CLIENT}/cli/": "tests/client/cli/ tests/client/local/test_local_* e2e/test_cli.py e2e/test_submit_*",
     f"{_CLIENT}/cluster/": "tests/client/cluster/ e2e/test_cli.py e2e/test_project.py e2e/test_submit_*",

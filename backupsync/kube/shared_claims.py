@@ -1,135 +1,204 @@
-"""Keeps a job's pods from changing the permissions of claims that the job did not create, or warns.
+"""Keeps a job's pods from changing the permissions of volumes that the job did not create.
 
-The kubelet applies a pod's `fsGroup` to each claim that is not attached read-only, if the driver allows it:
+The kubelet applies a pod's `fsGroup` to each volume that is not attached read-only, if its driver allows it:
 it gives every file that group, and makes it writable for the group. `readOnly` on a mount does not stop that.
+A new volume is usually writable only in this way, so one pod cannot always have both.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, get_args
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Final, Literal, NamedTuple, get_args
 
 from backupsync import reasons
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import checkpoint_location, writes_checkpoints
-from backupsync.kube.security_context import USER
-from backupsync.kube.template_validation import pod_spec_of, template_of
+from backupsync.kube.template_validation import pod_spec_of, template_of, user_of
 from backupsync.lifecycle.types import Role
 from backupsync.reasons import Remark
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.pods import list_at, value_at
 
 PERMISSIONS_ANNOTATION: Final = f"{names.GROUP}/volume-permissions"
+CHANGE: Final = "Change"
+"""The annotation's value that lets the default `fsGroup` change the permissions of the user's volumes."""
 KEEP: Final = "Keep"
-"""The value of the annotation `volume-permissions` that keeps the file permissions on a user's PVC. A pod
-that writes to such a PVC then gets no default `fsGroup`."""
+"""The annotation's value that starts a pod without `fsGroup`, even if it also writes to a new volume."""
 _ROLES: Final[tuple[Role, ...]] = get_args(Role)
-_KEEP_SETTING: Final = f"`{PERMISSIONS_ANNOTATION}: {KEEP}`"
+_CLAIM: Final = "persistentVolumeClaim"
+_CHANGEABLE_SOURCES: Final = (
+    _CLAIM,
+    "awsElasticBlockStore",
+    "azureDisk",
+    "cinder",
+    "csi",
+    "fc",
+    "flexVolume",
+    "gcePersistentDisk",
+    "iscsi",
+    "portworxVolume",
+    "rbd",
+    "vsphereVolume",
+)
+"""The sources of a pod's volume that can hold other people's files, and to which `fsGroup` may apply."""
+_UNTOUCHED_SOURCES: Final = ("azureFile", "cephfs", "glusterfs", "hostPath", "nfs")
+"""The sources of a PersistentVolume to which the kubelet applies no `fsGroup`."""
+
+
+class UserVolume(NamedTuple):
+    """A volume of a template that the job did not create, by the name of its PVC if it has one."""
+
+    kind: Literal["claim", "volume"]
+    name: str
+    driver: str = ""
+    fs_type: str = ""
+    """With `driver`, the fields of an inline CSI volume."""
+
+    def __str__(self) -> str:
+        return f"the {self.kind} {self.name}"
+
+
+class Conflict(NamedTuple):
+    """A pod that needs `fsGroup` for a new volume, and must not apply it to one of the user's."""
+
+    role: Role
+    volume: UserVolume
+    new_volume: str
+    is_chosen: bool
+    """Whether the user has chosen to run without `fsGroup`."""
 
 
 def attach_read_only(pod_spec: dict[str, Any]) -> None:
-    """Set `readOnly` on each PVC volume of `pod_spec` whose mounts are all read-only, in place.
+    """Set `readOnly` on each volume of `pod_spec` whose mounts are all read-only, in place.
 
     The kubelet then does not apply the pod's `fsGroup` to the files.
     """
-    read_only = _mounted_claims(pod_spec) - writable_claims(pod_spec)
+    read_only = {volume for volume, _ in _mounts(pod_spec)} - _writable_volumes(pod_spec)
     for volume in pod_spec["volumes"]:
-        if _claim_of(volume) in read_only:
-            volume["persistentVolumeClaim"] = volume["persistentVolumeClaim"] | {"readOnly": True}
+        if _user_volume(volume) in read_only:
+            source = _source_of(volume)
+            volume[source] = volume[source] | {"readOnly": True}
 
 
-def omits_fs_group(job: BackupSyncJob, role: Role, default_annotations: Mapping[str, str]) -> bool:
-    """Whether a role's pods get no default `fsGroup`, so that a user's PVC keeps its file permissions.
+def applies_fs_group(spec: Mapping[str, Any], policy: str | None) -> bool:
+    """Whether the kubelet applies `fsGroup` to a PersistentVolume with this `spec`, or an inline CSI volume.
 
-    That needs the annotation `volume-permissions: Keep` on the template, on the job, or in
-    `default_annotations`, the operator's defaults for the role. Pods that write to no PVC of the user's keep
-    the `fsGroup`, because a new volume is usually writable only with it.
+    `policy` is the `fsGroupPolicy` of its CSIDriver, if it has one.
     """
-    of_template = value_at(template_of(job, role), "metadata", "annotations") or {}
-    annotations = {**default_annotations, **job.metadata.annotations, **of_template}
-    return annotations.get(PERMISSIONS_ANNOTATION) == KEEP and bool(_claims_at_risk(job, role))
+    if "csi" not in spec:
+        return not any(source in spec for source in _UNTOUCHED_SOURCES)
+    if policy in ("File", "None"):
+        return policy == "File"
+    modes = spec.get("accessModes") or ["ReadWriteOnce"]
+    return bool(spec["csi"].get("fsType")) and any(mode.startswith("ReadWriteOnce") for mode in modes)
 
 
-def claims_at_risk(job: BackupSyncJob) -> list[str]:
-    """Return the names of the user's PVCs whose file permissions the pods' default `fsGroup` could change.
+def volumes_at_risk(job: BackupSyncJob) -> set[UserVolume]:
+    """Return the volumes whose permissions the default `fsGroup` would change, if their drivers allow it."""
+    return {volume for role in _ROLES for volume in _volumes_at_risk(job, role)}
 
-    A caller reads these PVCs for `permission_warnings`, which needs their access modes.
+
+def omits_fs_group(
+    job: BackupSyncJob, role: Role, default_annotations: Mapping[str, str], untouched: Collection[UserVolume]
+) -> bool:
+    """Whether a role's pods get no default `fsGroup`, so that a user's volume keeps its permissions.
+
+    `default_annotations` are the operator's for that role, and `untouched` are the volumes to which the
+    kubelet is known to apply no `fsGroup`.
     """
-    return sorted({claim for role in _ROLES for claim in _claims_at_risk(job, role)})
+    choice = _choice(job, role, default_annotations)
+    at_risk = _volumes_at_risk(job, role)
+    if choice == KEEP:
+        return bool(at_risk)
+    return choice != CHANGE and bool(at_risk.difference(untouched))
 
 
-def permission_warnings(
+def conflicts(
     job: BackupSyncJob,
-    claims: Mapping[str, Mapping[str, Any]] | None = None,
     default_annotations: Mapping[Role, Mapping[str, str]] | None = None,
-) -> Iterator[Remark]:
-    """Yield a warning for each shared PVC whose file permissions the default `fsGroup` would change.
+    untouched: Collection[UserVolume] = (),
+    *,
+    has_written_claim: bool = False,
+) -> Iterator[Conflict]:
+    """Yield the roles whose pods get no `fsGroup`, although they write to a new volume.
 
-    A PVC is shared if it is ReadWriteMany or ReadOnlyMany or, if that is unknown, if several workers mount
-    it. Also warn if a pod gets no `fsGroup`, and may therefore be unable to write to the job's own checkpoint
-    PVC.
-
-    `claims` are the PersistentVolumeClaims that could be read, by name, and `default_annotations` are those
-    that the operator gives each role's pods. The job's templates must be well-formed.
+    With `has_written_claim`, the job's own PVC is known to be writable. The templates must be well-formed.
     """
-    defaults = default_annotations or {}
-    roles_without = [role for role in _ROLES if omits_fs_group(job, role, defaults.get(role, {}))]
-    roles_with = [role for role in _ROLES if role not in roles_without]
-    for claim in claims_at_risk(job):
-        writers = [role for role in roles_with if claim in _claims_at_risk(job, role)]
-        access_modes = list_at((claims or {}).get(claim), "spec", "accessModes")
-        if writers and _is_shared(job, claim, access_modes):
-            yield _shared_claim_warning(job, claim, writers)
-    for role in roles_without:
-        if _mounts_own_claim(job, role):
-            yield _own_claim_warning(job, role)
+    for role in _ROLES:
+        annotations = (default_annotations or {}).get(role, {})
+        if not omits_fs_group(job, role, annotations, untouched) or user_of(job, role).get("runAsUser") == 0:
+            continue
+        if new_volume := _new_volume(job, role, has_written_claim=has_written_claim):
+            at_risk = _volumes_at_risk(job, role)
+            volume = min(at_risk.difference(untouched) or at_risk)
+            yield Conflict(role, volume, new_volume, _choice(job, role, annotations) == KEEP)
 
 
-def _shared_claim_warning(job: BackupSyncJob, claim: str, writers: Sequence[Role]) -> Remark:
-    remedy = (
-        f"if the job only reads it, set `readOnly: true` on its mounts (`--mount {claim}:/PATH:ro`). "
-        f"Otherwise, give the job the annotation {_KEEP_SETTING}, unless the chart's "
-        "jobs.podDefaults.annotations give it to all jobs, and add the files' group to the template's "
-        "securityContext.supplementalGroups"
-    )
-    if any(_mounts_own_claim(job, role) for role in writers):
-        remedy += ". Then also set spec.checkpoint.path to a directory on that claim"
-    return Remark(
-        reasons.VOLUME_PERMISSIONS,
-        f"spec.{writers[0]}.template mounts the shared claim {claim} for writing, so the default fsGroup can "
-        f"make Kubernetes give all its files the pod's group (usually {USER}) and make them writable for "
-        "that group, which cannot be undone",
-        remedy,
-    )
+def describe_conflict(job: BackupSyncJob, conflict: Conflict) -> Remark:
+    """Return what a conflict means, with the user's choices."""
+    role, volume, new_volume, is_chosen = conflict
+    choices = [f"mount {volume.name} read-only"]
+    if _mounts_own_claim(job, role):
+        writer = checkpoint_location(job, "").role
+        is_mounted = volume in _writable_volumes(pod_spec_of(job, writer))
+        also = "" if is_mounted else f" and mount it in spec.{writer}.template too"
+        choices.append(f"set spec.checkpoint.path to a directory on {volume.name}{also}")
+    if is_chosen:
+        fact = (
+            f"the {role}'s pod gets no fsGroup, because it writes to {volume} and has the annotation "
+            f"`{PERMISSIONS_ANNOTATION}: {KEEP}`, so it may be unable to write to {new_volume}"
+        )
+    else:
+        fact = (
+            f"spec.{role}.template mounts {volume} for writing, and that pod needs fsGroup to write to "
+            f"{new_volume}, but fsGroup can change the group and mode of every file on {volume.name} for good"
+        )
+        choices += [
+            f"allow that with the job's annotation `{PERMISSIONS_ANNOTATION}: {CHANGE}`",
+            f"set it to `{KEEP}` if your new volumes are writable without fsGroup",
+        ]
+    return Remark(reasons.VOLUME_PERMISSIONS, fact, ", or ".join(choices))
 
 
-def _own_claim_warning(job: BackupSyncJob, role: Role) -> Remark:
-    claim = min(_claims_at_risk(job, role))
-    writer = checkpoint_location(job, "").role
-    is_mounted = claim in _mounted_claims(pod_spec_of(job, writer))
-    where = claim if is_mounted else f"{claim} and mount it in spec.{writer}.template too"
-    return Remark(
-        reasons.VOLUME_PERMISSIONS,
-        f"the {role}'s pod gets no fsGroup, because it writes to the claim {claim} and has the annotation "
-        f"{_KEEP_SETTING}, so it may be unable to write to a new claim {names.claim_name(job.metadata.name)}",
-        f"set spec.checkpoint.path to a directory on {where}, or mount {claim} read-only",
-    )
+def permission_warnings(job: BackupSyncJob) -> Iterator[Remark]:
+    """Yield the conflicts that a new job may have, for a caller that knows neither drivers nor the chart."""
+    for conflict in conflicts(job, has_written_claim=bool(job.spec.checkpoint.resume_from)):
+        remark = describe_conflict(job, conflict)
+        refusal = ". The operator refuses the job unless Kubernetes leaves that kind of volume alone"
+        yield remark if conflict.is_chosen else Remark(remark.reason, remark.fact + refusal, remark.remedy)
 
 
-def _is_shared(job: BackupSyncJob, claim: str, access_modes: Sequence[str]) -> bool:
-    if access_modes:
-        return "ReadWriteMany" in access_modes or "ReadOnlyMany" in access_modes
-    return job.spec.aggregation.total > 1 and claim in _mounted_claims(pod_spec_of(job, "worker"))
+def writable_claims(pod_spec: Mapping[str, Any]) -> set[str]:
+    """Return the names of the PVCs that a pod mounts for writing."""
+    return {volume.name for volume in _writable_volumes(pod_spec) if volume.kind == "claim"}
 
 
-def _claims_at_risk(job: BackupSyncJob, role: Role) -> set[str]:
-    """Return the names of the user's PVCs whose file permissions a role's default `fsGroup` could change."""
+def _choice(job: BackupSyncJob, role: Role, default_annotations: Mapping[str, str]) -> str | None:
+    of_template = value_at(template_of(job, role), "metadata", "annotations") or {}
+    annotations: dict[str, str] = {**default_annotations, **job.metadata.annotations, **of_template}
+    return annotations.get(PERMISSIONS_ANNOTATION)
+
+
+def _new_volume(job: BackupSyncJob, role: Role, *, has_written_claim: bool) -> str:
+    """Describe a volume that is created for a role's pods; empty if there is none.
+
+    A PVC for the uploaded project does not count, because the upload's own pod makes it writable.
+    """
+    if _mounts_own_claim(job, role) and not has_written_claim:
+        return f"the job's own claim {names.claim_name(job.metadata.name)}"
+    for volume, mount in _mounted(pod_spec_of(job, role)):
+        if "ephemeral" in volume and not mount.get("readOnly"):
+            return f"the ephemeral volume {volume.get('name')}"
+    return ""
+
+
+def _volumes_at_risk(job: BackupSyncJob, role: Role) -> set[UserVolume]:
     if _sets_fs_group(job, role):
         return set()
-    claims = writable_claims(pod_spec_of(job, role))
-    if _inherits_fs_group(job, role):  # the user has chosen it only for the claims of the other role
-        claims -= writable_claims(pod_spec_of(job, checkpoint_location(job, "").role))
+    volumes = _writable_volumes(pod_spec_of(job, role))
+    if _inherits_fs_group(job, role):  # the user has chosen it only for the volumes of the other role
+        volumes -= _writable_volumes(pod_spec_of(job, checkpoint_location(job, "").role))
     if checkpoint_location(job, "").kind == "Claim":
-        claims.discard(names.claim_name(job.metadata.name))
-    return claims
+        volumes.discard(UserVolume("claim", names.claim_name(job.metadata.name)))
+    return volumes
 
 
 def _sets_fs_group(job: BackupSyncJob, role: Role) -> bool:
@@ -151,26 +220,34 @@ def _mounts_own_claim(job: BackupSyncJob, role: Role) -> bool:
     return checkpoint_location(job, "").kind == "Claim" and writes_checkpoints(job, role)
 
 
-def _mounted_claims(pod_spec: Mapping[str, Any]) -> set[str]:
-    return {claim for claim, _ in _claim_mounts(pod_spec)}
+def _writable_volumes(pod_spec: Mapping[str, Any]) -> set[UserVolume]:
+    return {volume for volume, is_read_only in _mounts(pod_spec) if not is_read_only}
 
 
-def writable_claims(pod_spec: Mapping[str, Any]) -> set[str]:
-    """Return the names of the PVCs that a pod mounts for writing."""
-    return {claim for claim, is_read_only in _claim_mounts(pod_spec) if not is_read_only}
+def _mounts(pod_spec: Mapping[str, Any]) -> Iterator[tuple[UserVolume, bool]]:
+    """Yield the volume of each mount to which `fsGroup` may apply, and whether that mount is read-only."""
+    for volume, mount in _mounted(pod_spec):
+        if found := _user_volume(volume):
+            yield found, bool(mount.get("readOnly") or volume[_source_of(volume)].get("readOnly"))
 
 
-def _claim_mounts(pod_spec: Mapping[str, Any]) -> Iterator[tuple[str, bool]]:
-    """Yield the PVC's name for each PVC mount in a pod's containers, and whether that mount is read-only."""
-    containers = (*(pod_spec.get("containers") or ()), *(pod_spec.get("initContainers") or ()))
-    mounts = [mount for container in containers for mount in container.get("volumeMounts") or ()]
-    for volume in pod_spec.get("volumes") or ():
-        claim = _claim_of(volume)
-        for mount in mounts:
-            if claim and mount.get("name") == volume.get("name"):
-                yield claim, bool(mount.get("readOnly") or volume["persistentVolumeClaim"].get("readOnly"))
+def _mounted(pod_spec: Mapping[str, Any]) -> Iterator[tuple[Mapping[str, Any], Mapping[str, Any]]]:
+    """Yield each mount of a pod's containers, after its volume."""
+    containers = (*list_at(pod_spec, "containers"), *list_at(pod_spec, "initContainers"))
+    mounts = [mount for container in containers for mount in list_at(container, "volumeMounts")]
+    for volume in list_at(pod_spec, "volumes"):
+        yield from ((volume, mount) for mount in mounts if mount.get("name") == volume.get("name"))
 
 
-def _claim_of(volume: Mapping[str, Any]) -> str:
-    """Return the name of a volume's claim; empty for another kind of volume."""
-    return str(value_at(volume, "persistentVolumeClaim", "claimName") or "")
+def _user_volume(volume: Mapping[str, Any]) -> UserVolume | None:
+    source = _source_of(volume)
+    if source == _CLAIM:
+        claim = volume[source].get("claimName")
+        return UserVolume("claim", str(claim)) if claim else None
+    driver = str(value_at(volume, "csi", "driver") or "")
+    fs_type = str(value_at(volume, "csi", "fsType") or "")
+    return UserVolume("volume", str(volume.get("name")), driver, fs_type) if source else None
+
+
+def _source_of(volume: Mapping[str, Any]) -> str:
+    return next((source for source in _CHANGEABLE_SOURCES if isinstance(volume.get(source), Mapping)), "")

@@ -111,11 +111,10 @@ NO_CLUSTER_DNS = groups.EVENTS.declare(
 )
 VOLUME_PERMISSIONS = groups.EVENTS.declare(
     "VolumePermissions",
-    "A pod mounts a shared claim for writing, so its default `fsGroup` can make Kubernetes change the group "
-    "and the mode of every file on that claim. Or the pod goes without `fsGroup` to prevent that, and may be "
+    "A pod goes without `fsGroup`, so that one of your volumes keeps its permissions, and may therefore be "
     "unable to write to the job's own claim. `validate` and `submit` also show this.",
-    remedy="Mount the claim read-only, or use an annotation to "
-    "[keep its permissions](../advanced/shared-data.md#write-to-a-claim).",
+    remedy="Mount your volume read-only, or "
+    "[keep the checkpoints on it](../advanced/shared-data.md#if-a-pod-also-needs-a-new-volume).",
 )
 NO_NETWORK_POLICY = groups.EVENTS.declare(
     "NoNetworkPolicy",

@@ -46,7 +46,7 @@ class Group:
 ACCEPTED: Final = Group(
     "Condition Accepted",
     "`True` means that the manifest is valid and this operator runs the job. While it is `False`, no pod is "
-    "created, and the operator checks the job again only after the next edit.",
+    "created, and the operator usually checks the job again only after the next edit.",
 )
 READY: Final = Group(
     "Condition Ready",

@@ -136,13 +136,6 @@ rbac:
   # -- Create ClusterRoles that add BackupSyncJobs to the built-in view, edit and admin roles.
   aggregate: true
 
-admissionPolicy:
-  # -- Create a ValidatingAdmissionPolicy that makes `kubectl apply` warn about a job that may change the permissions of
-  # shared data: true, false or auto. It never refuses a job. With auto, a new release has it if it also creates
-  # ClusterRoles, and an upgrade neither adds nor removes it. Set false if you may not create such policies. With
-  # `openshift`, there is none.
-  enabled: auto
-
 # -- Labels of the operator's pods.
 podLabels: {}
 # -- Annotations of the operator's pods.

@@ -168,7 +168,7 @@ def helm_command(
     command = ["helm", "upgrade", "--install", "backupsync", str(building.REPOSITORY / "charts/backupsync")]
     command += ["--kube-context", target.context, "--namespace", NAMESPACE, "--create-namespace"]
     command += ["--wait", "--timeout", "5m", "--set", "prometheus.bundled=true"]
-    command += ["--set", "dashboards.enabled=true", "--set", "admissionPolicy.enabled=true"]
+    command += ["--set", "dashboards.enabled=true"]
     if grafana or target.kind != "own":
         command += ["--set", "grafana.bundled=true"]
     if grafana:

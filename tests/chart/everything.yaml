@@ -19,6 +19,7 @@ aggregator:
 shard:
   podDefaults: {nodeSelector: {pool: stable}}
 jobs:
+  checkpointStorage: 50Gi
   imagePullPolicy: Always
   podDefaults:
     labels: {team: training}
@@ -80,7 +81,6 @@ prometheus:
   headers: {X-Scope-OrgID: team}
 stragglers: {annotateNodes: true, suspicionSeconds: 3600}
 notices: {enabled: false, cordon: false, extraTaints: [example.com/retiring]}
-admissionPolicy: {enabled: true}
 kueue: {enabled: true}
 dashboards: {enabled: true, namespace: team-b, labels: {dashboards: grafana}, annotations: {folder: Training}}
 grafana:

@@ -32,7 +32,9 @@ def verbs(rules, resource):
 def test_the_cluster_wide_operator_reads_nodes_beyond_the_list(cluster_wide, rules):
     role = cluster_wide.one("ClusterRole", "backupsync")
     nodes = {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list", "watch"]}
-    assert role["rules"] == [*rules, nodes]
+    volumes = {"apiGroups": [""], "resources": ["persistentvolumes"], "verbs": ["get"]}
+    drivers = {"apiGroups": ["storage.k8s.io"], "resources": ["csidrivers"], "verbs": ["get"]}
+    assert role["rules"] == [*rules, volumes, drivers, nodes]
 
 
 def test_nodes_are_changed_only_where_that_is_allowed_and_the_whole_cluster_is_watched(helm, rules):

@@ -62,7 +62,7 @@ def groups(reported: dict[str, Any], values: Any, path: str = ""):
 def test_the_schema_knows_no_other_values_and_refuses_them():
     for path, reported, values in groups(SCHEMA, VALUES):
         assert reported["additionalProperties"] is False, path
-        assert reported["properties"].keys() - {"global", "chief"} == values.keys(), path
+        assert reported["properties"].keys() - {"global", "chief", "admissionPolicy"} == values.keys(), path
 
 
 def test_values_for_a_chief_still_install_and_change_nothing(helm):
@@ -71,6 +71,10 @@ def test_values_for_a_chief_still_install_and_change_nothing(helm):
     for values, is_noted in ((of_an_old_release, True), ({}, False)):
         output = helm.run("install", "backupsync", str(helm.chart), "--dry-run=client", values=values)
         assert ("chief.podDefaults is ignored" in output.partition("\nNOTES:")[2]) == is_noted
+
+
+def test_the_value_for_the_admission_policy_still_installs_and_changes_nothing(helm):
+    assert list(helm.template({"admissionPolicy": {"enabled": "auto"}})) == list(helm.template({}))
 
 
 def test_everything_on_sets_every_value_to_something_else():

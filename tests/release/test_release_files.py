@@ -69,17 +69,9 @@ def test_a_manifest_needs_neither_helm_nor_a_namespace_option(dist, name, deploy
     assert not re.search(r"helm\.sh/|managed-by: Helm", text)
 
 
-def test_the_admission_policy_is_a_file_of_its_own(dist):
-    text = (dist / "admission-policy.yaml").read_text()
-    kinds = [o["kind"] for o in yaml.load_all(text, LOADER)]
-    assert kinds == ["ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"]
-    assert not re.search(r"helm\.sh/|managed-by: Helm", text)
-
-
 def test_the_checksums_cover_this_release_only(dist):
     checked = subprocess.check_output(["sha256sum", "--check", "SHA256SUMS"], cwd=dist, text=True)
     names = [
-        "admission-policy.yaml",
         f"backupsync-{VERSION}.tgz",
         "install-with-prometheus.yaml",
         "install.yaml",

@@ -1,12 +1,8 @@
 {{- $name := include "backupsync.fullname" . }}
-{{- $annotations := dict }}
-{{- if include "backupsync.hasAdmissionPolicy" . }}
-{{- $annotations = dict "backupsync.dev/admission-policy" (include "backupsync.admissionPolicyName" .) }}
-{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  {{- include "backupsync.metadata" (list $ $name .Release.Namespace $annotations) | nindent 2 }}
+  {{- include "backupsync.metadata" (list $ $name .Release.Namespace) | nindent 2 }}
 spec:
   replicas: {{ .Values.replicas }}
   # The new pod becomes ready as a standby, and takes the Lease when the old pod releases it.

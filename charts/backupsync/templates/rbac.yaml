@@ -9,6 +9,13 @@ metadata:
   {{- include "backupsync.metadata" (list $ $name) | nindent 2 }}
 rules:
 {{ $rules }}
+# Check whether fsGroup would change the files on a user's claim.
+- apiGroups: [""]
+  resources: [persistentvolumes]
+  verbs: [get]
+- apiGroups: [storage.k8s.io]
+  resources: [csidrivers]
+  verbs: [get]
 # Check whether a pod's node is unreachable{{ if .Values.stragglers.annotateNodes }}, and annotate suspect nodes{{ end }}.
 - apiGroups: [""]
   resources: [nodes]

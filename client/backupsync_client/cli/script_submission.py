@@ -80,7 +80,7 @@ class PodOptions(NamedTuple):
             "--mount",
             metavar="CLAIM:/PATH",
             help="Mount an existing PersistentVolumeClaim; can be repeated. For shared data, write "
-            "CLAIM:/PATH:ro, which is read-only and keeps the permissions of its files.",
+            "CLAIM:/PATH:ro, which is read-only.",
         ),
     ] = None
     cpus: Annotated[

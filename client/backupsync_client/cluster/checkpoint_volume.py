@@ -14,7 +14,7 @@ from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import CheckpointLocation, checkpoint_location, run_directory, run_uid
 from backupsync.kube.cluster_backend import expected_job
 from backupsync.kube.names import CHECKPOINT_DIRECTORY, claim_name
-from backupsync.kube.security_context import container_security, pod_security
+from backupsync.kube.security_context import container_security, pod_security, without_fs_group
 from backupsync.kube.template_validation import container_of, pod_spec_of, user_of
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec import BackupSyncJob, stored_job
@@ -155,13 +155,17 @@ def reader_pod(
     if claim := volume.get("persistentVolumeClaim"):  # the kubelet applies no fsGroup to a read-only claim
         volume = volume | {"persistentVolumeClaim": claim | {"readOnly": not writable}}
     mount = mount | {"readOnly": not writable}
+    pod_context = pod_security(security, openshift=openshift)
+    may_change_user_files = place.kind != "Claim" and (writable or not claim)
+    if may_change_user_files and not openshift and "fsGroup" not in security:
+        pod_context = without_fs_group(pod_context)
     spec |= {
         "restartPolicy": "Never",
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
         "activeDeadlineSeconds": _DEADLINE_SECONDS,
         "terminationGracePeriodSeconds": 0,
-        "securityContext": pod_security(security, openshift=openshift),
+        "securityContext": pod_context,
         "containers": [_container(image, mount, container_security({}, security, openshift=openshift))],
         "volumes": [volume],
     }

@@ -139,7 +139,7 @@ class Client:
         """
         packed = None if program is None else Path(program)
         submission = read_submission(Path(manifest), None, self.namespace, packed, pack)
-        about_claims = claim_warnings(self._connection, submission.job, submission.others)
+        about_claims = claim_warnings(submission.job)
         for warning in (*submission.remarks, *about_claims):
             warnings.warn(warning, stacklevel=1)
         return self.send(submission)
@@ -172,7 +172,7 @@ class Client:
             [*submission.others, secret_of(submission.job)] if submission.secret_data else submission.others
         )
         about_references = check_references(self._connection, submission.job, created, required)
-        return [*about_references, *claim_warnings(self._connection, submission.job, submission.others)]
+        return [*about_references, *claim_warnings(submission.job)]
 
     def replace(
         self,

@@ -6,10 +6,10 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from backupsync.kube.names import claim_name
-from backupsync.kube.shared_claims import claims_at_risk, permission_warnings
+from backupsync.kube.shared_claims import permission_warnings
 from backupsync.spec.pods import value_at
 from backupsync_client.cluster import paths
-from backupsync_client.cluster.checkpoint_volume import parse_job
+from backupsync_client.cluster.checkpoint_volume import submitted_job
 from backupsync_client.cluster.connection import Connection, Object, with_retries
 from backupsync_client.cluster.errors import ClusterError, Forbidden, NotFound
 
@@ -97,19 +97,9 @@ def check_references(
     return warnings
 
 
-def claim_warnings(connection: Connection | None, job: Object, others: Sequence[Object]) -> list[str]:
-    """Return warnings about file permissions on the PersistentVolumeClaims that a job's pods mount.
-
-    The claims are looked up in `others`, the manifest's other objects, and then on the cluster, if there is a
-    `connection`.
-    """
-    parsed = parse_job(job)
-    claims = {value_at(other, "metadata", "name"): other for other in others if other["kind"] == _CLAIM}
-    for name in claims_at_risk(parsed):
-        if connection is not None and name not in claims:
-            with suppress(ClusterError):  # its access modes are then unknown
-                claims[name] = find_object(connection, job["metadata"]["namespace"], _CLAIM, name) or {}
-    return [warning.message for warning in permission_warnings(parsed, claims)]
+def claim_warnings(job: Object) -> list[str]:
+    """Return warnings about pods that write both to one of the user's volumes and to a new one."""
+    return [warning.message for warning in permission_warnings(submitted_job(job))]
 
 
 def find_object(connection: Connection, namespace: str, kind: str, name: str) -> Object | None:

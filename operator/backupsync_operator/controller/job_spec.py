@@ -118,6 +118,7 @@ def job_context(settings: Settings, record: JobRecord, job: BackupSyncJob, memor
         defaults=settings.pod_defaults,
         pull_policy=settings.image_pull_policy,
         openshift=settings.openshift,
+        untouched=record.untouched,
         network_policies=settings.network_policies,
         scrapers=settings.scrapers,
         log_format=settings.log_format,

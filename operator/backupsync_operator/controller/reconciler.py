@@ -17,7 +17,7 @@ reconcile returned. In between, only the training progress is written, by `Recon
 import logging
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -28,18 +28,20 @@ from backupsync import reasons
 from backupsync.control_api import AggregatorStatus
 from backupsync.kube import pod_status
 from backupsync.kube.checkpoint_storage import run_uid
+from backupsync.kube.shared_claims import describe_conflict
 from backupsync.kube.template_validation import template_warnings
 from backupsync.lifecycle import is_idle, plan
 from backupsync.lifecycle.plan import MANAGER
 from backupsync.lifecycle.roles.sharding.default_shards import without_given_up_shards
 from backupsync.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, Start
+from backupsync.reasons import Remark
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.retired import is_retired
 from backupsync_operator.clock import loop_time
 from backupsync_operator.controller import retired_jobs, suspected_nodes
 from backupsync_operator.controller.aggregator_poller import AggregatorPollers
 from backupsync_operator.controller.child_objects import ChildObjects
-from backupsync_operator.controller.claim_permissions import claim_warnings
+from backupsync_operator.controller.claim_permissions import permission_conflicts
 from backupsync_operator.controller.claim_updates import ClaimUpdater
 from backupsync_operator.controller.eviction_protection import protect_workers
 from backupsync_operator.controller.executor import Executor
@@ -82,6 +84,9 @@ RESYNC_SECONDS: Final = 300.0
 FAST_RESYNC_SECONDS: Final = 3.0
 """How often a job is reconciled while one of its pods is terminating or on a node that is not ready, because
 a timeout may then expire without any event."""
+VOLUME_RECHECK_SECONDS: Final = 15.0
+"""How often a job that is refused for a volume's permissions is checked again. Its claim may be bound later,
+which the operator does not watch."""
 MIN_REQUEUE_SECONDS: Final = 0.02
 """The shortest delay that a reconcile returns, so that a job cannot keep the event loop busy."""
 _RELOAD_REQUEUE_SECONDS: Final = 0.1
@@ -230,8 +235,13 @@ class Reconciler:
         except InvalidSpec as error:
             await self._refuse(record, generation, error)
             return _Blocked(requeue_after=None)  # until it is edited
+        conflicts = await permission_conflicts(self._settings, self._api, self._cache, record, job)
         if generation != record.generation:
-            await self._note_edit(record, job, generation)
+            chosen = [describe_conflict(job, conflict) for conflict in conflicts if conflict.is_chosen]
+            self._note_edit(record, job, generation, chosen)
+        if problems := [describe_conflict(job, one).message for one in conflicts if not one.is_chosen]:
+            await self._refuse(record, generation, InvalidSpec(problems))
+            return _Blocked(VOLUME_RECHECK_SECONDS)
         if earlier_uid := planner_state.earlier_uid(record.memory, record.uid):
             self._adopt_restored(record, job, earlier_uid)
         elif job.spec.checkpoint.resume_from:  # its aggregator reports the earlier job's uid
@@ -313,14 +323,15 @@ class Reconciler:
         self._metrics.state(record.key, str(record.base["state"]))
         self._metrics.each_job.refused(record.key, reasons.INVALID_SPEC)
 
-    async def _note_edit(self, record: JobRecord, job: BackupSyncJob, generation: int) -> None:
+    def _note_edit(
+        self, record: JobRecord, job: BackupSyncJob, generation: int, about_claims: Iterable[Remark]
+    ) -> None:
         """Handle a new or edited spec: reset the job's backoffs, and emit warning events about the spec.
 
         This runs once for each `metadata.generation` that this process sees.
         """
         record.set_generation(generation)  # after an edit, rejected objects may be accepted
         if record.base.get("observedGeneration") != generation:  # not again at every start of the operator
-            about_claims = await claim_warnings(self._api, self._settings, record.key.namespace, job)
             for warning in (*template_warnings(job), *about_claims):
                 self._events.emit(record.key, record.uid, "Warning", warning.reason, warning.message)
         if job.spec.stragglers.annotate_nodes and not self._settings.notes_nodes:

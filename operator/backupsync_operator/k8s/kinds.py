@@ -44,6 +44,8 @@ CLAIMS: Final = Kind("", "v1", "persistentvolumeclaims")
 BUDGETS: Final = Kind("policy", "v1", "poddisruptionbudgets")
 NETWORK_POLICIES: Final = Kind("networking.k8s.io", "v1", "networkpolicies")
 NODES: Final = Kind("", "v1", "nodes", namespaced=False)
+VOLUMES: Final = Kind("", "v1", "persistentvolumes", namespaced=False)
+CSI_DRIVERS: Final = Kind("storage.k8s.io", "v1", "csidrivers", namespaced=False)
 EVENTS: Final = Kind("", "v1", "events")
 LEASES: Final = Kind("coordination.k8s.io", "v1", "leases")
 

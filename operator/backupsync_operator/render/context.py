@@ -16,6 +16,7 @@ from backupsync.kube.checkpoint_storage import (
     warm_start_of,
     writes_checkpoints,
 )
+from backupsync.kube.shared_claims import UserVolume
 from backupsync.kube.template_validation import fields_of
 from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
@@ -64,6 +65,7 @@ class JobContext:
     defaults: Mapping[Role, PodDefaults] = field(default_factory=lambda: defaultdict(PodDefaults))
     pull_policy: str = "IfNotPresent"
     openshift: bool = False
+    untouched: frozenset[UserVolume] = frozenset()
     network_policies: bool = False
     scrapers: tuple[dict[str, Any], ...] = ()
     log_format: str = "json"

@@ -210,7 +210,8 @@ def _pod_security(context: JobContext, role: Role, given: dict[str, Any]) -> dic
     shares = role == "aggregator" and context.job.spec.is_ddp and context.writes_checkpoints(role)
     user = user_of(context.job, "worker") if shares else {}
     security = pod_security(user | given, openshift=context.openshift)
-    if not context.openshift and omits_fs_group(context.job, role, context.defaults[role].annotations):
+    annotations = context.defaults[role].annotations
+    if not context.openshift and omits_fs_group(context.job, role, annotations, context.untouched):
         return without_fs_group(security)
     return security
 

@@ -13,6 +13,7 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus
+from backupsync.kube.shared_claims import UserVolume
 from backupsync.lifecycle import must_persist
 from backupsync.lifecycle.types import JobStatus, Placeholder, Rejection
 from backupsync.spec import BackupSyncJob
@@ -121,6 +122,8 @@ class JobRecord:
         """Caches whether the user's PVC to which the aggregator writes is ReadWriteMany, as (the aggregator's
         number, the answer). A replacement aggregator has a higher number, so the PVC is then read again. None
         until it has been read."""
+        self.is_untouched: dict[UserVolume, bool] = {}
+        """For each of the user's volumes that was looked up, whether `fsGroup` leaves it alone."""
         self.claim_retry_at = 0.0
         """The event loop's time before which the checkpoint PVC is not annotated or expanded again, after
         that has failed."""
@@ -134,6 +137,11 @@ class JobRecord:
     def rejections(self) -> tuple[Rejection, ...]:
         """The API server's refusals to create the job's objects in the latest tries, with the reasons."""
         return self.tries.rejections + self.surges.rejections
+
+    @property
+    def untouched(self) -> frozenset[UserVolume]:
+        """The user's volumes to which the kubelet is known to apply no `fsGroup`."""
+        return frozenset(volume for volume, is_untouched in self.is_untouched.items() if is_untouched)
 
     def adopt_version(self, resource: Object) -> bool:
         """Return whether this record of a job is still valid for `resource`; if so, take its resourceVersion.

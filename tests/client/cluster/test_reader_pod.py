@@ -53,6 +53,15 @@ def test_a_users_claim_is_attached_read_only_so_that_its_permissions_stay():
     assert pod["spec"]["volumes"][0]["persistentVolumeClaim"] == {"claimName": "team", "readOnly": True}
 
 
+def test_a_users_inline_volume_is_read_without_an_fs_group():
+    pod_spec = {
+        "volumes": [{"name": "team", "csi": {"driver": "files"}}],
+        "containers": [{"name": "aggregator", "volumeMounts": [{"name": "team", "mountPath": "/team"}]}],
+    }
+    _, pod = build(checkpoint={"path": "/team/digits"}, aggregator={"template": {"spec": pod_spec}})
+    assert "fsGroup" not in pod["spec"]["securityContext"]
+
+
 def test_a_user_defined_volume_is_mounted_as_in_the_template():
     template = {
         "spec": {

@@ -61,16 +61,11 @@ def test_missing_secrets_keys_and_claims_are_named_before_anything_is_created(fa
 
 
 @pytest.mark.parametrize(
-    ("mode", "options", "warns"),
-    [
-        ("ReadWriteMany", "--workers 1 --mount sets:/data", True),
-        ("ReadWriteMany", "--workers 2 --mount sets:/data:ro", False),
-        ("ReadWriteOnce", "--workers 2 --mount sets:/data", False),
-        ("ReadWriteOnce", "--workers 2 --mount sets:/data --dry-run", True),
-    ],
+    ("options", "warns"),
+    [("--mount sets:/data", True), ("--mount sets:/data:ro", False), ("--mount sets:/data --dry-run", True)],
 )
-def test_a_shared_claim_that_is_mounted_for_writing_is_warned_of_first(fake, mode, options, warns):
-    fake.put(f"{CORE}/persistentvolumeclaims/sets", {"spec": {"accessModes": [mode]}})
+def test_a_claim_that_is_written_beside_the_jobs_own_is_warned_of_first(fake, options, warns):
+    fake.put(f"{CORE}/persistentvolumeclaims/sets", {"spec": {"accessModes": ["ReadWriteMany"]}})
     result = submit(options)
     before_submission = result.stderr.partition("submitted to")[0]
     assert result.exit_code == 0
@@ -81,7 +76,6 @@ def test_the_manuals_options_for_writing_to_a_shared_claim_end_the_warning(fake)
     fake.put(f"{CORE}/persistentvolumeclaims/team", {"spec": {"accessModes": ["ReadWriteMany"]}})
     result = submit(
         "--workers 4 --mount team:/team --set checkpoint.path=/team/runs/images "
-        r"--set metadata.annotations.backupsync\.dev/volume-permissions=Keep "
         "--set worker.template.spec.securityContext.supplementalGroups=[2000]"
     )
     assert result.exit_code == 0 and "fsGroup" not in result.stderr

@@ -1,4 +1,4 @@
-"""Which pods would change the permissions of a user's claim, and the warnings about that."""
+"""Which pods would change the permissions of a user's claim, and which cannot do without `fsGroup`."""
 
 import copy
 from dataclasses import replace
@@ -8,7 +8,7 @@ from kubernetes_fakes.pod_rendering import context_of, render
 from message_facts import mentions
 
 from backupsync.kube.security_context import USER
-from backupsync.kube.shared_claims import KEEP, PERMISSIONS_ANNOTATION, permission_warnings
+from backupsync.kube.shared_claims import CHANGE, KEEP, PERMISSIONS_ANNOTATION, conflicts, permission_warnings
 from backupsync.lifecycle.types import Relocation, ReplicaId
 from backupsync_client.cli.validation import check_job
 from backupsync_operator.controller.job_spec import InvalidSpec
@@ -19,9 +19,9 @@ from backupsync_operator.render.pod_defaults import PodDefaults
 WORKER = ReplicaId("worker", 0, 1)
 AGGREGATOR = ReplicaId("aggregator", 0, 1)
 KEEPS = {"annotations": {PERMISSIONS_ANNOTATION: KEEP}}
+CHANGES = {"annotations": {PERMISSIONS_ANNOTATION: CHANGE}}
 DDP = {"program": {"script": "train.py", "ddp": True}, "training": {}}
 SHARDED = {"aggregation": {"workers": 2, "shards": 2}}
-ONE_WORKER = {"aggregation": {"workers": 1}}
 ON_THE_CLAIM = {"checkpoint": {"path": "/data/run"}}
 STORAGE = {"checkpoint": {"storage": "1Gi"}}
 ROLES = [
@@ -56,34 +56,42 @@ def key_mode(rendered):
     ]
 
 
-def warnings(spec, metadata=None, mode=None, defaults=None):
-    claims = {"team": {"spec": {"accessModes": [mode]}}} if mode else {}
-    return [w.message for w in permission_warnings(context_of(spec, metadata).job, claims, defaults)]
+def warnings(spec, metadata=None):
+    return [warning.message for warning in permission_warnings(context_of(spec, metadata).job)]
 
 
 @pytest.mark.parametrize(("role", "section", "kind"), ROLES)
 def test_a_claim_with_only_read_only_mounts_is_attached_read_only(role, section, kind):
     spec = kind | mounting(section, read_only=True)
     assert changed_claims(render(ReplicaId(role, 0, 1), spec)) == set()
-    assert warnings(spec, mode="ReadWriteMany") == []
+    assert warnings(spec) == []
 
 
 @pytest.mark.parametrize(("role", "section", "kind"), ROLES)
-def test_a_writable_claim_keeps_the_fs_group_and_is_warned_of(role, section, kind):
-    spec = kind | mounting(section)
-    rendered = render(ReplicaId(role, 0, 1), spec)
+def test_a_writable_claim_is_changed_if_the_job_asks_for_that(role, section, kind):
+    rendered = render(ReplicaId(role, 0, 1), kind | mounting(section), CHANGES)
     assert (changed_claims(rendered), key_mode(rendered)) == ({"team"}, 0o440)
-    (warning,) = warnings(spec, mode="ReadWriteMany")
-    assert mentions(warning, "claim team", "readOnly", PERMISSIONS_ANNOTATION, "jobs.podDefaults.annotations")
 
 
 @pytest.mark.parametrize(("role", "section", "kind"), ROLES)
-def test_the_annotation_removes_the_fs_group_and_leaves_the_key_readable(role, section, kind):
+@pytest.mark.parametrize("metadata", [None, KEEPS, {"annotations": {PERMISSIONS_ANNOTATION: "keep"}}])
+def test_a_writable_claim_removes_the_fs_group_and_leaves_the_key_readable(role, section, kind, metadata):
     spec = kind | mounting(section, securityContext={"runAsUser": 1000, "supplementalGroups": [2000]})
-    rendered = render(ReplicaId(role, 0, 1), spec, KEEPS)
+    rendered = render(ReplicaId(role, 0, 1), spec, metadata)
     assert (changed_claims(rendered), key_mode(rendered)) == (set(), 0o444)
     assert rendered["spec"]["securityContext"]["supplementalGroups"] == [2000, USER]
-    assert warnings(spec, KEEPS, "ReadWriteMany") == []
+    assert warnings(spec, metadata) == []
+
+
+@pytest.mark.parametrize(
+    ("source", "read_only", "has_fs_group"),
+    [("csi", False, False), ("iscsi", False, False), ("csi", True, True), ("nfs", False, True)],
+)
+def test_an_inline_volume_is_protected_like_a_claim(source, read_only, has_fs_group):
+    spec = mounting("worker", read_only=read_only, volumes=[{"name": "data", source: {}}])
+    rendered = render(WORKER, spec)["spec"]
+    assert ("fsGroup" in rendered["securityContext"]) is has_fs_group
+    assert rendered["volumes"][0][source].get("readOnly", False) is read_only
 
 
 @pytest.mark.parametrize("field", ["containers", "initContainers"])
@@ -91,7 +99,7 @@ def test_one_writable_mount_in_any_container_keeps_the_claim_writable(field):
     spec = mounting("worker", read_only=True)
     other = {"name": "fetch", "volumeMounts": [{"name": "data", "mountPath": "/out"}]}
     spec["worker"]["template"]["spec"].setdefault(field, []).append(other)
-    assert changed_claims(render(WORKER, spec)) == {"team"}
+    assert changed_claims(render(WORKER, spec, CHANGES)) == {"team"}
 
 
 def test_the_jobs_own_claim_stays_writable_if_the_template_also_mounts_it_read_only():
@@ -110,24 +118,22 @@ def test_rendering_leaves_the_job_unchanged():
     assert context.job.spec.worker.template == before
 
 
-def test_the_annotation_leaves_the_fs_group_to_pods_that_write_only_to_the_jobs_claim():
+def test_pods_that_write_only_to_the_jobs_claim_keep_the_fs_group():
     spec = STORAGE | mounting("worker") | mounting("aggregator", read_only=True)
-    assert changed_claims(render(AGGREGATOR, spec, KEEPS)) == {"digits-checkpoint"}
+    assert changed_claims(render(AGGREGATOR, spec)) == {"digits-checkpoint"}
 
 
 def test_the_installation_sets_the_annotation_unless_the_job_or_its_template_overrides_it():
-    changes = {"annotations": {PERMISSIONS_ANNOTATION: "Change"}}
     in_template = mounting("worker")
-    in_template["worker"]["template"]["metadata"] = changes
+    in_template["worker"]["template"]["metadata"] = CHANGES
     cases = [
         (mounting("worker"), None, False),
-        (mounting("worker"), changes, True),
+        (mounting("worker"), CHANGES, True),
         (in_template, KEEPS, True),
     ]
     for spec, metadata, is_changed in cases:
         context = replace(context_of(spec, metadata), defaults={"worker": PodDefaults(**KEEPS)})
         assert bool(changed_claims(pod(context, WORKER))) is is_changed
-        assert bool(warnings(spec, metadata, defaults={"worker": KEEPS["annotations"]})) is is_changed
 
 
 @pytest.mark.parametrize(
@@ -136,7 +142,7 @@ def test_the_installation_sets_the_annotation_unless_the_job_or_its_template_ove
 def test_an_fs_group_that_the_user_chose_stays_and_is_not_warned_of(role, writer, kind):
     security = {"fsGroup": 2000, "supplementalGroups": [3000]}
     spec = kind | ON_THE_CLAIM | mounting(writer, securityContext=security) | mounting(role)
-    assert warnings(spec, mode="ReadWriteMany") == []
+    assert warnings(spec) == []
     for replica in (ReplicaId(writer, 0, 1), ReplicaId(role, 0, 1)):
         assert security.items() <= render(replica, spec, KEEPS)["spec"]["securityContext"].items()
 
@@ -150,11 +156,10 @@ def test_a_warm_start_from_a_mounted_claim_lists_it_once():
     assert not volume["persistentVolumeClaim"].get("readOnly")
 
 
-def test_an_inherited_fs_group_does_not_change_another_claim_in_silence():
+def test_an_inherited_fs_group_does_not_change_another_claim():
     on_own_claim = mounting("worker", claim="runs", securityContext={"fsGroup": 3000})
     spec = DDP | ON_THE_CLAIM | on_own_claim | mounting("aggregator")
-    assert mentions(warnings(spec, mode="ReadWriteMany"), "spec.aggregator.template", "team")
-    rendered = render(AGGREGATOR, spec, KEEPS)
+    rendered = render(AGGREGATOR, spec)
     assert changed_claims(rendered) == set()
     assert rendered["spec"]["securityContext"]["supplementalGroups"] == [3000]
 
@@ -191,21 +196,32 @@ def test_the_upload_pod_can_write_to_its_claim_and_changes_no_other():
     assert changed_claims(project.upload_pod(context, pod(context, AGGREGATOR))) == {"digits-upload"}
 
 
+SCRATCH = {
+    "initContainers": [{"name": "fill", "volumeMounts": [{"name": "scratch", "mountPath": "/scratch"}]}],
+    "volumes": [
+        {"name": "data", "persistentVolumeClaim": {"claimName": "team"}},
+        {"name": "scratch", "ephemeral": {"volumeClaimTemplate": {}}},
+    ],
+}
+
+
 @pytest.mark.parametrize(
-    ("spec", "mode", "warns"),
+    ("spec", "roles"),
     [
-        (mounting("worker"), None, True),
-        (mounting("worker"), "ReadWriteOnce", False),
-        (ONE_WORKER | mounting("worker"), None, False),
-        (ONE_WORKER | mounting("worker"), "ReadOnlyMany", True),
-        (ON_THE_CLAIM | mounting("aggregator"), None, False),
-        (ON_THE_CLAIM | mounting("aggregator"), "ReadWriteMany", True),
-        (ON_THE_CLAIM | mounting("aggregator") | mounting("worker", read_only=True), None, True),
-        (STORAGE | mounting("worker", claim="digits-checkpoint"), None, False),
+        (STORAGE | mounting("worker"), []),
+        (STORAGE | mounting("aggregator"), ["aggregator"]),
+        (STORAGE | mounting("aggregator", read_only=True), []),
+        (STORAGE | mounting("aggregator", claim="digits-checkpoint"), []),
+        (STORAGE | mounting("aggregator", securityContext={"runAsUser": 0}), []),
+        (STORAGE | mounting("aggregator", securityContext={"fsGroup": 2000}), []),
+        (ON_THE_CLAIM | mounting("aggregator"), []),
+        (DDP | STORAGE | mounting("worker"), ["worker"]),
+        (DDP | STORAGE | mounting("aggregator"), []),
+        (mounting("worker", **SCRATCH), ["worker"]),
     ],
 )
-def test_only_a_shared_claim_that_the_job_did_not_create_is_warned_of(spec, mode, warns):
-    assert bool(warnings(spec, mode=mode)) is warns
+def test_only_a_pod_that_needs_the_fs_group_for_a_new_volume_is_in_conflict(spec, roles):
+    assert [conflict.role for conflict in conflicts(context_of(spec).job)] == roles
 
 
 @pytest.mark.parametrize("metadata", [None, KEEPS])
@@ -216,6 +232,6 @@ def test_a_pod_that_also_needs_the_jobs_claim_is_told_to_move_its_checkpoints(me
 
 
 def test_validate_warns(tmp_path):
-    spec = mounting("worker")
+    spec = STORAGE | mounting("aggregator")
     (warning,) = warnings(spec)
     assert warning in check_job(tmp_path / "job.yaml", context_of(spec).job)[1]

@@ -38,6 +38,7 @@ RESOURCES = {
         Resource("", "v1", "namespaces", "Namespace", namespaced=False),
         Resource("", "v1", "nodes", "Node", namespaced=False, subresources=("status",)),
         Resource("", "v1", "persistentvolumeclaims", "PersistentVolumeClaim"),
+        Resource("", "v1", "persistentvolumes", "PersistentVolume", namespaced=False),
         Resource("", "v1", "pods", "Pod", subresources=("status", "log")),
         Resource("", "v1", "secrets", "Secret"),
         Resource("", "v1", "services", "Service"),
@@ -54,6 +55,7 @@ RESOURCES = {
         Resource("networking.k8s.io", "v1", "networkpolicies", "NetworkPolicy"),
         Resource("policy", "v1", "poddisruptionbudgets", "PodDisruptionBudget"),
         Resource("scheduling.k8s.io", "v1", "priorityclasses", "PriorityClass", namespaced=False),
+        Resource("storage.k8s.io", "v1", "csidrivers", "CSIDriver", namespaced=False),
     )
 }
 

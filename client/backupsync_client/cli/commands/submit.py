@@ -100,7 +100,7 @@ def submit(
         _print_objects(submission, output)
         print_message(f"job {submission.name}: not submitted; program: {submission.program_source}")
         _print_notes([*submission.remarks, submission.note, _secret_note(submission)])
-        _print_notes(claim_warnings(None, submission.job, submission.others))
+        _print_notes(claim_warnings(submission.job))
         if replace or resume:
             _print_notes([f"this output is for a new job, without {'--resume' if resume else '--replace'}"])
         return
