@@ -391,7 +391,7 @@ def test_the_notes_say_what_was_installed_and_what_comes_next(helm):
     assert "kubectl get backupsyncjobs --watch" in message
     assert "Straggler detection is off. Set prometheus.url" in message
     message = notes({"prometheus": {"bundled": True}})
-    assert "mode: Enforce" in message
+    assert "mode: Observe" in message
     assert "uses the Prometheus at http://backupsync-prometheus.default.svc:9090" in message
     assert "has no volume" in message
     assert "metrics.podMonitor is not enabled" in notes({"prometheus": {"url": "http://prometheus:9090"}})

@@ -18,6 +18,7 @@ def test_every_reference_page_names_its_generator():
         "diagnosis.md",
         "failures.md",
         "gradient-aggregation.md",
+        "limits.md",
         "patches.md",
         "prometheus.md",
         "random-numbers.md",
