@@ -95,7 +95,8 @@ SCRIPT_RUNNING = groups.READY.declare(
 )
 JOINING = groups.READY.declare(
     "Joining",
-    "The aggregator responds, but fewer than N workers have joined. A DDP job waits for all N + b.",
+    "The aggregator responds, but fewer than N workers have joined. A DDP job waits for all N + b. Once "
+    "its pods run, the status is `Unknown` until the aggregator has seen the script start on each.",
     remedy="Wait, then check the workers: `kubectl get pods -l backupsync.dev/job=NAME`. A running worker "
     "that does not join logs the reason. A rejected worker appears in the aggregator's log with a code "
     "(`wrong-key`, `not-a-member`, `schema`).",

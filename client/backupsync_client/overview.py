@@ -282,7 +282,7 @@ def _blocked(details: JobDetails) -> Answer | None:
         return Answer("is not advancing", job.progress.standstill_note, next_step)
     if ready.status == "True":
         return None
-    if ready.status == "Unknown":
+    if ready.status == "Unknown" and ready.reason == reasons.AGGREGATOR_UNREACHABLE:
         return _from_condition("cannot be reached", ready)
     if ready.reason in (reasons.UNSCHEDULABLE, reasons.FORBIDDEN):
         answer = _waiting_for_room(job, ready)

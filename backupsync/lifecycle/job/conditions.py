@@ -232,6 +232,10 @@ def readiness_with_ddp(draft: PlanBuilder) -> ConditionValue | None:
     if (hang := describe_hang(draft)) is not None:
         reason, message = hang
         return "True" if may_be_normal(draft, reason) else "False", reason, message
+    if draft.status.phase == "Pending":
+        awaited = f"waiting for the aggregator to see the script start on all {total} workers"
+        message = join_clauses(awaited, pending_text)
+        return "Unknown", _root_cause(pending, reasons.JOINING), message
     silent = stopped_responding(draft)
     if not silent and briefly_silent(draft):
         return None
@@ -363,14 +367,26 @@ def _suspended(draft: PlanBuilder) -> ConditionValue:
         if queued(draft):
             return "True", reasons.QUEUED, draft.observed.held
         if status.halt == "Stopped":
-            return "True", reasons.STOPPED, "the user stopped the job; training can be resumed"
+            return "True", reasons.STOPPED, f"the user stopped the job; {_describe_resumption(draft)}"
         cause = "spec.runPolicy.suspend is true" if status.halt == "Suspended" else "the job was suspended"
-        return "True", reasons.SUSPENDED, f"{cause}; training can be resumed"
+        return "True", reasons.SUSPENDED, f"{cause}; {_describe_resumption(draft)}"
     if status.halting_since is not None:
         return "False", reasons.SUSPENDING, draft.kind.suspension.message
     if status.suspend_refused:
         return "False", reasons.SUSPEND_REFUSED, why_refused(draft)
     return "False", reasons.ACTIVE, ""
+
+
+def _describe_resumption(draft: PlanBuilder) -> str:
+    """Say where a suspended job would continue, unless it is known to have saved everything."""
+    progress = draft.status.progress
+    if draft.spec.is_ddp or progress is None or progress.iteration == (progress.checkpoint_iteration or 0):
+        return "training can be resumed"
+    saved = progress.checkpoint_iteration or 0
+    if progress.phase != "Suspended":  # the aggregator may have saved after its last report
+        return f"training resumes from the latest checkpoint; the last one reported is of iteration {saved}"
+    lost = format_count(progress.iteration - saved, "iteration")
+    return f"its last checkpoint failed, so training resumes from iteration {saved}, and repeats {lost}"
 
 
 def forward_warnings(draft: PlanBuilder, agg: AggregatorStatus) -> None:

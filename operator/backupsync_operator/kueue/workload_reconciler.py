@@ -412,8 +412,13 @@ def affects_workload(before: JobStatus, after: JobStatus) -> bool:
 
 
 def _ready(memory: JobStatus) -> bool | None:
-    status = next((c.status for c in memory.conditions if c.type == "Ready"), "Unknown")
-    return None if status == "Unknown" else status == "True"
+    ready = next((c for c in memory.conditions if c.type == "Ready"), None)
+    if ready is None:
+        return None
+    if ready.status == "Unknown":
+        # The pods of a DDP job all run, and its script may prepare for longer than Kueue waits for them.
+        return True if ready.reason == reasons.JOINING else None
+    return ready.status == "True"
 
 
 def _priority_label(resource: Object) -> str:

@@ -513,3 +513,14 @@ def test_a_failed_job_lets_its_workers_save_and_exit_unless_their_pods_are_to_st
     assert world.status.phase == "Failed"
     stops = [action for action in world.log if isinstance(action, Stop) and action.replica.role == "worker"]
     assert {stop.replica.rank: stop.grace_seconds for stop in stops} == dict.fromkeys(stopped_ranks, 200)
+
+
+def test_a_job_is_not_ready_while_its_running_pods_have_yet_to_start_the_script():
+    world = new_job()
+    world.reconcile()
+    for id_, replica in world.replicas.items():
+        world.replicas[id_] = structs.replace(replica, phase="Running")
+    world.reconcile()
+    ready = world.condition("Ready")
+    assert (world.status.phase, ready.status) == ("Pending", "Unknown")
+    assert mentions(ready.message, "script start", "3 workers")

@@ -72,6 +72,8 @@ def test_a_last_copy_that_stays_silent_on_a_ready_node_is_given_up_without_a_cra
     assert attempts(world) == [2, 1, 2, 2]
     assert [shard.avoid for shard in world.status.shards[1:]] == [("n1",), ("n2",)]
     assert world.status.active
+    blame = world.events("ShardReplaced")[0].message
+    assert mentions(blame, "aggregator on node stable could not reach it on node n1")
 
 
 def test_a_second_silence_gets_its_own_wait_although_no_plan_saw_the_first_one_end(world):

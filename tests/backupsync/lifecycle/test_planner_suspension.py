@@ -2,6 +2,7 @@
 
 import pytest
 from message_facts import mentions
+from msgspec import structs
 
 from backupsync.lifecycle import is_idle
 from backupsync.lifecycle.types import EmitEvent
@@ -335,3 +336,21 @@ def test_the_event_says_who_asked_for_the_suspension(make_world, how, cause):
     world.reconcile()
     (event,) = world.events("Suspending")
     assert mentions(event.message, cause)
+
+
+@pytest.mark.parametrize(
+    ("phase", "saved", "facts"),
+    [
+        ("Suspended", 314, ("can be resumed",)),
+        ("Suspended", 100, ("from iteration 100", "214 iterations")),
+        ("Training", 100, ("latest checkpoint", "iteration 100")),
+    ],
+)
+def test_a_suspended_job_says_where_it_resumes(make_world, phase, saved, facts):
+    world = make_world().up()
+    suspend(world)
+    world.settle()
+    progress = structs.replace(world.status.progress, phase=phase, iteration=314, checkpoint_iteration=saved)
+    world.status = structs.replace(world.status, progress=progress)
+    world.reconcile()
+    assert mentions(world.condition("Suspended").message, *facts)

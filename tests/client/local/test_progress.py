@@ -195,6 +195,24 @@ def test_the_summary_reports_an_evaluation_without_results():
     assert mentions(console.export_text(), "evaluation", "no result", "KeyError: 'y'")
 
 
+def test_the_summary_counts_the_iterations_that_a_full_disk_kept_out_of_the_trace():
+    report = read_report(Path(__file__).parents[2] / "versions" / "data" / "report-1.json")
+    shot = snapshot()
+    progress = AggregatorStatus(
+        job="j", uid="u", epoch=1, phase="Succeeded", iteration=report.iterations + 89
+    )
+    ending = RunSummary(
+        job=shot.job, status=JobStatus(phase="Succeeded", progress=progress), report=report,
+        checkpoints="out", trace="t", report_path=Path("r"), logs="l", go_on="",
+    )  # fmt: skip
+    console = Console(file=io.StringIO(), width=120, record=True)
+    console.print(render_summary(ending))
+    text = console.export_text()
+    assert f"Succeeded  after {progress.iteration} " in text
+    assert f"end after {report.iterations} " in text
+    assert "recent loss" not in text
+
+
 @pytest.mark.parametrize(
     ("ranks", "named"), [((0, 1, 2), []), ((0, 2), ["worker 1"]), ((0,), ["workers 1-2"])]
 )

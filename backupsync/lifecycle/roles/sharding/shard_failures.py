@@ -159,7 +159,12 @@ def _replace_lost(draft: PlanBuilder, shard: ShardIntent, replica: Replica, deta
     # stops training, and repeats before the job has got further, counts as a crash.
     repeats = draft.history(shard.index, "shard").losses > 0
     is_crash = repeats and replica.node_ready and not draft.fails_over
-    what = "was lost" if is_crash else f"was lost{on_node(replica.node)}"  # a crash names it anyway
+    what = "was lost"  # a crash names its node anyway
+    if not is_crash and replica.node_ready:  # either side may have been cut off
+        aggregator_node = failures.node_of(draft, draft.aggregator_id)
+        what += f", as the aggregator{on_node(aggregator_node)} could not reach it{on_node(replica.node)}"
+    elif not is_crash:
+        what += on_node(replica.node)
     _replace(draft, shard, what, detail, "crash" if is_crash else "loss", replica.node)
 
 

@@ -61,7 +61,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
     remedy = recovery_remedy(details)
     rule = job.straggler_rule
     time = job.job_time
-    if summary.report is not None and summary.report.iterations:
+    if summary.report is not None and summary.report.iterations and not _is_trace_cut(summary):
         parts += [_metrics(summary.report), _workers(summary.report)]
         parts += _idle_workers(summary.report, summary.job.spec.aggregation.total)
         parts += _missing_workers(summary.report)
@@ -88,12 +88,21 @@ def render_summary(summary: RunSummary) -> RenderableType:
     return Group(*parts)
 
 
+def _is_trace_cut(summary: RunSummary) -> bool:
+    """Whether the trace could not be written to the end, so that its figures are not those of the run."""
+    progress = summary.status.progress
+    if summary.report is None or progress is None or progress.iteration <= summary.report.iterations:
+        return False
+    has_warned = any(remark.reason == reasons.TRACE_INCOMPLETE for remark in progress.remarks)
+    return has_warned or summary.status.phase == "Succeeded"
+
+
 def _headline(summary: RunSummary) -> Text:
     status = summary.status
     phase = status.phase if status.phase in ("Succeeded", "Failed") else "Stopped"
     text = heading(summary.job.metadata.name, phase)
     # The trace includes the last iterations even if the aggregator stopped responding.
-    if summary.report:
+    if summary.report and not _is_trace_cut(summary):
         iterations = summary.report.iterations
     elif status.progress:
         iterations = status.progress.iteration
@@ -102,6 +111,9 @@ def _headline(summary: RunSummary) -> Text:
     text.append(f"  after {format_count(iterations, 'iteration')}")
     if (steps := summary.job.spec.aggregation.steps) > 1:
         text.append(f" of {steps} local steps")
+    if summary.report and _is_trace_cut(summary):
+        traced = format_count(summary.report.iterations, "iteration")
+        text.append(f"\nthe trace and the report are incomplete: they end after {traced}", "yellow")
     if status.evaluation_problem and not any(
         r.reason == reasons.EVALUATIONS_MISSING for r in _remarks(summary)
     ):
@@ -139,9 +151,9 @@ def _resume_point(summary: RunSummary, iterations: int) -> Text:
 
 
 def _remarks(summary: RunSummary) -> Sequence[Remark]:
-    """Return the run's warnings from its report, and from its status if no iteration is reported."""
+    """Return the run's warnings from its report, and from its status if the report lacks iterations."""
     last = summary.status.progress.remarks if summary.status.progress is not None else ()
-    if summary.report is not None and summary.report.iterations:
+    if summary.report is not None and summary.report.iterations and not _is_trace_cut(summary):
         remarks = summary.report.remarks
     else:
         traced = summary.report.remarks if summary.report is not None else ()
