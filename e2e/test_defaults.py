@@ -143,3 +143,6 @@ def test_it_trains_without_prometheus_and_a_second_run_keeps_the_first_model(ns:
     listed = cli("checkpoints", "plain", "-o", "json")
     assert listed.code == 0, listed.err
     assert {run["uid"]: run["model"] for run in listed.json} == {first_uid: True, job.uid: True}
+    assert "--overwrite" in cli("get-model", "plain", "--out", "model").err
+    assert first_uid in cli("delete", "plain", "--checkpoints").err
+    assert cli("delete", "plain", "--checkpoints", "--all-runs", "--wait").code == 0

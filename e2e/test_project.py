@@ -82,7 +82,7 @@ def write_project(ns: Namespace, folder: Path, data_bytes: int) -> dict[str, obj
 def result_of(ns: Namespace, cli: Cli) -> object:
     """Wait for the job, and download what it has written."""
     ns.job("train").wait_until_succeeded()
-    fetched = cli("get-files", "train", "-o", "json").json
+    fetched = cli("get-files", "train", "--overwrite", "-o", "json").json
     assert [file["path"] for file in fetched] == ["out/result.json", "out/step.txt"]
     return json.loads((cli.folder / "train" / "out" / "result.json").read_text())
 

@@ -115,7 +115,7 @@ def test_the_cluster_tutorial_submits_a_project_and_fetches_its_model(ns: Namesp
     run_commands(ns, sections, tmp_path, {})
 
     assert job.status["progress"]["iteration"] == 3000
-    assert "0.weight" in load_file(tmp_path / "spirals" / "results" / "model.safetensors")
+    assert "0.weight" in load_file(tmp_path / "spirals" / "spirals-model" / "model.safetensors")
 
 
 @pytest.mark.full

@@ -1,12 +1,14 @@
 """The file names in a checkpoint directory, shared by the aggregator and all readers."""
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
 
 PATTERN: Final = r"checkpoint-(\d{8,})-epoch-(\d{8,})(?:-(\d+))?"
 """Matches the name of a checkpoint directory. The groups are the iteration, the aggregator's epoch (a number
 that rises each time it is replaced) and, if that name was already taken, a counter."""
+UID_PATTERN: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+"""Matches a job's UID, after which its directory on a checkpoint volume is named."""
 STATE: Final = "state.safetensors"
 DOCUMENT: Final = "checkpoint.json"
 SUMS: Final = "SHA256SUMS"
@@ -35,6 +37,9 @@ GROUPING: Final = "grouping"
 """The key in a checkpoint's saved progress for how examples of similar length are batched together (the
 manifest's `groupByLength`, as a `LengthGrouping`)."""
 CLAIMS: Final = "claims"
+MARKER: Final = ".backupsync-job.json"
+"""The file in which `backupsync run` names the owner of a checkpoint directory, before it deletes an earlier
+run's claims."""
 SCRATCH: Final = ".writing-"
 """Prefix of files and directories that are still being written."""
 ABANDONED: Final = "abandoned-"
@@ -108,6 +113,11 @@ class ClaimOwner(NamedTuple):
         return f"{self.job} on {host}{resuming}"
 
 
+def is_other_run(owner: str, others: Iterable[str | None]) -> bool:
+    """Whether any of the readable claims' owners, `others`, belongs to another run than `owner`."""
+    return any(ClaimOwner.of(other).run != ClaimOwner.of(owner).run for other in others if other is not None)
+
+
 def shard_state_file(index: int, shards: int) -> str:
     """Return the name of the checkpoint file of parameter server shard `index`, out of `shards` in all."""
     return f"state-{index:05d}-of-{shards:05d}.safetensors"
@@ -135,15 +145,6 @@ def complete_checkpoints(files: Iterable[str]) -> list[CheckpointKey]:
     """
     folders = (file.removesuffix(f"/{SUMS}") for file in files if file.endswith(f"/{SUMS}"))
     return sorted(filter(None, map(CheckpointKey.of, folders)), reverse=True)
-
-
-def newest_checkpoint_files(files: Collection[str]) -> list[str]:
-    """Return those `files` that belong to the newest complete checkpoint; empty if there is none.
-
-    The paths are relative to the directory that holds the job's checkpoints.
-    """
-    keys = complete_checkpoints(files)
-    return checkpoint_files(files, keys[0].name) if keys else []
 
 
 def claim_file(epoch: int) -> str:

@@ -1,8 +1,10 @@
-"""The metadata of a model file from which `load_model` rebuilds the parts that the file does not hold."""
+"""The metadata of a model file: its run, and what `load_model` needs to rebuild the parts that it lacks."""
 
+import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+from backupsync.checkpoints.layout import ITERATION_KEY
 from backupsync.wire.messages import LOCAL_PARAMETERS
 
 SEED_KEY: Final = "backupsync.seed"
@@ -11,15 +13,24 @@ change."""
 FROZEN_DIGEST_KEY: Final = "backupsync.frozen"
 """The key in a model file's metadata for the digest of the frozen parameters, which the file does not
 contain. Stored files have it, so it must not change."""
+RUN_KEY: Final = "backupsync.run"
+"""The key in a model file's metadata for the UID of the job that began the training. Stored files have it, so
+it must not change. Those of f588b6e8 and earlier lack it."""
+RUN: Final = "run"
+"""The key for that UID in a checkpoint's saved progress."""
 
 
 def origin_metadata(progress: Mapping[str, Any]) -> dict[str, str]:
-    """Return the metadata with which `load_model` rebuilds the frozen parameters that a model file lacks.
-
-    It has the seed and the digest of those parameters, as far as a checkpoint's `progress` has them.
-    """
+    """Return the run, the seed and the frozen parameters' digest, as far as a checkpoint has them."""
     values = {
+        RUN_KEY: progress.get(RUN),
         SEED_KEY: progress.get("settings", {}).get("seed"),
         FROZEN_DIGEST_KEY: progress.get("program", {}).get(LOCAL_PARAMETERS),
     }
     return {key: str(value) for key, value in values.items() if value is not None}
+
+
+def iteration_in(head: bytes) -> int | None:
+    """Return the iteration that a final model records in `head`, its first bytes. Old ones have none."""
+    match = re.search(rf'"{re.escape(ITERATION_KEY)}": ?"(\d+)"'.encode(), head)
+    return None if match is None else int(match[1])

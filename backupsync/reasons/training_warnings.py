@@ -260,8 +260,9 @@ OPTIMIZER_BEGUN_ANEW = groups.TRAINING_WARNINGS.declare(
 )
 STARTING_WEIGHTS_CHOSEN = groups.TRAINING_WARNINGS.declare(
     "StartingWeightsChosen",
-    "The directory that `initFrom` or `checkpoint.from` names has no checkpoint or model of its own, or its "
-    "latest one is corrupt. The message says which one the job used instead.",
+    "The directory that `initFrom` or `checkpoint.from` names has no checkpoint or model of its own, its "
+    "latest one is corrupt, or only its final model has the newest weights. The message says which one the "
+    "job used.",
     remedy="If these are the wrong weights, name the right file or directory, and start the job again.",
 )
 STARTING_WEIGHTS_MISSING = groups.TRAINING_WARNINGS.declare(

@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 from backupsync import load_model
 from backupsync.checkpoints.layout import AVERAGED, BEST, INITIAL, MODEL
 from backupsync.errors import BackupSyncError
-from backupsync_client.cluster.download import write_model_files
+from backupsync_client.cluster.download import ModelRequest, write_model_files
 from backupsync_worker.tensors.local_parameters import LocalParameters
 
 PROGRAM = """
@@ -146,7 +146,7 @@ def test_other_frozen_parameters_are_refused(local, name):
 def test_the_files_of_a_job_with_shards_and_a_model_from_its_checkpoint_are_checked_too(jobs, tmp_path):
     job = train_with_local_parameters(jobs("sharded"), shards=2)
     shutil.copytree(max(file_of(job).parent.glob("checkpoint-*")), tmp_path / "fetched")
-    _, from_checkpoint = write_model_files(tmp_path / "fetched", tmp_path, averaged=True)
+    _, from_checkpoint = write_model_files(tmp_path / "fetched", ModelRequest(tmp_path, averaged=True))
     for file in (file_of(job, AVERAGED), file_of(job, BEST), from_checkpoint):
         assert output(load_model(job.manifest, file)) == evaluated(job)
         assert "other frozen parameters" in refusal(job.manifest, file, settings={"program.args.base": 2})

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from backupsync.spec import load_manifest
 from backupsync.trace import Gradient, Header, Iteration, Resumed
 from backupsync_aggregator.checkpoints.directory import read_checkpoint
-from backupsync_client.cluster.download import write_model_files
+from backupsync_client.cluster.download import ModelRequest, write_model_files
 from backupsync_client.local.launch_config import LaunchBuilder
 from backupsync_client.local.replay import replay
 
@@ -138,7 +138,7 @@ def test_shards_write_their_own_files_and_a_damaged_one_spoils_only_its_checkpoi
         "state-aggregator.safetensors",
     ]
     downloaded = shutil.copytree(newest, job.directory / "downloaded")
-    for path in write_model_files(downloaded, job.directory, averaged=True):
+    for path in write_model_files(downloaded, ModelRequest(job.directory, averaged=True)):
         torch.testing.assert_close(
             load_file(path), load_file(job.home.checkpoints / path.name), atol=0, rtol=0
         )

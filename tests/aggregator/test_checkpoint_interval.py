@@ -22,6 +22,7 @@ class Job:
     """A saver, and a checkpoint directory whose writes advance the clock."""
 
     path = "out"
+    times_emptied = 0
 
     def __init__(self, spec, write_seconds):
         self.now = 1000.0
@@ -30,6 +31,9 @@ class Job:
         self.fails = False
         self.write_seconds = write_seconds
         self.saver = saver.Saver(self, spec.every_iterations, Metrics(), every_seconds=spec.every_seconds)
+
+    def verify_claim(self):
+        pass
 
     def save(self, iteration, model, progress):
         self.now += self.write_seconds

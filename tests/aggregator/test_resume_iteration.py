@@ -18,7 +18,7 @@ from backupsync_aggregator.checkpoints.evaluated_model import write_evaluated_mo
 from backupsync_aggregator.checkpoints.model_files import HeldModel
 from backupsync_aggregator.checkpoints.rollback import Rollback
 from backupsync_aggregator.checkpoints.warm_start import load_warm_start
-from backupsync_client.cluster.download import fetch_stored
+from backupsync_client.cluster.download import ModelRequest, fetch_stored
 
 from .running_aggregator import SIZE, manifest
 from .test_small_volume import MODEL as MODEL_BYTES
@@ -169,7 +169,7 @@ def test_no_reader_takes_an_abandoned_checkpoint_or_model(finished, tmp_path):
     assert job.resumed_at() == 4
     assert not {MODEL, BEST, EVALUATING} & {path.name for path in job.out.iterdir()}
     for kind in ("newest", "finished"):
-        (fetched,) = fetch_stored(job.location, tmp_path / kind, kind, averaged=False)
+        (fetched,) = fetch_stored(job.location, kind, ModelRequest(tmp_path / kind))
         assert distance(load_file(fetched)) == 0.04
     spec = JobSpec.model_validate(manifest(checkpoint={"from": {"path": job.location}})["spec"])
     assert distance(load_warm_start(spec, None).tensors) == 0.04

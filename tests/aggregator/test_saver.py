@@ -20,8 +20,13 @@ from backupsync_aggregator.telemetry.metrics import Metrics
 class Directory:
     """Records its calls in order."""
 
+    times_emptied = 0
+
     def __init__(self, happened: list[str]) -> None:
         self.happened = happened
+
+    def verify_claim(self) -> None:
+        pass
 
     def save(self, iteration: int, model: object, progress: dict) -> None:
         self.happened.append(f"saved {iteration}")
@@ -39,7 +44,7 @@ def test_the_trace_is_flushed_before_every_checkpoint_so_that_a_replay_finds_no_
 def test_a_missing_claim_is_logged_only_once(caplog: pytest.LogCaptureFixture):
     class Gone(Directory):
         def verify_claim(self) -> None:
-            raise CheckpointError("the claim of epoch 1 was removed; nothing is written")
+            raise CheckpointError("claims: cannot be read")
 
     saver = Saver(Gone([]), every=2, metrics=Metrics())
     with caplog.at_level(logging.WARNING):

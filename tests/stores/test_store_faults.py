@@ -21,7 +21,7 @@ from backupsync.checkpoints import object_store
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
 from backupsync.errors import BackupSyncError, Fenced
 from backupsync_aggregator.checkpoints.model_files import write_models
-from backupsync_client.cluster.download import fetch_stored
+from backupsync_client.cluster.download import ModelRequest, fetch_stored
 from backupsync_client.local import checkpoint_ownership as ownership
 from support.s3 import BUCKET, error_response
 
@@ -80,7 +80,7 @@ def test_a_job_survives_when_every_other_request_fails(s3, address, tmp_path, la
 
     assert claimed(address, 2).load_newest(spec()).model_state.digest() == model(1).digest()
     assert weight_at(f"{address}/model.safetensors") == 1
-    assert load_file(*fetch_stored(address, tmp_path, "finished", False))["w"][0] == 1
+    assert load_file(*fetch_stored(address, "finished", ModelRequest(tmp_path)))["w"][0] == 1
     assert {request.method for request in failed} == {"GET", "HEAD", "PUT", "DELETE"}
 
 
@@ -234,7 +234,7 @@ def test_get_model_takes_the_next_checkpoint_when_its_own_is_deleted(s3, address
             job.save(3, model(3), {})
 
     s3.before = train_on
-    assert load_file(*fetch_stored(address, tmp_path, "newest", False))["w"][0] == 3
+    assert load_file(*fetch_stored(address, "newest", ModelRequest(tmp_path)))["w"][0] == 3
 
 
 def test_credentials_for_one_prefix_are_enough(s3, address, tmp_path):

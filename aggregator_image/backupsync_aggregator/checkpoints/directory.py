@@ -1,7 +1,8 @@
 """Writes checkpoints and model files to a directory atomically, and fences outdated aggregators.
 
 Each epoch is claimed once, by exclusively creating `claims/epoch-00000003.json`, and the highest claim owns
-the directory. An older aggregator notices at its next publish, and may then neither train nor write.
+the directory. An older aggregator notices at its next publish, and may then neither train nor write. A
+claim that somebody has deleted is made again, unless another run has claimed the directory.
 
 Files are prepared in a scratch folder, flushed, and renamed into place after a final check of the claim, so a
 reader sees a complete checkpoint or none. `backupsync.checkpoints.layout` defines the layout.
@@ -12,6 +13,7 @@ import json
 import os
 import shutil
 import tempfile
+import threading
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -30,6 +32,7 @@ from backupsync.checkpoints.layout import (
     CLAIMS,
     DOCUMENT,
     GROUPING,
+    MARKER,
     ORDER,
     SCRATCH,
     STATE,
@@ -39,6 +42,7 @@ from backupsync.checkpoints.layout import (
     claimed_epochs,
     highest_claim,
     is_checkpoint_file,
+    is_other_run,
 )
 from backupsync.checkpoints.resume_iteration import CheckpointListing
 from backupsync.checkpoints.retention import Retention
@@ -81,6 +85,10 @@ class Claims:
         self._epoch: int | None = None
         self._owner = ""
         self._is_owner_written = False
+        self._marker = b""
+        self._verifying = threading.Lock()
+        self.times_emptied = 0
+        """How often this aggregator has found its lock file deleted, and has locked the directory again."""
 
     @property
     def epoch(self) -> int:
@@ -138,8 +146,16 @@ class Claims:
         Raises Fenced if this or a higher number has already locked the directory. The temporary folders of
         earlier aggregators are removed, so that their unfinished writes fail.
         """
+        self._create_claim(epoch, owner)
+        self._epoch = epoch
+        self._owner = owner
+        self._marker = self._read_marker()
+        self._clear_scratch()
+
+    def _create_claim(self, epoch: int, owner: str) -> None:
         if (highest := self.highest_claim()) >= epoch:
             raise self._fenced(epoch, highest)
+        self._is_owner_written = False
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
             (self._folder / claim_file(epoch)).touch(exist_ok=False)
@@ -151,26 +167,34 @@ class Claims:
             raise CheckpointError(f"{self._folder}: cannot be written: {error.strerror}") from error
         if (highest := self.highest_claim()) > epoch:
             raise self._fenced(epoch, highest)
-        self._epoch = epoch
-        self._owner = owner
-        self._clear_scratch()
 
     def verify_claim(self) -> None:
-        """Check that this aggregator still holds the lock on the checkpoint directory.
+        """Check that this aggregator still holds the lock, and take it again if its file was deleted.
 
-        Raises Fenced if another aggregator has taken over, and CheckpointError if the lock file was removed.
+        Raises Fenced if another aggregator has taken over, and CheckpointError if the lock cannot be written.
         """
-        highest = self.highest_claim()
-        if highest > self.epoch:
-            raise self._fenced(self.epoch, highest)
-        if highest < self.epoch:
-            raise CheckpointError(
-                f"{self._folder}: the lock file of this aggregator (attempt {self.epoch}) was removed, so "
-                "it may not write checkpoints"
-            )
-        # Another run may have emptied the directory and reused the same numbers.
-        if self._owner_of(highest) not in (self._owner, None):
-            raise self._fenced(self.epoch, highest)
+        with self._verifying:  # a background write checks too
+            highest = self.highest_claim()
+            if highest < self.epoch:
+                self._claim_again()
+            # Another run may have emptied the directory and reused the same numbers.
+            elif highest > self.epoch or self._owner_of(highest) not in (self._owner, None):
+                raise self._fenced(self.epoch, highest)
+
+    def _claim_again(self) -> None:
+        marker = self._read_marker()
+        if marker not in (self._marker, b"") or is_other_run(self._owner, self.owners().values()):
+            raise taken_by_another_run(self.path)
+        self._create_claim(self.epoch, self._owner)
+        self.times_emptied += 1
+        if marker != self._marker:
+            with suppress(OSError):  # saving does not depend on it
+                write_pieces(self.path / MARKER, [self._marker], {})
+
+    def _read_marker(self) -> bytes:
+        with suppress(OSError):
+            return (self.path / MARKER).read_bytes()
+        return b""
 
     def scratch(self) -> Path:
         """Create a temporary folder in the checkpoint directory, to prepare files in. Raises OSError."""
@@ -210,6 +234,11 @@ class Claims:
             f"{self.path}: aggregator attempt {highest} has taken over this directory, so attempt {epoch} "
             "may not write checkpoints"
         )
+
+
+def taken_by_another_run(location: Path | str) -> Fenced:
+    """Build the error for a checkpoint location that was emptied, and then claimed by another run."""
+    return Fenced(f"{location}: another run has taken over this directory, so this job may not write to it")
 
 
 def sync_folder(folder: Path) -> None:
@@ -381,8 +410,8 @@ class CheckpointDirectory(Claims):
     def delete(self, names: Iterable[str]) -> None:
         """Delete the named checkpoints or model files, and ignore those that cannot be deleted.
 
-        Raises Fenced if a newer aggregator has taken over, and CheckpointError if this one's lock file is
-        gone.
+        Raises Fenced if a newer aggregator has taken over, and CheckpointError if the lock cannot be
+        checked.
         """
         self.verify_claim()
         for name in names:

@@ -56,7 +56,7 @@ def write_models(
 ) -> list[str]:
     """Write the model and any moving average (EMA) of it into an empty `folder`; return the files' names.
 
-    The files' metadata gets `iteration`, and `origin`: the job's seed and its frozen parameters' digest.
+    The files' metadata gets `iteration`, and `origin` (see `origin_metadata`).
     Raises OSError.
     """
     metadata = {**_METADATA, **(origin or {})}

@@ -16,6 +16,7 @@ from typing import Any
 from backupsync.checkpoints.layout import (
     ABANDONED,
     CLAIMS,
+    MARKER,
     SCRATCH,
     SUMS,
     CheckpointKey,
@@ -24,6 +25,7 @@ from backupsync.checkpoints.layout import (
     claimed_epochs,
     complete_checkpoints,
     highest_claim,
+    is_other_run,
 )
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
 from backupsync.checkpoints.resume_iteration import CheckpointListing
@@ -35,6 +37,7 @@ from backupsync_aggregator.checkpoints.directory import (
     CheckpointTimes,
     LoadedCheckpoint,
     load_first_intact,
+    taken_by_another_run,
     write_checkpoint,
 )
 from backupsync_aggregator.checkpoints.model_files import stale_files
@@ -54,6 +57,8 @@ class CheckpointStore:
         self._times = CheckpointTimes(self.store.read)
         self._epoch = 0
         self._owner = ""
+        self._marker = b""
+        self.times_emptied = 0
 
     def highest_claim(self) -> int:
         """Return the highest number under which an aggregator has locked the checkpoints, or 0 if none has.
@@ -84,6 +89,14 @@ class CheckpointStore:
         Raises Fenced if this or a higher number has locked it, and CheckpointError if the store lacks
         conditional writes.
         """
+        self._create_claim(epoch, owner)
+        self._epoch = epoch
+        self._owner = owner
+        self._marker = self.store.read(MARKER)
+        self._verify()
+        self.store.remove(*(name for name in self.store.names() if name.startswith(SCRATCH)))
+
+    def _create_claim(self, epoch: int, owner: str) -> None:
         name = f"{CLAIMS}/{claim_file(epoch)}"
         text = json.dumps({"epoch": epoch, "owner": owner, "nonce": uuid.uuid4().hex}).encode()
         if self.highest_claim() >= epoch or not self.store.create(name, text):
@@ -98,10 +111,6 @@ class CheckpointStore:
                 "aggregators could write at once; use a store with conditional writes (If-None-Match), or "
                 "a volume"
             )
-        self._epoch = epoch
-        self._owner = owner
-        self._verify()
-        self.store.remove(*(name for name in self.store.names() if name.startswith(SCRATCH)))
 
     def verify_claim(self) -> None:
         """Do nothing, so that parameter updates never wait for the object store.
@@ -117,12 +126,15 @@ class CheckpointStore:
         JSON.
         """
         self._verify()
+        times_emptied = self.times_emptied
         key = CheckpointKey(self._epoch, iteration).with_unused_name(complete_checkpoints(self.store.names()))
         try:
             with self._staging() as folder:
                 for part in write_checkpoint(folder, key, model_state, progress, key.name):
                     if part == SUMS:
                         self._verify()
+                    if self.times_emptied != times_emptied:
+                        raise CheckpointError(f"{self.store.label}: was emptied during the write")
                     self.store.upload(folder / part, f"{key.name}/{part}")
         finally:
             with suppress(CheckpointError, Fenced):  # the next save or the next writer prunes
@@ -223,15 +235,22 @@ class CheckpointStore:
     def _verify(self) -> None:
         highest = self.highest_claim()
         if highest < self._epoch:
-            raise CheckpointError(
-                f"{self.path}: the lock file of this aggregator (attempt {self._epoch}) was removed, so it "
-                "may not write checkpoints"
-            )
+            self._claim_again()
+            highest = self.highest_claim()
         if highest > self._epoch or self._owner_of(highest) != self._owner:
             raise Fenced(
                 f"{self.path}: aggregator attempt {highest} has taken over this directory, so attempt "
                 f"{self._epoch} may not write checkpoints"
             )
+
+    def _claim_again(self) -> None:
+        marker = self.store.read(MARKER)
+        if marker not in (self._marker, b"") or is_other_run(self._owner, self.owners().values()):
+            raise taken_by_another_run(self.path)
+        self._create_claim(self._epoch, self._owner)
+        self.times_emptied += 1
+        if marker != self._marker:
+            self.store.write(MARKER, self._marker)
 
     def _prune(self) -> None:
         """Delete old and unfinished checkpoints, except those that a newer aggregator may be writing."""

@@ -5,7 +5,6 @@ after that, so an aggregator that crashes in between leaves its successor the sa
 """
 
 import logging
-import re
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -20,10 +19,10 @@ from backupsync.checkpoints.layout import (
     AVERAGED,
     BEST,
     EVALUATING,
-    ITERATION_KEY,
     MODEL,
     CheckpointKey,
 )
+from backupsync.checkpoints.model_metadata import iteration_in
 from backupsync.checkpoints.resume_iteration import ResumeRecord, already_used, record_file
 from backupsync.errors import BackupSyncError
 from backupsync.spec import JobSpec
@@ -102,14 +101,22 @@ class Rollback:
 
     def write_record(self, chosen: CheckpointKey) -> None:
         """Write a file that marks this rollback as done, so that no later aggregator repeats it."""
+        self._save(msgspec.json.encode(ResumeRecord(checkpoint=chosen.name, job=self._job)) + b"\n")
+
+    def restore_record(self) -> None:
+        """Write the record of a finished rollback again, after the directory was emptied."""
+        if self._record:
+            self._save(self._record)
+
+    def _save(self, record: bytes) -> None:
         name = record_file(self.iteration)
 
         def write(folder: Path) -> list[str]:
-            text = msgspec.json.encode(ResumeRecord(checkpoint=chosen.name, job=self._job))
-            write_pieces(folder / name, [text + b"\n"], {})
+            write_pieces(folder / name, [record], {})
             return [name]
 
         self._directory.save_files(write)
+        self._record = record
 
     def already_used_warning(self, iteration: int, at: float) -> Noticed | None:
         """Return a warning that `resumeIteration` is ignored, because an earlier job has rolled back to it.
@@ -141,8 +148,8 @@ class Rollback:
         Files of older versions do not record their iteration, so they count as later.
         """
         head = self._directory.read(name, HEAD_BYTES)
-        match = re.search(rf'"{re.escape(ITERATION_KEY)}": ?"(\d+)"'.encode(), head)
-        return bool(head) and (match is None or int(match[1]) > iteration)
+        saved = iteration_in(head)
+        return bool(head) and (saved is None or saved > iteration)
 
 
 def abandoned_best_warning(best: Best, iteration: int, at: float) -> Noticed:

@@ -71,6 +71,9 @@ class SaveHooks(NamedTuple):
     """Returns a context to enter for as long as a checkpoint is written in the background."""
     wake: Callable[[], None] = lambda: None
     """Wakes the event loop; any thread may call it."""
+    save_lasting_files: Callable[[], None] = lambda: None
+    """Writes the files again that every later aggregator needs beside a checkpoint, such as the starting
+    weights, after the directory was emptied."""
 
 
 class _RunningWrite(NamedTuple):
@@ -143,6 +146,7 @@ class Saver:
         """The monotonic time since which a periodic checkpoint has been due, because it was postponed or its
         write was cancelled. None if none is due."""
         self._cancelled_writes = 0
+        self._times_emptied = 0
 
     def forget_slowness(self) -> None:
         """Reset the measurement of the time lost to checkpoints, after their interval has changed."""
@@ -189,10 +193,43 @@ class Saver:
                         "cannot check that this aggregator still owns the checkpoint directory: %s", error
                     )
 
+    def _recover_if_emptied(self) -> bool:
+        """If the directory was emptied since the last call, make a checkpoint due, and return True."""
+        directory = self._directory
+        if directory is None or directory.times_emptied == self._times_emptied:
+            return False
+        self._times_emptied = directory.times_emptied
+        _log.warning("%s was emptied, so the job has locked it again and saves now", directory.path)
+        self.mark_outdated()
+        self._due_since = time.monotonic()
+        try:
+            if not directory.head(BEST, 1):
+                self.best.written = None
+            if not directory.listing().current:
+                self.newest = None
+            with self._hooks.writing():
+                self._hooks.save_lasting_files()
+        except CheckpointError as error:
+            _log.error("%s", error)
+        return True
+
+    def _retry_if_emptied(self, write: Write) -> None:
+        """Call `write`, and once more if it fails because the directory was emptied meanwhile."""
+        try:
+            write()
+        except CheckpointError:
+            self.verify()
+            if not self._recover_if_emptied():
+                raise
+            write()
+        self._recover_if_emptied()
+
     def save_when_due(self, iteration: int, model: State) -> None:
         """Write or begin a checkpoint if one is due. A failure is recorded, and training continues."""
         if self._running is not None and self._running.write.has_ended:
             self.finish_write()
+        if self._running is None:
+            self._recover_if_emptied()
         is_due = self._directory is not None and self.interval.poll(iteration, time.monotonic())
         is_multiple = is_due and self.interval.has_passed_multiple(iteration)
         if self._running is not None and not is_multiple:
@@ -342,13 +379,15 @@ class Saver:
         Raises CheckpointError if that fails, and Fenced if a newer aggregator has taken over.
         """
         self.finish_write()
+        self.verify()
+        self._recover_if_emptied()
         if self._directory is None or (self.newest == iteration and not self._is_outdated):
             return
         begin = time.perf_counter()
         self._hooks.flush_trace()
         progress = self._hooks.progress()
         with self._hooks.writing():
-            self._write_checkpoint(iteration, model, progress)
+            self._retry_if_emptied(partial(self._write_checkpoint, iteration, model, progress))
         self._record_success(iteration, time.perf_counter() - begin)
         self._save_evaluated(self._older_evaluated(iteration))
 
@@ -431,8 +470,8 @@ class Saver:
     def delete_untrained_checkpoint(self) -> None:
         """Delete the checkpoint of iteration 0 from the volume if no later one was written.
 
-        This is for a finished job whose last checkpoint has failed. A job that starts from this directory
-        would otherwise load the untrained checkpoint instead of the trained model.
+        This is for a finished job whose last checkpoint has failed. A resume would otherwise train again
+        from the beginning, and replace the trained model.
         """
         if self.volume is not None and self.newest == 0:
             with suppress(CheckpointError):
@@ -522,9 +561,8 @@ class Saver:
     ) -> None:
         if self._directory is None:
             return
-        write = partial(self._directory.save_files, write_files)
+        write: Write = partial(self._directory.save_files, write_files)
+        if self.volume is not None:
+            write = partial(self._on_volume, partial(with_room, self.volume, write))
         with self._hooks.writing():
-            if self.volume is None:
-                write()
-            else:
-                self._on_volume(partial(with_room, self.volume, write))
+            self._retry_if_emptied(write)

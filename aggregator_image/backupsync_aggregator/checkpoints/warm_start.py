@@ -5,7 +5,8 @@ import logging
 import os
 import re
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -18,16 +19,18 @@ from backupsync import reasons
 from backupsync.checkpoints.layout import (
     AGGREGATOR_STATE,
     BEST,
+    CLAIMS,
     DOCUMENT,
     INITIAL,
     MODEL,
     STATE,
     SUMS,
+    UID_PATTERN,
     CheckpointKey,
     checkpoint_files,
-    newest_checkpoint_files,
+    complete_checkpoints,
 )
-from backupsync.checkpoints.model_metadata import FROZEN_DIGEST_KEY, origin_metadata
+from backupsync.checkpoints.model_metadata import FROZEN_DIGEST_KEY, iteration_in, origin_metadata
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.state_dict_keys import source_field
 from backupsync.errors import CheckpointError
@@ -37,6 +40,7 @@ from backupsync.trace import Noticed
 from backupsync.wire.messages import WeightsHeader
 from backupsync_aggregator.checkpoints.directory import DamagedCheckpoint, read_checkpoint
 from backupsync_aggregator.checkpoints.file_sizes import weights_file_bytes
+from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
 from backupsync_aggregator.checkpoints.saver import Checkpoints
 from backupsync_aggregator.checkpoints.tensor_files import (
@@ -56,7 +60,7 @@ ROLES: Final = ("trainable", "buffer", "frozen")
 _MODEL_FILES: Final = (MODEL, MODEL + INDEX, BEST, "pytorch_model.bin", "pytorch_model.bin" + INDEX)
 """The names of the model files that a warm start looks for in a directory, in order of preference."""
 _WEIGHT_SUFFIXES: Final = (".safetensors", ".pt", ".pth", ".ckpt", ".bin")
-_UID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_NO_OPTIMIZER: Final = "it is newer than the last checkpoint, but has no state for the optimizer"
 
 _log = logging.getLogger(__name__)
 
@@ -105,19 +109,20 @@ def load_warm_start(spec: JobSpec, own_location: str | None) -> WarmStartSource 
     else:
         source = read_source(Path(place), None if own_location is None else Path(own_location), field)
     if weights:
-        return replace(source, optimizer="", state=None, scalars=None, foreign_optimizer=False)
+        choice = "" if source.choice == _NO_OPTIMIZER else source.choice
+        return replace(source, optimizer="", state=None, scalars=None, foreign_optimizer=False, choice=choice)
     return source
 
 
 def _fetch(address: str, field: str) -> WarmStartSource:
-    """Download and read the file at a URL, or else the newest checkpoint or the model under it.
+    """Download and read the file at a URL, or else the newest weights under it.
 
     `field` is the manifest field that gave the URL, for messages.
     """
     index = address.rpartition("/")[2] if address.endswith(INDEX) else ""
     store = ObjectStore(address.removesuffix(index), field)
     names = [] if index else store.names()
-    wanted = [index] if index else _files_to_fetch(names)
+    wanted = [index] if index else _files_to_fetch(store, names)
     if not wanted:
         raise CheckpointError(
             f"{store.label}: is not a file, and contains no checkpoint and no {MODEL}; "
@@ -134,23 +139,41 @@ def _fetch(address: str, field: str) -> WarmStartSource:
             source = read_source(place / index, None, field)
         except CheckpointError as error:
             raise type(error)(str(error).replace(str(place), store.address)) from error
-    return replace(source, path=str(source.path).replace(str(place), store.address))
+    choice = _NO_OPTIMIZER if wanted == [MODEL] and complete_checkpoints(names) else source.choice
+    return replace(source, path=str(source.path).replace(str(place), store.address), choice=choice)
 
 
-def _files_to_fetch(names: list[str]) -> list[str]:
-    """Return which of the objects under a URL to download: the newest checkpoint, or else a model file.
+def _newest_first(checkpoints: Iterable[CheckpointKey], model_head: bytes) -> list[str]:
+    """Order the names of a job's checkpoints and of its final model, whose file begins with `model_head`.
+
+    A checkpoint precedes a model of the same iteration, since it also has the optimizer's state. An old
+    model that records no iteration is only known to be trained.
+    """
+    keys = sorted(checkpoints, reverse=True)
+    names = [key.name for key in keys]
+    if model_head:
+        recorded = iteration_in(model_head)
+        iteration = 1 if recorded is None else recorded
+        older = (position for position, key in enumerate(keys) if key.iteration < iteration)
+        names.insert(next(older, len(keys)), MODEL)
+    return names
+
+
+def _files_to_fetch(store: ObjectStore, names: list[str]) -> list[str]:
+    """Return which of the objects under a URL to download: the newest checkpoint, or a model file.
 
     The name "" stands for the URL itself, if that is a file.
     """
-    if newest := newest_checkpoint_files(names):
-        return newest
+    if checkpoints := complete_checkpoints(names):
+        newest = _newest_first(checkpoints, store.read(MODEL, HEAD_BYTES) if MODEL in names else b"")[0]
+        return [MODEL] if newest == MODEL else checkpoint_files(names, newest)
     if {DOCUMENT, SUMS} <= set(names):
         return checkpoint_files(names, "")
     return [name for name in ("", *_MODEL_FILES) if name in names][:1]
 
 
 def read_source(place: Path, own: Path | None, field: str = FIELD) -> WarmStartSource:
-    """Read the newest intact checkpoint at `place` for a warm start, or else the model file there.
+    """Read the newest intact checkpoint or model file at `place` for a warm start.
 
     Subdirectories are searched only if `place` has no checkpoint and no model file. The search skips `own`,
     this job's checkpoint directory. Raises CheckpointError if nothing can be read; its message names `field`,
@@ -196,9 +219,10 @@ def _choice(place: Path, taken: Path, candidates: list[Path], damaged: list[str]
     if damaged:
         return f"a newer checkpoint or model cannot be read ({damaged[0][:1024]})"
     folders = {path.parent for path in candidates}
-    only_job_on_a_claim = len(folders) == 1 and _UID.fullmatch(taken.parent.name)
+    only_job_on_a_claim = len(folders) == 1 and re.fullmatch(UID_PATTERN, taken.parent.name)
     if place in (taken, taken.parent) or only_job_on_a_claim:
-        return ""
+        has_checkpoints = any(CheckpointKey.of(path.name) for path in candidates)
+        return _NO_OPTIMIZER if taken.name == MODEL and has_checkpoints else ""
     among = f"the newest of {len(folders)} subdirectories" if len(folders) > 1 else "the only subdirectory"
     return f"{place} itself has no checkpoint or model, so the job used {among} that has one"
 
@@ -214,16 +238,28 @@ def _other_files(names: list[str]) -> str:
 
 
 def _candidates(place: Path, own: Path | None) -> list[Path]:
-    """Return what a warm start could load at or below `place`: checkpoints, newest first, then models.
+    """Return what a warm start could load at or below `place`, the newest first.
 
-    The job's `own` checkpoint directory is left out.
+    The directories of jobs precede other folders with a model. The job's `own` directory is left out.
     """
-    ranked: list[tuple[bool, float, CheckpointKey, Path]] = []
+    ranked: list[tuple[bool, float, list[Path]]] = []
     for checkpoints, models in _saved_below(place, own):
-        newest = max((path.stat().st_mtime for path in checkpoints.values()), default=0.0)
-        ranked += [(True, newest, key, path) for key, path in checkpoints.items()]
-        ranked += [(False, path.stat().st_mtime, CheckpointKey(0, 0), path) for path in models[:1]]
-    return [path for *_, path in sorted(ranked, reverse=True)]
+        paths = [*checkpoints.values(), *models[:1]]
+        if not paths:
+            continue
+        folder = paths[0].parent
+        written = max(path.stat().st_mtime for path in paths)
+        if checkpoints:
+            newest_first = [folder / name for name in _newest_first(checkpoints, _head(folder / MODEL))]
+            paths = list(dict.fromkeys((*newest_first, *models[:1])))
+        ranked.append((bool(checkpoints) or (folder / CLAIMS).is_dir(), written, paths))
+    return [path for *_, paths in sorted(ranked, reverse=True) for path in paths]
+
+
+def _head(file: Path) -> bytes:
+    with suppress(OSError), file.open("rb") as opened:
+        return opened.read(HEAD_BYTES)
+    return b""
 
 
 def _saved_below(place: Path, own: Path | None) -> Iterator[tuple[dict[CheckpointKey, Path], list[Path]]]:

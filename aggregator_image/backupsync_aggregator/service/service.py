@@ -15,6 +15,7 @@ import torch
 
 from backupsync.best_and_mean_metrics import Best
 from backupsync.checkpoints.layout import BEST
+from backupsync.checkpoints.model_metadata import RUN
 from backupsync.checkpoints.object_store import StoreError
 from backupsync.control_api import CheckpointIntervals, LiveSettings
 from backupsync.errors import BackupSyncError, CheckpointError
@@ -282,6 +283,7 @@ class Service:
             copy_obstacle=self._memory.copy_obstacle,
             in_background=self._recorder.slowdown.skip_iterations,
             wake=wake.wake,
+            save_lasting_files=self._save_lasting_files,
         )
         checkpoint = self._spec.checkpoint
         self._saver = Saver(
@@ -592,6 +594,11 @@ class Service:
             self._recorder.write(notice)
         self._loop.feed(DataLength(self._batches_per_epoch))
 
+    def _save_lasting_files(self) -> None:
+        self._weights.save()
+        if self._rollback is not None:
+            self._rollback.restore_record()
+
     def _progress(self) -> dict[str, Any]:
         """Return the part of a checkpoint that is not tensors."""
         unwritten = self._saver.best.unwritten
@@ -615,6 +622,7 @@ class Service:
             "unwritten_best": msgspec.to_builtins(unwritten.best) if unwritten else None,
             "plateau": msgspec.to_builtins(self._round.plateau) if isinstance(self._round, Round) else {},
             "epoch": self._launch.epoch,
+            RUN: self._launch.uid,
             "settings": msgspec.to_builtins(self._settings),
             "started": self._real_clock.started,
             "at": self._clock.now(),

@@ -106,13 +106,13 @@ class Backend(Protocol):
         """Whether the job is still waiting to start training."""
 
     def get_model(
-        self, job: str, out: Path, *, averaged: bool, best: bool, image: str | None
+        self, job: str, out: Path, *, averaged: bool, best: bool, overwrite: bool, image: str | None
     ) -> Sequence[Path]:
         """Write a job's model to the directory `out`, and return the files.
 
         `averaged` adds the moving average of the weights, and `best` selects the model with the best
         evaluation. `image` overrides the image of the pod that reads the checkpoint volume (cluster only).
-        Warns if the model is untrained or outdated.
+        Warns if the model is untrained or outdated. Only `overwrite` replaces another run's files.
         """
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
@@ -121,11 +121,14 @@ class Backend(Protocol):
     def suspend(self, job: str, *, wanted: bool) -> CommandResult:
         """Suspend a job if `wanted` is true, or resume it if it is false."""
 
-    def delete(self, job: str, *, checkpoints: bool, wait: bool, timeout: float | None) -> CommandResult:
+    def delete(
+        self, job: str, *, checkpoints: bool, all_runs: bool, wait: bool, timeout: float | None
+    ) -> CommandResult:
         """Delete a job, and with `checkpoints` also its checkpoints and models.
 
         On a cluster, files in an object store are always kept, and `wait` blocks until the job and its pods
-        are gone, for at most `timeout` seconds (None for no limit).
+        are gone, for at most `timeout` seconds (None for no limit). Other runs on the job's volume are
+        deleted only with `all_runs`.
         """
 
 

@@ -29,7 +29,7 @@ from backupsync_client.cli.backend import (
 from backupsync_client.cli.cluster_status import ENDED, event_line, follow_job, render_job, render_jobs
 from backupsync_client.cli.options import Output
 from backupsync_client.cli.output import print_json_line, print_message, print_warning
-from backupsync_client.cluster import ClusterError, Job, LogLine
+from backupsync_client.cluster import ClusterError, Job, LogLine, NotFound
 from backupsync_client.cluster.outdated_model import better_model_note
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ class ClusterBackend(Struct, frozen=True):
             return client.get(job).state in ("Pending", "Queued")
 
     def get_model(
-        self, job: str, out: Path, *, averaged: bool, best: bool, image: str | None
+        self, job: str, out: Path, *, averaged: bool, best: bool, overwrite: bool, image: str | None
     ) -> Sequence[Path]:
         """Download a job's model to the directory `out`, and return the files.
 
@@ -155,7 +155,9 @@ class ClusterBackend(Struct, frozen=True):
         running, and defaults to the aggregator's.
         """
         with self.client() as client:
-            files = client.get_model(job, out, averaged=averaged, best=best, image=image, warn=print_warning)
+            files = client.get_model(
+                job, out, averaged=averaged, best=best, overwrite=overwrite, image=image, warn=print_warning
+            )
             with suppress(ClusterError):  # only its volume may remain
                 progress = client.get(job).progress
                 if note := better_model_note(files[0], progress.best if progress else None):
@@ -176,7 +178,9 @@ class ClusterBackend(Struct, frozen=True):
             changed = client.suspend(job) if wanted else client.resume(job)
         return _changed(changed, describe_suspension(job, self.flags, before=before, wanted=wanted))
 
-    def delete(self, job: str, *, checkpoints: bool, wait: bool, timeout: float | None) -> CommandResult:
+    def delete(
+        self, job: str, *, checkpoints: bool, all_runs: bool, wait: bool, timeout: float | None
+    ) -> CommandResult:
         """Delete the job, and return a result that says where any checkpoints remain.
 
         Kubernetes garbage-collects its pods. `checkpoints` also deletes the checkpoint volume, but nothing in
@@ -184,8 +188,10 @@ class ClusterBackend(Struct, frozen=True):
         unless that is None.
         """
         with self.client(announce=True) as client:
-            path = client.get(job).checkpoint_path
-            claim = client.delete(job, checkpoints=checkpoints, wait=wait, timeout=timeout)
+            path = ""
+            with suppress(NotFound):  # only its volume may remain
+                path = client.get(job).checkpoint_path
+            claim = client.delete(job, checkpoints=checkpoints, all_runs=all_runs, wait=wait, timeout=timeout)
         if is_store_url(path):
             return delete_result(job, f"{path}; delete them with the store's tools" if checkpoints else path)
         return delete_result(job, f"PersistentVolumeClaim {claim}" if claim else "")

@@ -32,7 +32,7 @@ from backupsync_client.cli.backend import (
 )
 from backupsync_client.cli.options import Output
 from backupsync_client.cli.output import event_to_json, print_message, print_warning
-from backupsync_client.cluster.download import fetch_stored
+from backupsync_client.cluster.download import ModelRequest, fetch_stored
 from backupsync_client.cluster.outdated_model import better_model_note, outdated_model_warning
 from backupsync_client.explain import detail_lines, explain
 from backupsync_client.job_details import JobDetails
@@ -291,7 +291,7 @@ class LocalBackend(Struct, frozen=True):
         return directory.lock.holder() is not None and not directory.read_status().begun
 
     def get_model(
-        self, job: str, out: Path, *, averaged: bool, best: bool, image: str | None
+        self, job: str, out: Path, *, averaged: bool, best: bool, overwrite: bool, image: str | None
     ) -> Sequence[Path]:
         """Copy the job's model from its checkpoint directory or object store to `out`; return the files.
 
@@ -317,11 +317,14 @@ class LocalBackend(Struct, frozen=True):
             kind = "newest"
         settings = directory.read_settings()
         checkpoint_ownership.check_not_taken_over(settings.checkpoint_directory, settings.uid, f"job {job}")
-        files = fetch_stored(settings.checkpoint_directory, out, kind, averaged)
+        request = ModelRequest(
+            out, averaged, settings.uid, overwrite, lambda text: print_warning(f"job {job}: {text}")
+        )
+        files = fetch_stored(settings.checkpoint_directory, kind, request)
         iteration = status.progress.iteration if status.progress else 0
         is_running = status.active and directory.lock.holder() is not None
         if warning := outdated_model_warning(files[0], iteration, is_running=is_running):
-            print_warning(f"job {job}: {warning}")
+            request.warn(warning)
         if note := better_model_note(files[0], status.progress.best if status.progress else None):
             print_message(note)
         return files
@@ -346,11 +349,19 @@ class LocalBackend(Struct, frozen=True):
         changed = edit_spec(directory, "runPolicy", {"suspend": wanted})
         return _changed(changed, describe_suspension(job, self.flags, before=before, wanted=wanted))
 
-    def delete(self, job: str, *, checkpoints: bool, wait: bool, timeout: float | None) -> CommandResult:  # noqa: ARG002
+    def delete(
+        self,
+        job: str,
+        *,
+        checkpoints: bool,
+        all_runs: bool,  # noqa: ARG002
+        wait: bool,  # noqa: ARG002
+        timeout: float | None,  # noqa: ARG002
+    ) -> CommandResult:
         """Delete a stopped job's state and, with `checkpoints`, its checkpoints.
 
         `checkpoint.retention: Delete` deletes them too. Deletion is immediate, so `wait` and `timeout` are
-        ignored.
+        ignored. So is `all_runs`, since a local checkpoint directory holds one run.
         """
         path = delete(self.job(job), checkpoints)
         return delete_result(job, str(path or ""))

@@ -48,6 +48,10 @@ PlotOption = Annotated[
     Path | None,
     typer.Option(metavar="FILE", help="Also save a plot of the results to this PNG, SVG or PDF file."),
 ]
+Overwrite = Annotated[
+    bool,
+    typer.Option("--overwrite", help="Also replace existing files that are not from this job's run."),
+]
 ReaderImage = Annotated[
     str | None,
     typer.Option(

@@ -15,8 +15,8 @@ from backupsync_client.cluster.connection import (
     MERGE_PATCH,
     Connection,
 )
-from backupsync_client.cluster.deletion import delete_job
-from backupsync_client.cluster.download import fetch_model, fetch_retained, fetch_trace
+from backupsync_client.cluster.deletion import delete_by_name
+from backupsync_client.cluster.download import ModelRequest, fetch_model, fetch_retained, fetch_trace
 from backupsync_client.cluster.errors import Invalid
 from backupsync_client.cluster.events import list_events
 from backupsync_client.cluster.explain import (
@@ -430,13 +430,21 @@ class Client:
         return self._patch(name, {"spec": {"runPolicy": {"suspend": False}}})
 
     def delete(
-        self, name: str, *, checkpoints: bool = False, wait: bool = False, timeout: float | None = None
+        self,
+        name: str,
+        *,
+        checkpoints: bool = False,
+        all_runs: bool = False,
+        wait: bool = False,
+        timeout: float | None = None,
     ) -> str | None:
         """Delete a job.
 
         Args:
             name: The job's name.
             checkpoints: Also delete the checkpoint volume. Otherwise `spec.checkpoint.retention` decides.
+            all_runs: With `checkpoints`, delete the volume even if it holds the results of earlier jobs with
+                this name, or if it is all that remains of the job.
             wait: Wait until the job and its pods are gone.
             timeout: Seconds to wait. None waits forever.
 
@@ -445,10 +453,11 @@ class Client:
 
         Raises:
             NotFound: The job does not exist.
+            Conflict: The volume may hold other runs, and `all_runs` is not set. Nothing was deleted.
             TimedOut: The timeout expired.
         """
-        return delete_job(
-            self._connection, self.get(name), checkpoints=checkpoints, wait=wait, timeout=timeout
+        return delete_by_name(
+            self._connection, name, checkpoints=checkpoints, all_runs=all_runs, wait=wait, timeout=timeout
         )
 
     def get_model(
@@ -459,6 +468,7 @@ class Client:
         averaged: bool = False,
         image: str | None = None,
         best: bool = False,
+        overwrite: bool = False,
         warn: Callable[[str], object] = warnings.warn,
     ) -> Sequence[Path]:
         """Download a job's final model, or the model in its latest checkpoint if it has not finished.
@@ -473,7 +483,9 @@ class Client:
             image: Any image with python3, for the temporary pod. Defaults to the aggregator's image. Required
                 if the job was deleted and only its volume remains.
             best: Download `model-best.safetensors` instead.
-            warn: Called with a message if the model is untrained, or older than the job's latest iteration.
+            overwrite: Also replace a different file that is not from this job's run.
+            warn: Called with a message if the model is untrained, if it is older than the job's latest
+                iteration, or if a damaged checkpoint was skipped.
 
         Returns:
             The files that were written.
@@ -481,17 +493,19 @@ class Client:
         Raises:
             NotFound: Neither the job nor its volume exists, or its checkpoints were not kept.
             Invalid: The job's script saves its own model (`program.ddp`); use `get_files`.
+            Conflict: `out` has another run's model or checkpoints, and `overwrite` is not set.
         """
+        request = ModelRequest(out, averaged, None, overwrite, lambda text: warn(f"job {name}: {text}"))
         if (document := find_job(self._connection, name)) is None:
-            files = fetch_retained(self._connection, name, out, averaged, image, best)
+            files = fetch_retained(self._connection, name, request, image, best)
             warning = outdated_model_warning(files[0], 0, is_running=False)
         else:
-            files = fetch_model(self._connection, document, out, averaged, image, best)
+            files = fetch_model(self._connection, document, request, image, best)
             job = job_of(document)
             iteration = job.progress.iteration if job.progress else 0
             warning = outdated_model_warning(files[0], iteration, is_running=job.state == "Running")
         if warning:
-            warn(f"job {name}: {warning}")
+            request.warn(warning)
         return files
 
     def files(self, name: str, paths: Sequence[str] = (), *, image: str | None = None) -> Sequence[File]:
@@ -511,13 +525,20 @@ class Client:
         return read_files(self._connection, name, paths, None, image)
 
     def get_files(
-        self, name: str, out: Path, paths: Sequence[str] = (), *, image: str | None = None
+        self,
+        name: str,
+        out: Path,
+        paths: Sequence[str] = (),
+        *,
+        image: str | None = None,
+        overwrite: bool = False,
     ) -> Sequence[File]:
         """Download the files that a job has written, or those that match `paths`, into the directory `out`.
 
         Returns the downloaded files. The arguments and errors are those of `files`, which only lists them.
+        Without `overwrite`, a different file that was not downloaded from this run raises `Conflict`.
         """
-        return read_files(self._connection, name, paths, out, image)
+        return read_files(self._connection, name, paths, out, image, overwrite=overwrite)
 
     def get_trace(self, name: str, out: Path) -> None:
         """Download the trace (the log of gradients and updates) that a job has written so far.

@@ -2,28 +2,98 @@
 
 import time
 from contextlib import suppress
+from typing import Final
 
 from backupsync.kube import names
+from backupsync.kube.checkpoint_storage import checkpoint_location
 from backupsync_client.cluster import paths
+from backupsync_client.cluster.checkpoint_volume import list_runs, parse_job, retained_runs
 from backupsync_client.cluster.connection import Connection, Object, RetryPolicy, with_retries
-from backupsync_client.cluster.errors import ClusterError, Forbidden, NotFound, TimedOut
+from backupsync_client.cluster.errors import ClusterError, Conflict, Forbidden, NotFound, TimedOut
 from backupsync_client.cluster.types import job_of
-from backupsync_client.cluster.watch import describe_job, find_job
+from backupsync_client.cluster.watch import describe_job, find_job, get_job
 from backupsync_client.job_types import Job
+
+_ALL_RUNS: Final = "--all-runs (in Python, all_runs=True)"
+
+
+def delete_by_name(
+    connection: Connection, name: str, *, checkpoints: bool, all_runs: bool, wait: bool, timeout: float | None
+) -> str | None:
+    """Delete a job, or the claim that is left of it, but other runs' results only with `all_runs`."""
+    try:
+        document = get_job(connection, name)
+    except NotFound as error:
+        claim = None
+        with suppress(Forbidden):
+            claim = _find_claim(connection, name)
+        if claim is None or _creator(claim) is None:
+            raise
+        if checkpoints and all_runs:
+            return _delete_or_keep_claim(connection, name, "", delete=True)
+        raise NotFound(
+            f"{describe_job(connection, name)}: not found, but PersistentVolumeClaim "
+            f"{names.claim_name(name)} still holds the results of deleted jobs with this name; `backupsync "
+            f"checkpoints {name} --image IMAGE` lists them; to delete them all, pass --checkpoints and "
+            f"{_ALL_RUNS}"
+        ) from error
+    if checkpoints and not all_runs:
+        _require_no_other_runs(connection, document)
+    return delete_job(connection, job_of(document), checkpoints=checkpoints, wait=wait, timeout=timeout)
 
 
 def delete_job(
     connection: Connection, job: Job, *, checkpoints: bool, wait: bool, timeout: float | None
 ) -> str | None:
-    """Delete a job, and with `checkpoints` also the PersistentVolumeClaim of its checkpoints.
-
-    With `wait`, this blocks until the job and its pods are gone, and raises TimedOut after `timeout` seconds
-    (None for no limit). Returns the claim's name if it is kept, or else None. See `Client.delete`.
-    """
+    """Delete a job, and with `checkpoints` also its claim, whatever that holds. See `Client.delete`."""
     request_deletion(connection, job)
     if wait:
         _wait_until_deleted(connection, job, None if timeout is None else time.monotonic() + timeout)
     return _delete_or_keep_claim(connection, job.name, job.uid, checkpoints)
+
+
+def _find_claim(connection: Connection, job: str) -> Object | None:
+    """Return the checkpoint claim of the jobs with this name, unless it is gone or is being deleted."""
+    name = names.claim_name(job)
+    path = paths.core(connection.namespace, "persistentvolumeclaims", name)
+    try:
+        claim = connection.request("GET", path, f"claim {name}")
+    except NotFound:
+        return None
+    return None if claim["metadata"].get("deletionTimestamp") else claim
+
+
+def _creator(claim: Object) -> str | None:
+    """Return the UID of the job for which the operator has created a claim."""
+    labels: dict[str, str] = claim["metadata"].get("labels") or {}
+    return labels.get(names.UID_LABEL)
+
+
+def _require_no_other_runs(connection: Connection, document: Object) -> None:
+    """Raise Conflict unless a job's claim is known to hold no results but those of its own run."""
+    job = job_of(document)
+    claim = _find_claim(connection, job.name)
+    if claim is None or _creator(claim) == job.uid or (claim.get("status") or {}).get("phase") == "Pending":
+        return
+    refusal = (
+        f"{describe_job(connection, job.name)}: nothing was deleted, because PVC {names.claim_name(job.name)}"
+    )
+    try:
+        if checkpoint_location(parse_job(document), job.uid).kind == "Claim":
+            runs = list_runs(connection, document, (), None)
+        else:
+            runs = retained_runs(connection, job.name, (), job.images.get("aggregator"))
+    except ClusterError as error:
+        raise Conflict(
+            f"{refusal} may hold the results of earlier jobs, and cannot be read ({error}); to delete it "
+            f"anyway, pass {_ALL_RUNS}"
+        ) from error
+    others = [run.uid for run in runs if not run.current and (run.model or run.iteration or run.script_files)]
+    if others:
+        raise Conflict(
+            f"{refusal} also holds the results of other runs ({', '.join(others)}); omit --checkpoints to "
+            f"keep the volume, or delete them too with {_ALL_RUNS}"
+        )
 
 
 def request_deletion(connection: Connection, job: Job) -> None:

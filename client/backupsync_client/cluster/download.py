@@ -5,11 +5,14 @@ import json
 import shutil
 import tarfile
 import tempfile
+import warnings
+from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from backupsync.checkpoints.layout import (
+    AGGREGATOR_STATE,
     AVERAGED,
     BEST,
     DOCUMENT,
@@ -19,15 +22,17 @@ from backupsync.checkpoints.layout import (
     PATTERN,
     STATE,
     SUMS,
+    checkpoint_files,
+    complete_checkpoints,
     is_checkpoint_file,
-    newest_checkpoint_files,
 )
-from backupsync.checkpoints.model_metadata import origin_metadata
+from backupsync.checkpoints.model_metadata import RUN_KEY, origin_metadata
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
 from backupsync.checkpoints.shard_files import is_sharded, merge_shard_files
 from backupsync.errors import CheckpointError
 from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location, resume_uid, run_uid
 from backupsync.runtime.working_directory import OWN_DIRECTORY
+from backupsync.spec.pods import value_at
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.checkpoint_volume import (
     EMPTY_DIR_GONE,
@@ -38,25 +43,25 @@ from backupsync_client.cluster.checkpoint_volume import (
     temporary_reader,
 )
 from backupsync_client.cluster.connection import Connection, Object
-from backupsync_client.cluster.errors import ClusterError, Invalid, NotFound
+from backupsync_client.cluster.errors import ClusterError, Conflict, Invalid, NotFound
+from backupsync_client.cluster.existing_files import require_replaceable, require_unclaimed
 from backupsync_client.cluster.pod_exec import CommandOutput
-from backupsync_client.cluster.safetensors_file import extract_model, move_into_place, read_header
+from backupsync_client.cluster.safetensors_file import Damaged, extract_model, model_run, read_header
 from backupsync_client.cluster.types import job_of
 
 NO_BEST: Final = (
     "contains no best model; a job saves one only if spec.checkpoint.best is set and at least one "
     "evaluation has run"
 )
-# Runs in the pod and prints a tar archive, or fails with one line on stderr. It opens all files before
-# sending any, because the aggregator may delete the checkpoint meanwhile.
-_NAMES: Final = (
-    f"PATTERN, MODELS, FILES, SUMS = {PATTERN!r}, {(MODEL, AVERAGED)!r}, {FILE_PATTERN!r}, {SUMS!r}"
-)
+# Runs in the pod and prints the name of a model or checkpoint and a tar archive of its files, or fails with
+# one line on stderr. The name is empty if all are unusable. It opens all files before sending any, because
+# the aggregator may delete the checkpoint meanwhile.
+_NAMES: Final = f"PATTERN, MODELS, FILES = {PATTERN!r}, {(MODEL, AVERAGED)!r}, {FILE_PATTERN!r}"
 MODEL_SCRIPT: Final = (
     f"{FIND_RUNS}\n{_NAMES}; BEST, NO_BEST, OWN = {BEST!r}, {NO_BEST!r}, {OWN_DIRECTORY!r}"
     + r"""
 import re, sys, tarfile
-root, kind = sys.argv[1:]
+root, kind, *unusable = sys.argv[1:]
 if kind.startswith("retained") and os.path.isdir(root):
     # Every job that used this claim has its own directory below checkpoint.path; use the newest.
     root = max(find_runs(root).values(), key=os.path.getmtime, default=root)
@@ -66,14 +71,14 @@ def newest():
     found = []
     for name in os.listdir(root):
         match = re.fullmatch(PATTERN, name)
-        if match:
+        if match and name not in unusable:
             iteration, epoch, again = (int(part or 0) for part in match.groups())
             found.append(((epoch, iteration, again), os.path.join(root, name)))
     return max(found)[1] if found else None
 def has_final_model():
     # A job that was resumed after it had succeeded keeps its earlier model until it succeeds again.
     model = os.path.join(root, MODELS[0])
-    if not os.path.exists(model):
+    if not os.path.exists(model) or MODELS[0] in unusable:
         return False
     folder = newest()
     if kind == "finished" or folder is None:
@@ -81,29 +86,34 @@ def has_final_model():
     epoch = re.fullmatch(PATTERN, os.path.basename(folder))[2]
     claim = os.path.join(root, "claims", f"epoch-{epoch}.json")
     return not os.path.exists(claim) or os.path.getmtime(model) >= os.path.getmtime(claim)
+def open_existing(folder, names):
+    paths = [(name, os.path.join(folder, name)) for name in names]
+    return [(name, open(path, "rb")) for name, path in paths if os.path.exists(path)]
 def opened():
     if kind.endswith("best"):
-        best = os.path.join(root, BEST)
-        return [(BEST, open(best, "rb"))] if os.path.exists(best) else sys.exit(f"{root}: {NO_BEST}")
+        if BEST in unusable:
+            return "", []
+        return BEST, open_existing(root, [BEST]) or sys.exit(f"{root}: {NO_BEST}")
     if kind != "newest" and has_final_model():
-        there = [n for n in MODELS if os.path.exists(os.path.join(root, n))]
-        return [(n, open(os.path.join(root, n), "rb")) for n in there]
+        return MODELS[0], open_existing(root, MODELS)
     folder = newest()
     if folder is None:
-        return []
-    with open(os.path.join(folder, SUMS)) as sums:
-        names = [SUMS, *(n for line in sums for n in line.split()[1:2] if re.fullmatch(FILES, n))]
-    return [(n, open(os.path.join(folder, n), "rb")) for n in names]
+        return "", []
+    files = open_existing(folder, sorted(n for n in os.listdir(folder) if re.fullmatch(FILES, n)))
+    if newest() != folder:  # it may have lost files to the aggregator's cleanup
+        raise FileNotFoundError(folder)
+    return os.path.basename(folder), files
 for attempt in range(5):
     try:
-        files = opened()
+        source, files = opened()
         break
     except FileNotFoundError as error:
-        files = []
+        source, files = "", []
         if not os.path.isdir(root):
             break
-if not files:
+if not source and not unusable:
     sys.exit(f"no checkpoint in {root} yet" if os.path.isdir(root) else f"there is no directory {root}")
+sys.stdout.buffer.write(source.encode() + b"\n")
 with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.PAX_FORMAT) as archive:
     for name, file in files:
         archive.addfile(archive.gettarinfo(arcname=name, fileobj=file), file)
@@ -120,11 +130,25 @@ for file in files:
 """
 
 
-def unpack(output: CommandOutput, folder: Path) -> None:
-    """Extract the tar archive of model or checkpoint files that a command in a pod prints into `folder`.
+class ModelRequest(NamedTuple):
+    """Where a downloaded model goes, and which files it has."""
+
+    out: Path
+    averaged: bool = False
+    """Whether to add the moving average of the weights. The best model has none."""
+    run: str | None = None
+    """The UID of the job that began the training; None if only the download can tell."""
+    overwrite: bool = False
+    """Whether to replace files that are not that run's."""
+    warn: Callable[[str], object] = warnings.warn
+
+
+def unpack(output: CommandOutput, folder: Path) -> str:
+    """Extract the model or checkpoint that `MODEL_SCRIPT` prints into `folder`, and return its name.
 
     Raises ClusterError if the command failed or the archive is truncated.
     """
+    source_name = output.readline().decode(errors="replace").strip()
     try:
         with tarfile.open(fileobj=output, mode="r|") as archive:
             for member in archive:
@@ -140,34 +164,72 @@ def unpack(output: CommandOutput, folder: Path) -> None:
         output.finish()
         raise ClusterError(f"the model download was truncated: {error}; try again") from error
     output.finish()
+    return source_name
 
 
-def write_model_files(folder: Path, out: Path, averaged: bool) -> list[Path]:
-    """Turn the model or checkpoint that was downloaded to `folder` into verified model files in `out`.
+def fetch_intact(download: Callable[[Path, Collection[str]], str], request: ModelRequest) -> list[Path]:
+    """Write the files of the newest usable model or checkpoint, and warn about any that were skipped.
 
-    Returns their paths. With `averaged`, they include the moving average of the weights, unless the download
-    is the job's best model.
+    `download` copies the newest one, apart from those with the given names, into a folder. It returns its
+    name, or "" if none is left.
     """
-    if (folder / BEST).exists():
-        read_header(folder / BEST)
-        return move_into_place({folder / BEST: out / BEST})
+    problems: dict[str, str] = {}
+    request.out.mkdir(parents=True, exist_ok=True)
+    while True:
+        skipped = "; ".join(f"{name} cannot be used ({problem})" for name, problem in problems.items())
+        with tempfile.TemporaryDirectory(prefix=".backupsync-", dir=request.out) as folder:
+            source = download(Path(folder), problems.keys())
+            if not source:
+                raise CheckpointError(f"there is no intact model to download: {skipped}")
+            try:
+                files = write_model_files(Path(folder), request)
+            except Damaged as error:
+                problems[source] = str(error)
+                continue
+        if skipped:
+            request.warn(f"the model is from {source}, because {skipped}")
+        return files
+
+
+def write_model_files(folder: Path, request: ModelRequest) -> list[Path]:
+    """Turn the model or checkpoint that was downloaded to `folder` into verified model files; return them.
+
+    Raises Damaged, or Conflict if that would replace another run's files. Either way, nothing is written.
+    """
+    names = [BEST] if (folder / BEST).exists() else _final_or_extracted(folder, request)
+    for name in names:
+        read_header(folder / name)
+    recorded_run = model_run(folder / names[0])
+    run = request.run or recorded_run
+    if recorded_run not in (None, run):
+        raise Damaged(f"it was replaced by the model of another run, {recorded_run}")
+    if not request.overwrite:
+        require_unclaimed(request.out, run)
+        for name in names:
+            require_replaceable(request.out / name, folder / name, run)
+    for name in names:
+        shutil.move(folder / name, request.out / name)
+    return [request.out / name for name in names]
+
+
+def _final_or_extracted(folder: Path, request: ModelRequest) -> list[str]:
+    """Return the names of the requested files, after extracting them if `folder` holds a checkpoint."""
     if not (folder / MODEL).exists():
         document = _whole_checkpoint(folder)
         entries = document["schema"]
         iteration = document.get("iteration")
         origin = origin_metadata(document.get("progress", {}))
+        if request.run is not None:  # old checkpoints record none
+            origin[RUN_KEY] = request.run
         extract = partial(extract_model, folder / STATE, entries, iteration=iteration, origin=origin)
         extract(folder / MODEL, averaged=False)
-        if averaged:
+        if request.averaged:
             extract(folder / AVERAGED, averaged=True)
-    elif averaged and not (folder / AVERAGED).exists():
+    elif request.averaged and not (folder / AVERAGED).exists():
         raise CheckpointError(
             "the job kept no moving average of its weights; set spec.training.emaDecay to keep one"
         )
-    names = [MODEL, AVERAGED] if averaged else [MODEL]
-    for name in names:
-        read_header(folder / name)
-    return move_into_place({folder / name: out / name for name in names})
+    return [MODEL, AVERAGED] if request.averaged else [MODEL]
 
 
 def _whole_checkpoint(folder: Path) -> dict[str, Any]:
@@ -183,59 +245,58 @@ def _whole_checkpoint(folder: Path) -> dict[str, Any]:
     try:
         return merge_shard_files(folder, document, folder / STATE)
     except ValueError as error:
-        raise CheckpointError(f"the checkpoint is damaged: {error}") from error
+        raise Damaged(str(error)) from error
 
 
 def _verify(folder: Path) -> None:
-    lines = (folder / SUMS).read_text(encoding="ascii").splitlines() if (folder / SUMS).exists() else []
+    lines = (folder / SUMS).read_text("ascii", "replace").splitlines() if (folder / SUMS).exists() else []
     sums = {}
     for line in lines:
         digest, _, path = line.partition("  ")
         sums[Path(path).name] = digest
-    wanted = dict.fromkeys((SUMS, DOCUMENT, *(sums or [STATE])))
-    if missing := [name for name in wanted if not (folder / name).exists()]:
-        raise ClusterError(f"the downloaded checkpoint is missing {' and '.join(missing)}; try again")
+    if missing := [name for name in dict.fromkeys((SUMS, *sums)) if not (folder / name).is_file()]:
+        raise Damaged(f"it lacks {' and '.join(missing)}")
+    if DOCUMENT not in sums or not sums.keys() & {STATE, AGGREGATOR_STATE}:
+        raise Damaged(f"its {SUMS} is truncated")
     for name, digest in sums.items():
         with (folder / name).open("rb") as file:
             if hashlib.file_digest(file, "sha256").hexdigest() != digest:
-                raise CheckpointError(
-                    f"the checkpoint's {name} does not match its SHA-256 checksum; try again"
-                )
+                raise Damaged(f"its {name} does not match its SHA-256 checksum")
 
 
-def fetch_stored(place: str, out: Path, kind: str, averaged: bool) -> list[Path]:
-    """Copy a job's model from the object store or local directory `place` to `out`, and return the files.
+def fetch_stored(place: str, kind: str, request: ModelRequest) -> list[Path]:
+    """Copy a job's model from the object store or local directory `place`, and return the files.
 
     `kind` is "finished" for the final model, "newest" for the latest checkpoint's, or "best" for the one with
-    the best evaluation. Except with "best", `averaged` adds the moving average of the weights. Raises
-    CheckpointError.
+    the best evaluation. Raises CheckpointError or Conflict.
     """
-    store = ObjectStore(place)
+    download = partial(_download_from_store, ObjectStore(place), kind, request.averaged)
     for _ in range(_ATTEMPTS - 1):
         try:
-            return _fetch_from_store(store, out, kind, averaged)
+            return fetch_intact(download, request)
         except StoreError as error:  # a running job may delete the checkpoint that is being read
             if not isinstance(error.__cause__, FileNotFoundError):
                 raise
-    return _fetch_from_store(store, out, kind, averaged)
+    return fetch_intact(download, request)
 
 
-def _fetch_from_store(store: ObjectStore, out: Path, kind: str, averaged: bool) -> list[Path]:
+def _download_from_store(
+    store: ObjectStore, kind: str, averaged: bool, folder: Path, unusable: Collection[str]
+) -> str:
     names = store.names()
-    wanted = newest_checkpoint_files(names)
+    sources = {key.name: checkpoint_files(names, key.name) for key in complete_checkpoints(names)}
     if kind == "best":
-        wanted = [BEST] if BEST in names else []
+        sources = {BEST: [BEST]} if BEST in names else {}
     elif kind == "finished" and MODEL in names:
-        wanted = [MODEL, AVERAGED] if averaged and AVERAGED in names else [MODEL]
-    if not wanted:
+        sources = {MODEL: [MODEL, AVERAGED] if averaged and AVERAGED in names else [MODEL]} | sources
+    if not sources:
         raise CheckpointError(
             f"{store.address}: {NO_BEST if kind == 'best' else 'contains no checkpoint yet'}"
         )
-    out.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=".backupsync-", dir=out) as folder:
-        for name in wanted:
-            store.download(name, Path(folder, Path(name).name))
-        return write_model_files(Path(folder), out, averaged)
+    source = next((name for name in sources if name not in unusable), "")
+    for name in sources.get(source, ()):
+        store.download(name, folder / Path(name).name)
+    return source
 
 
 def fetch_stored_traces(address: str, out: Path) -> None:
@@ -260,14 +321,10 @@ def fetch_stored_traces(address: str, out: Path) -> None:
 
 
 def fetch_model(
-    connection: Connection, job: Object, out: Path, averaged: bool, image: str | None, best: bool = False
+    connection: Connection, job: Object, request: ModelRequest, image: str | None, best: bool = False
 ) -> list[Path]:
-    """Download a cluster job's model into the directory `out`, and return the files.
-
-    It is the final model if the job has succeeded, and else the latest checkpoint's. `averaged` adds the
-    moving average of the weights, while `best` selects only the model with the best evaluation. If a
-    temporary pod must read the volume, it runs `image`, by default the aggregator's. See `Client.get_model`.
-    """
+    """Download a cluster job's model, and return the files. See `Client.get_model`."""
+    request = request._replace(run=resume_uid(job))
     info = job_of(job)
     place = checkpoint_location(parse_job(job), run_uid(job))
     if place.role != "aggregator":
@@ -277,18 +334,18 @@ def fetch_model(
         )
     if best:
         kind = "best"
-    elif info.state == "Succeeded":
-        kind = "finished"
+    elif info.state == "Succeeded" or value_at(job, "status", "memory", "progress", "phase") == "Succeeded":
+        kind = "finished"  # also if a script has failed after its training loop
     else:
         kind = "newest"
     if place.kind == "Store":
-        return fetch_stored(place.directory, out, kind, averaged)
+        return fetch_stored(place.directory, kind, request)
     command = ["python3", "-c", MODEL_SCRIPT, place.directory, kind]
     with pod_with_checkpoints(connection, job, place, image) as (pod, container):
         try:
-            return _fetch_from_pod(connection, (info.namespace, pod, container), command, out, averaged)
+            return _fetch_from_pod(connection, (info.namespace, pod, container), command, request)
         except ClusterError as error:
-            if container != "aggregator":
+            if container != "aggregator" or isinstance(error, Conflict):
                 raise
             job = connection.request("GET", paths.jobs(info.namespace, info.name), f"job {info.name}")
             if not job_of(job).finished:
@@ -296,32 +353,30 @@ def fetch_model(
             if not place.durable:
                 raise NotFound(f"job {info.name} has ended ({error}); {EMPTY_DIR_GONE}") from error
     # The job ended during the transfer, and its aggregator with it. Its volume is still there.
-    return fetch_model(connection, job, out, averaged, image, best)
+    return fetch_model(connection, job, request, image, best)
 
 
 def fetch_retained(
-    connection: Connection, name: str, out: Path, averaged: bool, image: str | None, best: bool = False
+    connection: Connection, name: str, request: ModelRequest, image: str | None, best: bool = False
 ) -> list[Path]:
     """Download the latest model from the volume that the deleted job `name` has left; return the files.
 
-    They go into the directory `out`. `averaged` adds the moving average of the weights, while `best` selects
-    only the model with the best evaluation. A temporary pod with `image` reads the volume. Raises NotFound if
-    there is no such volume, or if `image` is None.
+    A temporary pod with `image` reads the volume. Raises NotFound if there is no such volume, or no `image`.
     """
     deleted_job, place, image = retained_volume(connection, name, image)
     command = ["python3", "-c", MODEL_SCRIPT, place.directory, "retained-best" if best else "retained"]
     with temporary_reader(connection, deleted_job, place, image) as (pod, container):
-        return _fetch_from_pod(connection, (connection.namespace, pod, container), command, out, averaged)
+        return _fetch_from_pod(connection, (connection.namespace, pod, container), command, request)
 
 
 def _fetch_from_pod(
-    connection: Connection, where: tuple[str, str, str], command: list[str], out: Path, averaged: bool
+    connection: Connection, where: tuple[str, str, str], command: list[str], request: ModelRequest
 ) -> list[Path]:
-    out.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=".backupsync-", dir=out) as folder:
-        with CommandOutput(connection, *where, command) as output:
-            unpack(output, Path(folder))
-        return write_model_files(Path(folder), out, averaged)
+    def download(folder: Path, unusable: Collection[str]) -> str:
+        with CommandOutput(connection, *where, [*command, *unusable]) as output:
+            return unpack(output, folder)
+
+    return fetch_intact(download, request)
 
 
 def fetch_trace(connection: Connection, job: Object, out: Path) -> None:

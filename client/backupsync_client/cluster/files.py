@@ -13,7 +13,8 @@ from typing import IO, Final
 
 import msgspec
 
-from backupsync.kube.checkpoint_storage import checkpoint_location, run_uid
+from backupsync.checkpoints.layout import UID_PATTERN
+from backupsync.kube.checkpoint_storage import checkpoint_location, resume_uid, run_uid
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.upload.working_copy import COPY_LOG
 from backupsync_client.cluster.checkpoint_volume import (
@@ -25,7 +26,8 @@ from backupsync_client.cluster.checkpoint_volume import (
     temporary_reader,
 )
 from backupsync_client.cluster.connection import Connection
-from backupsync_client.cluster.errors import ClusterError, Invalid
+from backupsync_client.cluster.errors import ClusterError, Conflict, Invalid
+from backupsync_client.cluster.existing_files import DownloadLog, require_replaceable
 from backupsync_client.cluster.pod_exec import CommandOutput
 from backupsync_client.cluster.pods import is_running, list_pods
 from backupsync_client.cluster.types import File
@@ -75,6 +77,7 @@ for name in sorted(name for name in names if any(selects(pattern, name) for patt
         before = os.fstat(file.fileno())
         shown = os.fsencode(name).decode(errors="replace")
         header = {"path": shown, "size": before.st_size, "written": before.st_mtime}
+        header["directory"] = os.path.basename(root)
         out.write(json.dumps(header).encode() + b"\n")
         if action == "send":
             for start in range(0, before.st_size, CHUNK):
@@ -87,26 +90,40 @@ for name in sorted(name for name in names if any(selects(pattern, name) for patt
 )
 
 
+class _Origin(msgspec.Struct):
+    """The name of the directory on the volume that a sent file is from."""
+
+    directory: str = ""
+
+
 def read_files(
-    connection: Connection, name: str, paths: Sequence[str], out: Path | None, image: str | None
+    connection: Connection,
+    name: str,
+    paths: Sequence[str],
+    out: Path | None,
+    image: str | None,
+    *,
+    overwrite: bool = False,
 ) -> list[File]:
     """Return the files on the volume of job `name`, and download them into `out` unless it is None.
 
     `paths` selects files or directories by relative path or glob pattern; if it is empty, all are selected.
     `image` overrides the image of the temporary pod that mounts the volume, if one is needed.
     """
-    with _volume(connection, name, image) as (pod, container, *run):
-        command = ["python3", "-c", FILES_SCRIPT, *run, "list" if out is None else "send", *paths]
+    with _volume(connection, name, image) as (pod, container, directory, run):
+        which = "newest" if run is None else "this"
+        command = ["python3", "-c", FILES_SCRIPT, directory, which, "list" if out is None else "send", *paths]
         try:
             with CommandOutput(connection, connection.namespace, pod, container, command) as output:
                 stream = io.BufferedReader(output, _CHUNK)
-                files = list(receive(stream, out))
+                files = list(receive(stream, out, run, overwrite=overwrite))
                 output.finish()
                 return files
         except ClusterError:
             if container == CONTAINER or _is_running(connection, name, pod):
                 raise
-    return read_files(connection, name, paths, out, image)  # the pod ended, but its volume may remain
+    # The pod ended, but its volume may remain.
+    return read_files(connection, name, paths, out, image, overwrite=overwrite)
 
 
 def _is_running(connection: Connection, job: str, name: str) -> bool:
@@ -115,45 +132,53 @@ def _is_running(connection: Connection, job: str, name: str) -> bool:
 
 
 @contextmanager
-def _volume(connection: Connection, name: str, image: str | None) -> Iterator[tuple[str, str, str, str]]:
-    """Yield (pod, container, directory, which) for reading a job's files with `FILES_SCRIPT`.
+def _volume(
+    connection: Connection, name: str, image: str | None
+) -> Iterator[tuple[str, str, str, str | None]]:
+    """Yield the pod, container and directory in which to read a job's files, and the UID of its run.
 
-    `which` is "this" if the files are in `directory` itself. For a deleted job it is "newest", which selects
-    the directory of the latest job below it. `image` overrides the image of the temporary pod that mounts the
-    volume, if one is needed.
+    That UID is None for a deleted job, whose files are in the newest run below the directory. `image`
+    overrides the image of the temporary pod that mounts the volume, if one is needed.
     """
     if (job := find_job(connection, name)) is None:
         deleted_job, place, image = retained_volume(connection, name, image)
         with temporary_reader(connection, deleted_job, place, image) as (pod, container):
-            yield pod, container, place.directory, "newest"
+            yield pod, container, place.directory, None
         return
     place = checkpoint_location(parse_job(job), run_uid(job))
     if place.kind == "Store":
         raise Invalid(f"job {name}: has no volume; its files are in {place.directory}")
     with pod_with_checkpoints(connection, job, place, image) as (pod, container):
-        yield pod, container, place.directory, "this"
+        yield pod, container, place.directory, resume_uid(job)
 
 
-def receive(stream: IO[bytes], out: Path | None) -> Iterator[File]:
+def receive(
+    stream: IO[bytes], out: Path | None, run: str | None = None, *, overwrite: bool = False
+) -> Iterator[File]:
     """Parse the stream of files that `FILES_SCRIPT` sends from a pod, and yield an entry for each.
 
     Each file is saved below `out`. If `out` is None, the stream is only a listing, without contents.
+    `run` is the UID of the files' run, by default the one after which their directory is named.
     """
+    saver = None if out is None else _FileSaver(out, overwrite)
     written: dict[str, list[str]] = defaultdict(list)
     skipped = []
     while line := stream.readline():
         try:
             file = msgspec.json.decode(line, type=File, strict=False)
+            directory = msgspec.json.decode(line, type=_Origin).directory
         except msgspec.MsgspecError as error:
             raise ClusterError(f"the list of files was truncated: {error}; try again") from error
         similar = written[unicodedata.normalize("NFD", file.path.casefold())]
-        if out is None:
+        if run is None and re.fullmatch(UID_PATTERN, directory):
+            run = directory
+        if out is None or saver is None:
             yield file
         elif other := next((path for path in similar if _is_same_file(out / path, out / file.path)), None):
             _read_content(stream, file, lambda _chunk: None)
             skipped.append(f"{file.path} would overwrite {other}")
         else:
-            yield _write(stream, file, out)
+            yield saver.save(stream, file, run)
             similar.append(file.path)
     if skipped:
         raise ClusterError(
@@ -177,12 +202,48 @@ def _read_content(stream: IO[bytes], file: File, write: Callable[[bytes], object
     return ending == b"changed\n"
 
 
-def _write(stream: IO[bytes], file: File, out: Path) -> File:
-    """Save one file from a pod's download stream below `out`, and return its entry.
+class _FileSaver:
+    """Saves the files of one download below `out`."""
 
-    The entry's `changed` says whether the job wrote to the file meanwhile. An existing file is replaced only
-    once the new one is complete.
-    """
+    def __init__(self, out: Path, overwrite: bool) -> None:
+        self._out = out
+        self._overwrite = overwrite
+        self._log = DownloadLog(out)
+        self._created: list[Path] = []
+
+    def save(self, stream: IO[bytes], file: File, run: str | None) -> File:
+        """Save the next file, and return its entry. An existing one is replaced once the new one is complete.
+
+        Raises Conflict if that is not from `run`. The files that this download has added are then removed,
+        so that the directory does not mix two runs.
+        """
+        target = self._out / _checked_path(file)
+        part = target.with_name(f".backupsync-{os.getpid()}")
+        try:
+            target.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                with part.open("wb") as written:
+                    changed = _read_content(stream, file, written.write)
+                if not os.path.lexists(target):
+                    self._created.append(target)
+                elif not self._overwrite and not self._log.has(file.path, run):
+                    require_replaceable(target, part, run)
+                part.replace(target)
+            finally:
+                part.unlink(missing_ok=True)
+            self._log.add(file.path, run)
+        except Conflict:
+            for created in self._created:
+                created.unlink(missing_ok=True)
+            raise
+        except OSError as error:
+            raise ClusterError(
+                f"cannot write {target}: {error.strerror}; choose another directory"
+            ) from error
+        return msgspec.structs.replace(file, changed=changed)
+
+
+def _checked_path(file: File) -> PurePosixPath:
     path = PurePosixPath(file.path)
     if path.is_absolute() or ".." in path.parts or not path.parts:
         raise ClusterError(f"the download failed: the pod sent a path outside its directory, {file.path!r}")
@@ -190,16 +251,4 @@ def _write(stream: IO[bytes], file: File, out: Path) -> File:
         raise ClusterError(
             f"{file.path}: Windows does not allow this name; select the other files, or use WSL"
         )
-    target = out / path
-    part = target.with_name(f".backupsync-{os.getpid()}")
-    try:
-        target.parent.mkdir(parents=True, exist_ok=True)
-        try:
-            with part.open("wb") as written:
-                changed = _read_content(stream, file, written.write)
-            part.replace(target)
-        finally:
-            part.unlink(missing_ok=True)
-    except OSError as error:
-        raise ClusterError(f"cannot write {target}: {error.strerror}; choose another directory") from error
-    return msgspec.structs.replace(file, changed=changed)
+    return path

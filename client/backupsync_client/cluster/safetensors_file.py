@@ -6,14 +6,15 @@ with dtype, shape and byte range of each tensor, then the bytes.
 
 import json
 import math
-import shutil
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from msgspec import Struct
 
 from backupsync.checkpoints.layout import BEST_KEY, ITERATION_KEY, state_key_prefix
+from backupsync.checkpoints.model_metadata import RUN_KEY
 from backupsync.checkpoints.shard_files import ELEMENT_BYTES, in_aligned_order, safetensors_header
 from backupsync.errors import CheckpointError
 
@@ -23,6 +24,10 @@ _NAMES: Final = {
     "float64": "F64", "float32": "F32", "bfloat16": "BF16", "float16": "F16", "int64": "I64", "int32": "I32",
     "int16": "I16", "int8": "I8", "uint8": "U8", "bool": "BOOL",
 }  # fmt: skip
+
+
+class Damaged(CheckpointError):  # noqa: N818 -- a state of a file
+    """A model or checkpoint is incomplete or corrupt."""
 
 
 class Tensor(Struct, frozen=True):
@@ -36,12 +41,12 @@ class Tensor(Struct, frozen=True):
 
 
 def read_header(path: Path) -> tuple[dict[str, Tensor], int]:
-    """Return a file's tensors and the offset of its data. Raises CheckpointError for an invalid file."""
+    """Return a file's tensors and the offset of its data. Raises Damaged for an invalid file."""
     size = path.stat().st_size
     with path.open("rb") as file:
         length = int.from_bytes(file.read(8), "little")
         if size < 8 or length > min(_LARGEST_HEADER, size - 8):
-            raise CheckpointError(f"{path}: is truncated or not a safetensors file")
+            raise Damaged(f"{path.name}: is truncated or not a safetensors file")
         try:
             header: dict[str, Any] = json.loads(file.read(length))
             tensors = {
@@ -50,20 +55,34 @@ def read_header(path: Path) -> tuple[dict[str, Tensor], int]:
                 if name != "__metadata__"
             }
         except (ValueError, TypeError, KeyError, AttributeError) as error:
-            raise CheckpointError(f"{path}: cannot parse the safetensors header: {error}") from error
+            raise Damaged(f"{path.name}: cannot parse the safetensors header: {error}") from error
     offset = 0
     for name, tensor in sorted(tensors.items(), key=lambda item: (item[1].begin, item[1].end)):
         bytes_wanted = math.prod(tensor.shape) * ELEMENT_BYTES.get(tensor.dtype, 0)
         if tensor.begin != offset or tensor.end - tensor.begin != bytes_wanted:
-            raise CheckpointError(
-                f"{path}: the file is damaged: the byte range of tensor {name} does not match its shape"
+            raise Damaged(
+                f"{path.name}: the file is damaged: the byte range of tensor {name} does not match its shape"
             )
         offset = tensor.end
     if 8 + length + offset != size:
-        raise CheckpointError(
-            f"{path}: is truncated: it has {size} bytes, but its header declares {8 + length + offset}"
+        raise Damaged(
+            f"{path.name}: is truncated: it has {size} bytes, but its header declares {8 + length + offset}"
         )
     return tensors, 8 + length
+
+
+def _metadata(path: Path) -> dict[str, Any]:
+    """Return a file's metadata, which is empty unless it is a readable safetensors file."""
+    with suppress(OSError, ValueError, AttributeError, TypeError), path.open("rb") as file:
+        length = int.from_bytes(file.read(8), "little")
+        if length <= _LARGEST_HEADER:
+            return dict(json.loads(file.read(length)).get("__metadata__") or {})
+    return {}
+
+
+def model_run(path: Path) -> str | None:
+    """Return the UID of the run that a model file records; None for an old model, or any other file."""
+    return _metadata(path).get(RUN_KEY)
 
 
 def model_iteration(path: Path) -> int | None:
@@ -71,9 +90,7 @@ def model_iteration(path: Path) -> int | None:
 
     Returns None if there is none, as in a final model that an older version wrote.
     """
-    with path.open("rb") as file:
-        length = int.from_bytes(file.read(8), "little")
-        metadata = json.loads(file.read(length)).get("__metadata__") or {}
+    metadata = _metadata(path)
     try:
         return int(
             json.loads(metadata[BEST_KEY])["iteration"] if BEST_KEY in metadata else metadata[ITERATION_KEY]
@@ -159,10 +176,3 @@ def _rounded(data: bytes, given: str, wanted: str) -> bytes:
         quiet_nan = np.uint16(0x7FC0)
         return np.where(is_nan, quiet_nan, rounded).astype("<u2").tobytes()
     raise CheckpointError(f"cannot convert a tensor from {given} to {wanted}")
-
-
-def move_into_place(files: dict[Path, Path]) -> list[Path]:
-    """Move each key of `files` to its value, replacing an existing file, and return the destinations."""
-    for source, place in files.items():
-        shutil.move(source, place)
-    return list(files.values())

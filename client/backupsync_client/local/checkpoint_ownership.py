@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from backupsync.checkpoints.layout import ABANDONED, CLAIMS, EVALUATING, INITIAL, MODELS, PATTERN
+from backupsync.checkpoints.layout import ABANDONED, CLAIMS, EVALUATING, INITIAL, MARKER, MODELS, PATTERN
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.resume_iteration import RECORD_PATTERN
 from backupsync.errors import BackupSyncError
@@ -27,7 +27,6 @@ from backupsync_client.retired_jobs import PROGRESS_FILE
 with suppress(ImportError):  # the command line also imports this module on Windows
     import fcntl
 
-MARKER: Final = ".backupsync-job.json"
 LOCK: Final = ".backupsync-lock"
 _PARTIAL_MARKER: Final = temporary_prefix(MARKER) + "*"
 """Matches a marker file that another run is still writing, or was writing when it was killed."""

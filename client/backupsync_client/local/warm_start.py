@@ -135,6 +135,6 @@ def _checkpoints_of(name: str, directory: JobDirectory) -> str:
             f"{_FIELD}.job = {name}: that job is still running (pid {pid}); wait for it to finish, or start "
             f"from its latest checkpoint with {_FIELD}.path = {location}"
         )
-    if not has_checkpoint(location) and not Path(location, MODEL).exists():
+    if not has_checkpoint(location) and not ObjectStore(location).read(MODEL, 1):
         raise BackupSyncError(f"{_FIELD}.job = {name}: that job has no checkpoint in {location}")
     return location

@@ -110,13 +110,6 @@ def test_without_a_claim_nothing_is_written(toys, tmp_path):
         CheckpointDirectory(tmp_path, 3).save(1, model(toys), {})
 
 
-def test_a_claim_that_somebody_removed_stops_the_writer(toys, tmp_path):
-    mine = directory(tmp_path, 1)
-    (tmp_path / "claims" / "epoch-00000001.json").unlink()
-    with pytest.raises(CheckpointError, match=r"lock file.*attempt 1.*removed"):
-        mine.save(1, model(toys), {})
-
-
 def test_a_writer_is_fenced_when_another_run_claims_the_same_epoch(toys, tmp_path):
     mine = directory(tmp_path, 1)
     (tmp_path / "claims" / "epoch-00000001.json").unlink()

@@ -42,7 +42,8 @@ def test_a_sweep_is_compared(tmp_path, monkeypatch):
     assert "error" in CliRunner().invoke(app, ["compare", "slow", "none"]).stderr
 
     assert "earlier" not in call("get-model", "slow", "--local")
-    assert "replaced an existing file" in call("get-model", "fast", "--local")
+    assert "--overwrite" in CliRunner().invoke(app, ["get-model", "fast", "--local"]).stderr
+    assert "replaced an existing file" in call("get-model", "fast", "--local", "--overwrite")
     assert f"(iteration {fast['iterations']}, " in call("get-model", "fast", "--local")
     assert CliRunner().invoke(app, ["get-model", "fast", "--local"]).stderr == "", "it is the final model"
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "none"))

@@ -2,14 +2,21 @@
 
 import subprocess
 import sys
+from contextlib import nullcontext
 
 import pytest
+from message_facts import mentions
+from typer.testing import CliRunner
 
 from backupsync.kube.checkpoint_storage import checkpoint_location
-from backupsync_client.cluster import Invalid
+from backupsync.kube.names import UID_LABEL
+from backupsync_client.cli.app import app
+from backupsync_client.cluster import Conflict, Invalid, NotFound, checkpoint_volume
 from backupsync_client.cluster.checkpoint_volume import RUNS_SCRIPT, parse_job, read_runs, reader_pod
 
 from .cluster_objects import JOB, job_object
+
+CLAIM = "/api/v1/namespaces/team/persistentvolumeclaims/digits-checkpoint"
 
 
 @pytest.fixture
@@ -81,3 +88,56 @@ def test_the_claim_is_writable_only_for_removal():
         spec = reader_pod(job, place, "x", "a:1", writable=writable)["spec"]
         assert spec["volumes"][0]["persistentVolumeClaim"]["readOnly"] is not writable
         assert spec["containers"][0]["volumeMounts"][0]["readOnly"] is not writable
+
+
+@pytest.fixture
+def reused_claim(fake):
+    """A job that has not started, on the claim of an earlier one."""
+    job = job_object("Pending")
+    fake.put(JOB, job | {"spec": job["spec"] | {"checkpoint": {"storage": "1Gi"}}})
+    fake.put(CLAIM, {"metadata": {"labels": {UID_LABEL: "old"}}, "status": {"phase": "Bound"}})
+
+
+@pytest.mark.usefixtures("reused_claim")
+def test_a_claim_is_deleted_only_once_no_other_run_has_results_on_it(client, fake, claim, monkeypatch):
+    def run_here(_connection, _where, uid, remove):
+        return read_runs(kept(claim, *remove, current=uid).stdout)
+
+    monkeypatch.setattr(checkpoint_volume, "pod_with_checkpoints", lambda *_, **__: nullcontext(("pod", "")))
+    monkeypatch.setattr(checkpoint_volume, "_run_script", run_here)
+    (claim / "uid-digits" / "claims").mkdir(parents=True)
+    (claim / "uid-digits" / "model.safetensors").touch()
+    with pytest.raises(Conflict, match=r"other runs \(old\).*--all-runs"):
+        client.delete("digits", checkpoints=True)
+    assert fake.asked("DELETE") == []
+    client.checkpoints("digits", remove=["old"])
+    assert client.delete("digits", checkpoints=True) is None
+    assert not {JOB, CLAIM} & set(fake.objects)
+
+
+@pytest.mark.usefixtures("reused_claim", "kubeconfig")
+def test_a_claim_that_cannot_be_read_needs_all_runs(fake):
+    refused = CliRunner().invoke(app, ["delete", "digits", "--cluster", "--checkpoints"])
+    assert mentions(refused.stderr, "nothing was deleted", "digits-checkpoint", "--all-runs")
+    assert fake.asked("DELETE") == []
+    assert (
+        CliRunner().invoke(app, ["delete", "digits", "--cluster", "--checkpoints", "--all-runs"]).exit_code
+        == 0
+    )
+    assert not {JOB, CLAIM} & set(fake.objects)
+
+
+@pytest.mark.usefixtures("kubeconfig")
+def test_the_claim_of_a_deleted_job_is_named_and_can_be_deleted(client, fake):
+    fake.put(CLAIM, {})
+    with pytest.raises(NotFound):  # the operator did not create this one
+        client.delete("digits", checkpoints=True, all_runs=True)
+    fake.put(CLAIM, {"metadata": {"labels": {UID_LABEL: "old"}}})
+    with pytest.raises(NotFound, match=r"digits-checkpoint still holds.*--all-runs"):
+        client.delete("digits", checkpoints=True)
+    assert CLAIM in fake.objects
+    assert (
+        CliRunner().invoke(app, ["delete", "digits", "--cluster", "--checkpoints", "--all-runs"]).exit_code
+        == 0
+    )
+    assert CLAIM not in fake.objects

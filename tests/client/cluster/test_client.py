@@ -135,7 +135,7 @@ def test_suspension_touches_one_field(client, fake):
 
 def test_delete_targets_the_uid_and_returns_the_kept_claim(client, fake):
     fake.put(JOB, job_object("Running"))
-    fake.put(CLAIM, {})
+    fake.put(CLAIM, {"metadata": {"labels": {"backupsync.dev/job-uid": "uid-digits"}}})
     assert client.delete("digits") == "digits-checkpoint"
     [deletion] = fake.asked("DELETE")
     assert deletion.body["preconditions"] == {"uid": "uid-digits"}

@@ -12,7 +12,7 @@ from backupsync_client.cli import cluster_status
 from backupsync_client.cli.app import app
 from backupsync_client.cli.cluster_status import follow_job
 from backupsync_client.cluster import ClusterError, Unreachable, connection
-from backupsync_client.cluster.download import fetch_model
+from backupsync_client.cluster.download import ModelRequest, fetch_model
 
 from .cluster_objects import JOB, job_object, pod_object, pod_path
 
@@ -286,4 +286,4 @@ def test_get_model_turns_to_the_volume_when_the_job_ends_during_the_transfer(
 
     fake.api.after = end
     with pytest.raises(ClusterError, match=message):
-        fetch_model(client._connection, running, tmp_path, False, None)
+        fetch_model(client._connection, running, ModelRequest(tmp_path), None)

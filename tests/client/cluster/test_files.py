@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from backupsync.kube.checkpoint_storage import checkpoint_location
 from backupsync_client.cli.app import app
-from backupsync_client.cluster import ClusterError, Invalid, NotFound
+from backupsync_client.cluster import ClusterError, Conflict, Invalid, NotFound
 from backupsync_client.cluster.checkpoint_volume import RUNS_SCRIPT, parse_job, read_runs, reader_pod
 from backupsync_client.cluster.events import belongs_to_job
 from backupsync_client.cluster.files import FILES_SCRIPT, receive
@@ -73,6 +73,39 @@ def test_files_arrive_whole_or_not_at_all(run, tmp_path):
     assert list((tmp_path / "got" / "out").iterdir()) == []
     assert not any(file.changed for file in receive(io.BytesIO(output), tmp_path / "got"))
     assert (tmp_path / "got" / "out" / "last.pt").read_bytes() == WEIGHTS
+
+
+def download(root, out, run, which="this", **options):
+    return list(receive(io.BytesIO(script(root, which, "send").stdout), out, run, **options))
+
+
+def test_only_files_that_came_from_the_same_run_are_replaced(run, tmp_path):
+    out = tmp_path / "got"
+    result = "output [1].json"
+    for text in ("first", "second"):
+        (run / result).write_text(text)
+        download(run, out, "a")
+    download(run, out, "b")  # equal files
+    (run / result).write_text("third")
+    (run / "added").touch()
+    with pytest.raises(Conflict, match=r"json: already exists.*--overwrite"):
+        download(run, out, "c")
+    assert ((out / result).read_text(), (out / "added").exists()) == ("second", False)
+    (out / result).write_text("edited")
+    with pytest.raises(Conflict):
+        download(run, out, "a")
+    download(run, out, "c", overwrite=True)
+    assert (out / result).read_text() == "third"
+
+
+def test_the_run_of_a_deleted_job_is_known_only_from_a_directory_named_after_its_uid(run, tmp_path):
+    uid = "0b5f2c1e-7d3a-4e59-9a41-6c8e2f0d7b13"
+    download(run, tmp_path / "got", uid)
+    (run / "output [1].json").write_text("later")
+    with pytest.raises(Conflict):
+        download(run.parent, tmp_path / "got", None, "newest")
+    download(run.rename(run.with_name(uid)).parent, tmp_path / "got", None, "newest")
+    assert (tmp_path / "got" / "output [1].json").read_text() == "later"
 
 
 def test_a_file_that_is_overwritten_during_the_download_is_marked(run, tmp_path):

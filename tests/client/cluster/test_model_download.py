@@ -1,14 +1,17 @@
 """Downloading a model: the real sender script on real checkpoints, then unpacking and verification."""
 
 import io
+import os
 import subprocess
 import sys
 from functools import partial
 
 import pytest
 import torch
+from message_facts import mentions
 from safetensors.torch import load_file, save_file
 
+from backupsync.checkpoints.model_metadata import RUN, RUN_KEY
 from backupsync.errors import CheckpointError
 from backupsync.spec import JobSpec
 from backupsync.wire.chunked_array import ChunkedArray
@@ -18,9 +21,18 @@ from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.model_files import state_dict, write_models
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 from backupsync_aggregator.tensors.model_state import ModelState
-from backupsync_client.cluster import ClusterError
-from backupsync_client.cluster.download import AVERAGED, MODEL, MODEL_SCRIPT, unpack, write_model_files
-from backupsync_client.cluster.safetensors_file import extract_model, model_iteration, read_header
+from backupsync_client.cluster import ClusterError, Conflict
+from backupsync_client.cluster.download import (
+    AVERAGED,
+    MODEL,
+    MODEL_SCRIPT,
+    ModelRequest,
+    fetch_intact,
+    fetch_stored,
+    unpack,
+    write_model_files,
+)
+from backupsync_client.cluster.safetensors_file import extract_model, model_iteration, model_run, read_header
 
 SCHEMA = Schema(
     (
@@ -66,9 +78,9 @@ def directory(tmp_path):
     return checkpoints
 
 
-def sent(root, kind="newest") -> subprocess.CompletedProcess:
+def sent(root, kind="newest", *unusable) -> subprocess.CompletedProcess:
     """Run the sender as the pod does."""
-    command = [sys.executable, "-c", MODEL_SCRIPT, str(root), kind]
+    command = [sys.executable, "-c", MODEL_SCRIPT, str(root), kind, *unusable]
     return subprocess.run(command, capture_output=True, check=False, timeout=60)
 
 
@@ -84,12 +96,19 @@ class Output(io.BytesIO):
             raise ClusterError(self._done.stderr.decode())
 
 
+def from_pod(root, kind, request):
+    return fetch_intact(lambda folder, unusable: unpack(Output(sent(root, kind, *unusable)), folder), request)
+
+
+def from_store(root, kind, request):
+    return fetch_stored(str(root), kind, request)
+
+
+each_source = pytest.mark.parametrize("fetch", [from_pod, from_store])
+
+
 def fetched(tmp_path, root, *, averaged=False, kind="newest"):
-    scratch, out = tmp_path / "scratch", tmp_path / "out"
-    scratch.mkdir()
-    out.mkdir()
-    unpack(Output(sent(root, kind)), scratch)
-    return write_model_files(scratch, out, averaged)
+    return from_pod(root, kind, ModelRequest(tmp_path / "out", averaged))
 
 
 def same(path, expected):
@@ -132,8 +151,6 @@ def test_the_newest_checkpoint_is_the_one_of_the_latest_epoch(directory, tmp_pat
 
 @pytest.mark.parametrize("path", ["", "out/digits"])
 def test_the_latest_run_on_a_shared_claim_is_read(tmp_path, path):
-    import os
-
     for index, uid in enumerate(("older", "newer")):
         checkpoints = CheckpointDirectory(tmp_path / "claim" / path / uid, 3)
         checkpoints.claim(1, uid)
@@ -145,8 +162,6 @@ def test_the_latest_run_on_a_shared_claim_is_read(tmp_path, path):
 
 
 def test_a_deleted_job_does_not_return_the_model_of_the_job_that_it_had_resumed(tmp_path):
-    import os
-
     succeeded = CheckpointDirectory(tmp_path / "claim" / "uid", 3)
     succeeded.claim(1, "uid")
     succeeded.save_files(partial(write_models, trained(ema=False)))
@@ -183,7 +198,7 @@ def test_a_truncated_download_is_rejected(directory, tmp_path, missing):
     (tmp_path / "scratch").mkdir()
     with pytest.raises((ClusterError, CheckpointError)):
         unpack(Output(done), tmp_path / "scratch")
-        write_model_files(tmp_path / "scratch", tmp_path, averaged=False)
+        write_model_files(tmp_path / "scratch", ModelRequest(tmp_path))
     assert not (tmp_path / MODEL).exists()
 
 
@@ -196,13 +211,80 @@ def test_a_checkpoint_that_was_damaged_is_refused(directory, tmp_path):
         fetched(tmp_path, directory.path)
 
 
+@each_source
+@pytest.mark.parametrize(
+    ("name", "size"), [("state.safetensors", 100), ("state.safetensors", None), ("SHA256SUMS", 0)]
+)
+def test_a_damaged_checkpoint_is_skipped_with_a_warning(directory, tmp_path, fetch, name, size):
+    directory.save(6, trained(), {})
+    directory.save(7, trained(), {})
+    newest = directory.save(8, trained(), {})
+    if size is None:
+        (newest / name).unlink()
+    else:
+        os.truncate(newest / name, size)
+    warnings = []
+    (model,) = fetch(directory.path, "newest", ModelRequest(tmp_path / "out", warn=warnings.append))
+    assert model_iteration(model) == 7
+    (warning,) = warnings
+    assert mentions(warning, "from checkpoint-00000007", newest.name, name)
+    assert list((tmp_path / "out").iterdir()) == [model]
+
+
+@each_source
+@pytest.mark.parametrize("is_foreign", [False, True])
+def test_a_damaged_or_foreign_final_model_gives_way_to_the_checkpoint(directory, tmp_path, fetch, is_foreign):
+    directory.save(7, trained(), {RUN: "a"})
+    directory.save_files(partial(write_models, trained(), iteration=9, origin={RUN_KEY: "b"}))
+    if not is_foreign:
+        os.truncate(directory.path / MODEL, 100)
+    with pytest.warns(UserWarning, match="another run, b" if is_foreign else "truncated"):
+        (model,) = fetch(directory.path, "finished", ModelRequest(tmp_path / "out", run="a"))
+    assert (model_run(model), model_iteration(model)) == ("a", 7)
+
+
+@each_source
+def test_only_a_model_of_the_same_run_is_replaced(directory, tmp_path, fetch):
+    request = ModelRequest(tmp_path / "out", averaged=True, run="a")
+    for iteration in (1, 2):
+        directory.save(iteration, trained(), {})  # it records no run, like an old one
+        model, averaged = fetch(directory.path, "newest", request)
+        assert (model_run(model), model_iteration(model)) == ("a", iteration)
+    model.unlink()
+    with pytest.raises(Conflict, match=rf"{AVERAGED}.*another run \(a\).*--overwrite"):
+        fetch(directory.path, "newest", request._replace(run="b"))
+    assert list(request.out.iterdir()) == [averaged]
+    fetch(directory.path, "newest", request._replace(run="b", overwrite=True))
+    assert model_run(averaged) == "b"
+
+
+@pytest.mark.parametrize("run", ["a", None])
+def test_a_model_without_a_run_is_replaced_only_by_an_equal_one(directory, tmp_path, run):
+    request = ModelRequest(tmp_path / "out", run=run)
+    directory.save_files(partial(write_models, trained(), iteration=1))
+    assert from_store(directory.path, "finished", request) == from_store(directory.path, "finished", request)
+    directory.save_files(partial(write_models, trained(), iteration=2))
+    with pytest.raises(Conflict, match="not known to be from this run"):
+        from_store(directory.path, "finished", request)
+    assert model_iteration(request.out / MODEL) == 1
+
+
+def test_no_model_is_saved_among_the_checkpoints_of_another_run(directory, tmp_path):
+    directory.save(1, trained(), {})
+    other = CheckpointDirectory(tmp_path / "out", 3)
+    other.claim(1, "a on host")
+    with pytest.raises(Conflict, match=r"checkpoints of another run \(a\)"):
+        from_store(directory.path, "newest", ModelRequest(other.path, run="b"))
+    assert not (other.path / MODEL).exists()
+
+
 def test_an_unexpected_file_is_rejected(tmp_path):
     import tarfile
 
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w|") as archive:
         archive.addfile(tarfile.TarInfo("../../.bashrc"), io.BytesIO())
-    done = subprocess.CompletedProcess([], 0, packed.getvalue(), b"")
+    done = subprocess.CompletedProcess([], 0, b"model.safetensors\n" + packed.getvalue(), b"")
     with pytest.raises(CheckpointError, match=r"sent an unexpected file, '../../.bashrc'"):
         unpack(Output(done), tmp_path)
 

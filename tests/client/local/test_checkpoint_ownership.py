@@ -1,10 +1,12 @@
 """Checkpoint directory ownership with real runs: no run destroys another's files."""
 
 import os
+import shutil
 
 import pytest
 from message_facts import mentions
 
+from backupsync_client.cluster.safetensors_file import model_iteration, model_run
 from backupsync_client.local import checkpoint_ownership
 
 pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
@@ -114,3 +116,21 @@ def test_a_mount_point_or_link_is_emptied_but_not_removed(job):
         os.close(handle)
     assert job.call("delete", job.name, "--local", "--checkpoints").returncode == 0
     assert names(disk) == set()
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_job_whose_folder_is_removed_saves_at_once_and_keeps_its_model(job, shards):
+    out = job.directory / "out"
+    sections = {"aggregation": {"workers": 1, "shards": shards}, "checkpoint": {"path": str(out)}}
+    job.write(training={"iterations": 10**7}, **sections).start()
+    job.wait(lambda: job.iteration > 0)
+    shutil.rmtree(out.rename(job.directory / "removed"))
+    job.wait(lambda: any(out.glob("checkpoint-*")))
+    job.interrupt()
+    assert job.finish() == 130, job.explain()
+    last = job.report["iterations"] + 2
+    assert job.write(training={"iterations": last}, **sections).run() == 0, job.explain()
+    uid = job.home.read_settings().uid
+    assert (model_iteration(out / "model.safetensors"), model_run(out / "model.safetensors")) == (last, uid)
+    assert job.call("delete", job.name, "--local", "--checkpoints").returncode == 0
+    assert not out.exists(), "the job has marked the folder as its own again"

@@ -3,11 +3,14 @@
 import os
 import signal
 import tempfile
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from backupsync.checkpoints.layout import AVERAGED, BEST, CLAIMS, MODEL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
 from backupsync.spec.store_urls import is_store_url, store_url_problem
@@ -15,9 +18,9 @@ from backupsync_client.cli.backend import Backend, CommandResult
 from backupsync_client.cli.backend_selection import with_cluster_default
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.local_backend import LocalBackend
-from backupsync_client.cli.options import JobName, Output, OutputOption, ReaderImage
+from backupsync_client.cli.options import JobName, Output, OutputOption, Overwrite, ReaderImage
 from backupsync_client.cli.output import print_result
-from backupsync_client.cluster import Run, SavedCheckpoint
+from backupsync_client.cluster import Conflict, Run, SavedCheckpoint
 from backupsync_client.cluster.safetensors_file import model_iteration
 from backupsync_client.cluster.stored_run import stored_runs
 from backupsync_client.local.checkpoint_ownership import check_not_taken_over
@@ -31,8 +34,7 @@ def get_model(
         str,
         typer.Option(
             metavar="DIRECTORY",
-            help="Directory or object store URL (such as s3://…) to save the model in. Existing files are "
-            "overwritten.",
+            help="Directory or object store URL (such as s3://…) to save the model in.",
         ),
     ] = ".",
     ema: Annotated[
@@ -49,13 +51,15 @@ def get_model(
             "--best", help="Download the model with the best evaluation result, as model-best.safetensors."
         ),
     ] = False,
+    overwrite: Overwrite = False,
     image: ReaderImage = None,
     output: OutputOption = Output.TEXT,
 ) -> None:
     """Download a job's model as model.safetensors.
 
     Downloads the final model, or the model in the latest checkpoint if the job has not finished. It warns if
-    that model is untrained, and says how many iterations it is behind the job.
+    that model is untrained, and says how many iterations it is behind the job. A damaged checkpoint is
+    skipped with a warning. A different file is replaced only if it is a model of the same run.
 
     The job is looked up on the cluster unless you pass --local, even if BACKUPSYNC_TARGET is local. The
     model is read from the pod of the aggregator (the parameter server), or through a temporary pod that
@@ -77,9 +81,13 @@ def get_model(
     iteration = None
     existing = set(store.names()) if store else {file.name for file in Path(out).glob("*.safetensors")}
     with tempfile.TemporaryDirectory(prefix="backupsync-") as staging:
-        for file in jobs.get_model(
-            job, Path(staging if store else out), averaged=ema, best=best, image=image
-        ):
+        fetch = partial(jobs.get_model, job, averaged=ema, best=best, overwrite=overwrite, image=image)
+        if store is None:
+            files = fetch(Path(out))
+        else:
+            models = [BEST] if best else [MODEL, *([AVERAGED] if ema else [])]
+            files = _fetch_for_store(fetch, store, () if overwrite else models, Path(staging))
+        for file in files:
             iteration = model_iteration(file)
             if store:
                 store.upload(file, file.name)
@@ -93,6 +101,20 @@ def get_model(
     print_result(
         CommandResult(text=text, data={"job": job, "files": list(sizes), "iteration": iteration}), output
     )
+
+
+def _fetch_for_store(
+    fetch: Callable[[Path], Sequence[Path]], store: ObjectStore, protected: Sequence[str], staging: Path
+) -> Sequence[Path]:
+    """Fetch a model onto copies of the store's claims and `protected` files, so that they are checked too."""
+    (staging / CLAIMS).mkdir()
+    for name in store.names():
+        if name in protected or name.rpartition("/")[0] == CLAIMS:
+            store.download(name, staging / name)
+    try:
+        return fetch(staging)
+    except Conflict as error:
+        raise Conflict(str(error).replace(str(staging), store.address)) from error
 
 
 def _store_at(out: str) -> ObjectStore | None:

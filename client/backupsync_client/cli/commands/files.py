@@ -10,7 +10,7 @@ import typer
 from backupsync_client.cli.backend import CommandResult
 from backupsync_client.cli.backend_selection import with_cluster
 from backupsync_client.cli.cluster_backend import ClusterBackend
-from backupsync_client.cli.options import JobName, Output, OutputOption, ReaderImage
+from backupsync_client.cli.options import JobName, Output, OutputOption, Overwrite, ReaderImage
 from backupsync_client.cli.output import print_message, print_result
 from backupsync_client.cluster import Client, NotFound
 from backupsync_client.formatting import size
@@ -58,22 +58,24 @@ def get_files(
         Path | None,
         typer.Option(
             metavar="DIRECTORY",
-            help="Directory to save the files in. Existing files are overwritten. (default: the job's name)",
+            help="Directory to save the files in. (default: the job's name)",
         ),
     ] = None,
+    overwrite: Overwrite = False,
     image: ReaderImage = None,
     output: OutputOption = Output.TEXT,
 ) -> None:
     """Download the files that a job's script has written on a cluster.
 
     This works during and after the job. The files are read from the pod that writes them, or through a
-    temporary pod that mounts their volume. `backupsync files` lists them.
+    temporary pod that mounts their volume. `backupsync files` lists them. A different file is replaced only
+    if it was downloaded from the same run, as .backupsync-downloads in the directory records.
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     out = out or Path(job)
     with target.client() as client:
         _note_checkpoints_only(client, job)
-        downloaded = client.get_files(job, out, paths or (), image=image)
+        downloaded = client.get_files(job, out, paths or (), image=image, overwrite=overwrite)
     text = [f"{out / file.path}  ({size(file.size)})" for file in downloaded]
     note = "" if downloaded else _no_files(job)
     if changed := [file.path for file in downloaded if file.changed]:

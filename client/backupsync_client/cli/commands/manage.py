@@ -60,6 +60,14 @@ def delete(
     checkpoints: Annotated[
         bool, typer.Option("--checkpoints", help="Also delete the job's checkpoints and models.")
     ] = False,
+    all_runs: Annotated[
+        bool,
+        typer.Option(
+            "--all-runs",
+            help="With --checkpoints, also delete the models of earlier jobs with this name, which share the "
+            "volume (cluster only).",
+        ),
+    ] = False,
     wait: Annotated[
         bool, typer.Option("--wait", help="Wait until the job and its pods are gone (cluster only).")
     ] = False,
@@ -76,4 +84,7 @@ def delete(
     On a cluster, the job's pods are stopped, and files in an object store are always kept. A local job must
     be stopped first.
     """
-    print_result(jobs.delete(job, checkpoints=checkpoints, wait=wait, timeout=timeout), output)
+    if all_runs and not checkpoints:
+        raise BackupSyncError("--all-runs applies only with --checkpoints; pass both, or neither")
+    result = jobs.delete(job, checkpoints=checkpoints, all_runs=all_runs, wait=wait, timeout=timeout)
+    print_result(result, output)
