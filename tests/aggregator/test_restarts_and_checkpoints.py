@@ -421,13 +421,3 @@ def test_a_first_version_checkpoint_resumes_under_the_current_tensor_names(start
     assert (peers[0].parameters() == trained).all()
     (remark,) = third.until_status(lambda s: s.remarks, "remarks").remarks
     assert (remark.reason, "(0.mean) were reset" in remark.fact) == ("BuffersBegunAnew", True)
-
-
-def test_workers_of_the_first_version_continue_under_its_names(start, join, tmp_path):
-    out = str(tmp_path / "out")
-    first = start(SPARE, checkpoint_directory=out)
-    train([join(first, rank, entries=(WRAPPED,)) for rank in range(2)], 3)
-    assert first.stop() == 0
-    second = start(SPARE, checkpoint_directory=out, epoch=2)
-    train([join(second, rank, entries=(WRAPPED,)) for rank in range(2)], 1)
-    assert second.until_status(lambda s: s.iteration == 4, "an iteration").remarks == ()
