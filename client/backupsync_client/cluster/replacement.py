@@ -5,6 +5,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from pydantic import ValidationError
+
 from backupsync import reasons
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import (
@@ -14,6 +16,7 @@ from backupsync.kube.checkpoint_storage import (
     run_uid,
     size_of,
 )
+from backupsync.kube.template_validation import template_problems
 from backupsync.spec.quantities import parse_quantity
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job, submitted_job
@@ -115,6 +118,8 @@ def _stopped_job(
         job = find_job(connection, name)
     if job is not None:
         _require_stopped(job_of(job), option)
+    if job is not None and _was_refused(job_of(job)):
+        _require_readable_spec(job, option)
     return job
 
 
@@ -134,7 +139,25 @@ def _has_stopped(job: Job) -> bool:
     accepted = job.condition("Accepted")
     if accepted is not None and accepted.reason in (reasons.UPLOAD_PENDING, reasons.UPLOAD_FAILED):
         return True  # it has never started
-    return job.finished or job.deleting or (job.suspend and job.state == "Suspended")
+    return _was_refused(job) or job.finished or job.deleting or (job.suspend and job.state == "Suspended")
+
+
+def _was_refused(job: Job) -> bool:
+    """Whether the operator has never started the job, because its spec is invalid."""
+    accepted = job.condition("Accepted")
+    return accepted is not None and accepted.reason == reasons.INVALID_SPEC and job.start_time is None
+
+
+def _require_readable_spec(job: Object, option: str) -> None:
+    """Raise Conflict unless a refused job's spec tells which checkpoints it would have continued."""
+    with suppress(ValidationError):
+        if not any(template_problems(parse_job(job))):
+            return
+    name = job["metadata"]["name"]
+    raise Conflict(
+        f"{option}: cannot read the invalid spec of job {name}, which has never started; delete it with "
+        f"`backupsync delete {name} --cluster -n {job['metadata']['namespace']}`, and submit again"
+    )
 
 
 def _suspension_refusal(job: Job) -> str:

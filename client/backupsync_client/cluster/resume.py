@@ -52,9 +52,11 @@ def _after_existing_job(submission: Submission, earlier: Object) -> Submission:
     Raises BackupSyncError if that job kept no checkpoints, or if the new manifest changes their location or a
     setting that must stay the same, as a local `run --resume` does.
     """
-    before = parse_job(earlier)
     progress = job_of(earlier).progress
-    if not (progress and progress.iteration) and not before.spec.checkpoint.resume_from:
+    has_trained = bool(progress and progress.iteration)
+    # A job that has not started has recorded no defaults, such as its volume.
+    before = parse_job(earlier) if has_trained else submitted_job(earlier)
+    if not has_trained and not before.spec.checkpoint.resume_from:
         return submission
     fields = {"resumeFrom": resume_uid(earlier), "runDirectory": before.spec.checkpoint.run_directory}
     submission = with_checkpoint_fields(submission, fields)
@@ -72,7 +74,7 @@ def _after_existing_job(submission: Submission, earlier: Object) -> Submission:
             f"--resume: in the earlier job {submission.name}, {place_before.message}, but in the new one "
             f"{place.message}; keep the earlier spec.checkpoint to resume, or start over with --replace"
         )
-    if progress and progress.iteration:  # a job that was refused may itself have had the wrong settings
+    if progress and has_trained:  # a job that was refused may itself have had the wrong settings
         check_fixed_settings(submission.name, job.spec, FixedSettings.of(before.spec), progress.best)
     return submission
 

@@ -249,6 +249,47 @@ def test_a_job_is_resumed_again_and_again_in_its_first_directory(fake, options, 
         started(fake, TRAINED)
 
 
+def held_back(fake, reason, **status):
+    """Give the job the status of one that the operator does not start, which has no defaults."""
+    accepted = {"type": "Accepted", "status": "False", "reason": reason, "message": ""}
+    fake.put(JOB, fake.objects[JOB] | {"status": {"state": "Pending", "conditions": [accepted]} | status})
+
+
+@pytest.mark.parametrize("reason", ["UploadPending", "InvalidSpec"])
+def test_a_resume_on_the_default_volume_can_be_repeated_if_its_job_has_not_started(fake, reason):
+    failed_job(fake, "--name train", "job.yaml")
+    assert submit("--resume --name train", "job.yaml").exit_code == 0
+    held_back(fake, reason)
+    again = submit("--resume --name train", "job.yaml")
+    assert again.exit_code == 0, again.stderr
+    assert fake.objects[JOB]["spec"]["checkpoint"] == {"resumeFrom": "uid-train"}
+
+
+def test_a_job_that_was_refused_for_its_mount_can_be_replaced(fake):
+    fake.put(f"{CORE}/persistentvolumeclaims/sets", {"spec": {"accessModes": ["ReadWriteMany"]}})
+    assert submit("--mount sets:/data").exit_code == 0
+    held_back(fake, "InvalidSpec")
+    result = submit("--replace --mount sets:/data:ro")
+    assert result.exit_code == 0, result.stderr
+    assert "readOnly" in json.dumps(fake.objects[JOB]["spec"])
+
+
+def test_a_started_job_with_an_invalid_edit_is_not_replaced(fake):
+    assert submit().exit_code == 0
+    held_back(fake, "InvalidSpec", state="Running", startTime="2027-01-01T00:00:00Z")
+    before = fake.objects
+    assert "is Running" in submit("--replace").stderr and fake.objects == before
+
+
+@pytest.mark.parametrize("invalid", [{"training": {"batchSize": 0}}, {"worker": {"template": {"spec": 1}}}])
+def test_a_refused_job_whose_spec_cannot_be_read_has_to_be_deleted(fake, invalid):
+    assert submit().exit_code == 0
+    fake.put(JOB, fake.objects[JOB] | {"spec": fake.objects[JOB]["spec"] | invalid})
+    held_back(fake, "InvalidSpec")
+    before = fake.objects
+    assert "backupsync delete train" in submit("--replace").stderr and fake.objects == before
+
+
 def suspending_job(fake, **status):
     """Leave a job that still runs although it has been asked to suspend, and its claim."""
     failed_job(fake, ON_CLAIM, "job.yaml")
