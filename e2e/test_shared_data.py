@@ -109,7 +109,9 @@ def test_a_writable_mount_changes_the_volume_only_if_the_job_asks_for_that(ns: N
     ns.start_durable("careful", **reading("dataset", read_only=False)).wait_until_succeeded()
     assert permissions(dataset) == before
 
-    manifest = job_manifest("asking", **reading("dataset", read_only=False))
+    # The kubelet applies fsGroup to a local volume only if no other pod has it mounted.
+    other = team_volume(ns, "other")
+    manifest = job_manifest("asking", **reading("other", read_only=False))
     changes = {"metadata": {"annotations": {PERMISSIONS_ANNOTATION: CHANGE}}}
     ns.start("asking", merged(manifest, changes)).wait_until_succeeded()
-    assert permissions(dataset)["private"] == (COLLEAGUE, USER, "0o100660")
+    assert permissions(other)["private"] == (COLLEAGUE, USER, "0o100660")
