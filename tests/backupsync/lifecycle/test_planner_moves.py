@@ -109,19 +109,19 @@ def broken_pod(job, seconds):
 
 OBSTACLES = (no_obstacle, long_start, no_room, full_quota, broken_pod)
 MINUTES = {
-    ("worker", "notice"): (2, 7, 127, 127, 2),
-    ("worker", "slow"): (7, 12, 125, 122, 17),
+    ("worker", "notice"): (2, 7, 125, 125, 2),
+    ("worker", "slow"): (7, 12, 129, 122, 17),
     ("worker", "threshold"): (8, NEVER, 368, 368, 18),
-    ("shard", "notice"): (1, 6, 125, 125, 2),
-    ("shard", "slow"): (1, 6, 136, 136, 11),
+    ("shard", "notice"): (1, 6, 123, 123, 2),
+    ("shard", "slow"): (1, 6, 127, 127, 11),
     ("shard", "no worker"): (1, 6, NEVER, NEVER, 2),
-    ("aggregator", "notice"): (2, 12, 128, 123, 2),
-    ("aggregator", "slow"): (2, 12, 137, 122, 3),
-    ("DDP worker", "notice"): (1, 6, 127, 135, 2),
-    ("DDP worker", "slow"): (6, 11, 124, 136, 16),
+    ("aggregator", "notice"): (2, 12, 126, 122, 2),
+    ("aggregator", "slow"): (2, 12, 128, 130, 3),
+    ("DDP worker", "notice"): (1, 6, 125, 122, 2),
+    ("DDP worker", "slow"): (6, 11, 128, 128, 16),
     ("DDP worker", "threshold"): (8, 13, 368, 368, 18),
     ("DDP worker", "crashes"): (2, 7, EARLY, EARLY, 2),
-    ("DDP aggregator", "notice"): (1, 6, 127, 122, 1),
+    ("DDP aggregator", "notice"): (1, 6, 125, 121, 1),
 }
 """When the old pod has gone and the job trains again, for each of the obstacles. A start takes a minute."""
 
