@@ -39,7 +39,7 @@ def job() -> BackupSyncJob:
     """Return the manifest that all jobs share."""
     sizes = {"mode": "BackupSync", "workers": WORKERS - BACKUPS, "backupWorkers": BACKUPS}
     result: dict[str, Any] = manifest("planned", iteration_time.model_program(1), sizes, 1_000_000)
-    result["spec"]["stragglers"] = {"mode": "Enforce"}
+    result["spec"]["stragglers"] = {"mode": "Enforce", "rule": "Threshold"}
     return BackupSyncJob.model_validate(result)
 
 
