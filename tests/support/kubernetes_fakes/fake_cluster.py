@@ -29,6 +29,7 @@ class StubAggregator(Aggregator):
         self.owner = launch.uid
         """The uid in its pod's labels: another one if the job was restored from a backup."""
         self.total = launch.manifest["spec"]["training"].get("iterations", 10**9) or 0
+        self.redistributes = launch.parsed_job.spec.aggregation.redistributes
         self.end_seen = self.mute = False
         self.last: AggregatorStatus | None = None
 
@@ -44,6 +45,7 @@ class StubAggregator(Aggregator):
         else:
             self.iteration = min(self.total, self.iteration + 1)
             self.phase = "Succeeded" if self.iteration >= self.total else "Training"
+        self.fewest_workers = int(self.redistributes and self.phase == "Training")
         self.end_seen = self.end_seen or self.phase in ("Succeeded", "Suspended")
         alike = {"start": 0, "state": "Live", "phase": "compute", "commits": self.iteration}
         self.members = {pair: MemberStatus(rank=pair[0], attempt=pair[1], **alike) for pair in live}
