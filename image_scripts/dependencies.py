@@ -46,11 +46,12 @@ def main(extras: str, directory: str) -> None:
     project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
     requirements = list(requirements_of(project, extras.split(",")))
     there = {canonicalize_name(r.name) for r in requirements if provided_by_base(r)}
-    pins = Path("constraints.txt").read_text(encoding="utf-8").splitlines()
-    kept = [pin for pin in pins if canonicalize_name(pin.partition("==")[0].strip()) not in there]
+    lines = Path("constraints.txt").read_text(encoding="utf-8").splitlines()
+    pins = [line for line in lines if not line.startswith("#")]
+    kept = [pin for pin in pins if canonicalize_name(Requirement(pin).name) not in there]
     missing = [str(r) for r in requirements if canonicalize_name(r.name) not in there]
-    for name, lines in (("requirements.txt", missing), ("constraints.txt", kept)):
-        (Path(directory) / name).write_text("\n".join([*lines, ""]), encoding="utf-8")
+    for name, content in (("requirements.txt", missing), ("constraints.txt", kept)):
+        (Path(directory) / name).write_text("\n".join([*content, ""]), encoding="utf-8")
 
 
 if __name__ == "__main__":

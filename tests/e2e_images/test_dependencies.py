@@ -39,7 +39,7 @@ def install(dependencies, tmp_path, monkeypatch):
         dependencies.main(extras, "wanted")
         required = (tmp_path / "wanted/requirements.txt").read_text().split("\n")
         pinned = (tmp_path / "wanted/constraints.txt").read_text().split("\n")
-        return {Requirement(line).name for line in required if line}, {p.partition("==")[0] for p in pinned}
+        return tuple({Requirement(line).name for line in lines if line} for lines in (required, pinned))
 
     return run
 
