@@ -34,7 +34,7 @@ REQUIRED: Final = (*CONDA, "prometheus", "promtool")
 """What every cluster has. The packages of Prometheus are of version 2, which rejects the chart's config."""
 TAGS: Final = {"prometheus": "remove_all_sd,enable_kubernetes_sd"}
 """Build tags by module. Prometheus keeps only Kubernetes discovery, as the cloud SDKs dominate its build."""
-GO_VERSION: Final = (1, 26)
+GO_VERSION: Final = (1, 27)
 PACKAGES: Final = {
     "etcd": "etcd-server",
     "containerd": "containerd",

@@ -25,7 +25,7 @@ def silent_until_reported(log, title):
 def test_a_go_build_is_reported_while_it_runs(log, tmp_path, monkeypatch):
     go = tmp_path / "go"
     waiting = silent_until_reported(log, "cluster: building promtool")
-    go.write_text(f"#!/bin/sh\n[ $1 = env ] && echo go1.26.0 && exit\n{waiting}\n")
+    go.write_text(f"#!/bin/sh\n[ $1 = env ] && echo go1.27.0 && exit\n{waiting}\n")
     go.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
 

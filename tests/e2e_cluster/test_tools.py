@@ -12,7 +12,7 @@ case $3 in coredns=*) echo "nothing provides $3" >&2; exit 1;; esac
 printf $3 > $2/bin/helm
 """
 GO = """#!/bin/sh
-[ $1 = env ] && echo go1.26.0 && exit
+[ $1 = env ] && echo go1.27.0 && exit
 while [ "$1" != -o ]; do shift; done
 printf $3 > $2
 """
@@ -63,7 +63,7 @@ def test_an_unavailable_binary_is_reported(install, name, reason):
 
 @pytest.mark.parametrize(
     ("version", "good"),
-    [("go1.26.0", True), ("go1.30", True), ("go2.0", True), ("go1.25.9", False), ("devel go1.27-abc", True)],
+    [("go1.27.0", True), ("go1.30", True), ("go2.0", True), ("go1.26.9", False), ("devel go1.28-abc", True)],
 )
 def test_only_a_recent_go_builds_kubernetes(version, good):
     assert tools.recent_enough(version) is good

@@ -42,7 +42,7 @@ def build_library() -> Path:
     BUILD_DIRECTORY.mkdir(parents=True, exist_ok=True)
     unfinished = library.with_suffix(f".{os.getpid()}")
     # With the driver's soname, the preloaded library also answers torch's dlopen("libcuda.so.1").
-    command = ["g++", "-std=c++17", "-O1", "-shared", "-fPIC", "-Wl,-soname,libcuda.so.1,-Bsymbolic"]
+    command = ["g++", "-std=c++23", "-O1", "-shared", "-fPIC", "-Wl,-soname,libcuda.so.1,-Bsymbolic"]
     command += [f"-I{directory}" for directory in include_directories()]
     command += [file for file in files if file.suffix == ".cpp"]
     subprocess.run([*command, "-ldl", "-o", unfinished], check=True)
