@@ -6,7 +6,7 @@ RELEASE_VENV := .venv-release
 SITE_VENV ?= out/site-env
 IN_SHARD := $(if $(SHARD),--shard=$(SHARD))
 PACKAGES_TO_COVER := backupsync client operator worker_image aggregator_image
-CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "BackupSync needs Python 3.11 or newer, this is %s: set PYTHON=/path/to/python3.11" % sys.version.split()[0])'
+CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "This checkout needs Python 3.15 or newer, this is %s: set PYTHON=/path/to/python3.15" % sys.version.split()[0])'
 .DEFAULT_GOAL := help
 .PHONY: help setup demo demo-stragglers test test-slow test-gpu explore parity chart-test test-all lint format images cluster cluster-down e2e e2e-full bench bench-full bench-cluster paper paper-quick docs site clean
 .PHONY: coverage mutate test-affected test-integration test-wheel lint-workflows dev-install release check-tag publish-images publish
@@ -76,7 +76,7 @@ parity: setup ## Check that public architectures train as in a plain PyTorch loo
 chart-test: setup ## Test the chart, its alerts and dashboards (helm, promtool, prometheus: on the PATH, or `make cluster`)
 	REQUIRE_HELM=1 REQUIRE_PROMETHEUS=1 $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder --suite chart $(ARGS)
 
-test-all: ## Run the tests on Python 3.11 to 3.14, the lowest versions of the dependencies and the newest torch (ROWS=)
+test-all: ## Run the tests on Python 3.11 to 3.15, the lowest versions of the dependencies and the newest torch (ROWS=)
 	$(PYTHON) tests/matrix.py $(ROWS) --args='$(ARGS)'
 
 lint: setup ## Run ruff, mypy --strict and import-linter
@@ -112,7 +112,7 @@ publish-images: ## Build the images for this machine's architecture, and push th
 publish: ## Publish the multi-architecture images and the chart to REGISTRY, and dist as a GitHub release
 	$(PYTHON) -m release publish
 
-cluster: ## Start a Kubernetes cluster on this machine (root, Go 1.26; prints KUBECONFIG), or repair it
+cluster: ## Start a Kubernetes cluster on this machine (root, Go 1.27; prints KUBECONFIG), or repair it
 	@cd e2e && $(PYTHON) -m cluster up
 
 cluster-down: ## Stop the cluster; keep only its binaries, images and logs in .cluster

@@ -3,7 +3,7 @@
 # PYTHON_IMAGE may be any image with Python 3.11 or newer and pip. If it contains torch, that is used. Otherwise
 # the image gets PyTorch's CPU build, without 4 GB of CUDA libraries, as the aggregator uses no GPU. If you set
 # PIP_INDEX_URL or PIP_EXTRA_INDEX_URL, or PyTorch's index is unreachable, torch comes from pip's index instead.
-ARG PYTHON_IMAGE=python:3.13-slim
+ARG PYTHON_IMAGE=python:3.15-slim
 
 FROM ${PYTHON_IMAGE} AS dependencies
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore

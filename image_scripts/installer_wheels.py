@@ -12,7 +12,7 @@ import tomllib
 from pathlib import Path
 from typing import Final
 
-PYTHON_VERSIONS: Final = ("3.11", "3.12", "3.13", "3.14")
+PYTHON_VERSIONS: Final = ("3.11", "3.12", "3.13", "3.14", "3.15")
 _GLIBC_MINORS: Final = range(17, 29)
 """torch's own wheels need glibc 2.28, so no wheel may need a newer one."""
 

@@ -3,7 +3,7 @@
 # PYTHON_IMAGE may be any image with Python 3.11 or newer. BUILD_IMAGE, where everything is installed, needs pip
 # too, and the same Python at the same path.
 # The image is also the init container that brings the worker into users' own images (/opt/backupsync/installer).
-ARG PYTHON_IMAGE=python:3.13-slim
+ARG PYTHON_IMAGE=python:3.15-slim
 ARG BUILD_IMAGE=${PYTHON_IMAGE}
 
 FROM ${BUILD_IMAGE} AS dependencies

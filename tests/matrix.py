@@ -23,10 +23,11 @@ ROWS = (
     ("3.12", "3.12", "constraints.txt", FULL),
     ("3.13", "3.13", "constraints.txt", FULL),
     ("3.14", "3.14", "constraints.txt", FULL),
+    ("3.15", "3.15", "constraints.txt", FULL),
     # Without the extras whose client needs newer versions; tests/conftest.py omits their tests.
     ("lowest", "3.11", "constraints-lowest.txt", ".[test]"),
     ("frameworks", "3.11", "constraints-lowest.txt", ".[test,transformers,lightning]"),
-    ("newest", "3.13", "constraints.txt", ".[dev]"),
+    ("newest", "3.15", "constraints.txt", ".[dev]"),
     # Up to torch 2.14, "nccl" is another backend. The mock cannot run torch 2.6, which uses CUDA 12.
     ("older-nccl", "3.11", "constraints.txt", ".[dev]"),
 )

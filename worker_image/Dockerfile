@@ -3,7 +3,7 @@
 # PYTHON_IMAGE may be any image with Python 3.11 or newer and pip. If it contains torch (for CUDA, say), that
 # is used. Otherwise torch comes from the package index, by default with CUDA. TORCH_BACKEND selects another of
 # PyTorch's builds, such as cpu for a smaller image or cu126 for an older driver.
-ARG PYTHON_IMAGE=python:3.13-slim
+ARG PYTHON_IMAGE=python:3.15-slim
 
 # torch.compile needs a compiler and Python's headers, and so do the operations that torch hands to Triton.
 # Debian's torch has its headers in a separate package. NCCL needs the verbs libraries for RDMA.

@@ -24,7 +24,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        row: ["3.11", "3.12", "3.13", "3.14", lowest, frameworks, newest, older-nccl]
+        row: ["3.11", "3.12", "3.13", "3.14", "3.15", lowest, frameworks, newest, older-nccl]
     env:
       OMP_WAIT_POLICY: PASSIVE
     steps:
@@ -39,6 +39,7 @@ jobs:
             3.12
             3.13
             3.14
+            3.15
       - uses: azure/setup-helm@v4
       - run: make test-all ROWS=${{ matrix.row }}
 
@@ -51,7 +52,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: azure/setup-helm@v4
       - run: make check-tag GIT_TAG="$GITHUB_REF_NAME"
       - if: vars.REGISTRY == ''
@@ -145,7 +146,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - id: pages
         uses: actions/configure-pages@v5
       - run: make site

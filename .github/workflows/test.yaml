@@ -35,7 +35,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: azure/setup-helm@v4
       - run: make ${{ matrix.targets }}
 
@@ -63,7 +63,7 @@ jobs:
         with:
           python-version: |
             3.11
-            3.13
+            3.15
       - uses: azure/setup-helm@v4
       - run: make test-all ROWS=${{ matrix.row }} ARGS=--suite=${{ matrix.suite }}
 
@@ -76,7 +76,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
       - run: go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
       - run: make lint-workflows
@@ -97,10 +97,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
       - run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring # for the base images
       - if: ${{ !inputs.full-e2e }}

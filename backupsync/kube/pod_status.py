@@ -23,10 +23,10 @@ _NO_WORKER: Final = {
         "does not contain BackupSync; set spec.worker.installBackupSync to true"
     ),
     r"\AUnknown option: -P\b|future feature annotations is not defined\Z": (
-        "has a Python older than 3.11; use an image with Python 3.11 to 3.14"
+        "has a Python older than 3.11; use an image with Python 3.11 to 3.15"
     ),
     r'exec: "python3": executable file not found|executable file `python3` not found': (
-        "has no python3 on its PATH that the pod's user can run; use an image with Python 3.11 to 3.14, or "
+        "has no python3 on its PATH that the pod's user can run; use an image with Python 3.11 to 3.15, or "
         "set PATH or securityContext.runAsUser in the container"
     ),
 }

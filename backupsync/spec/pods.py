@@ -35,7 +35,7 @@ class WorkerSpec(RoleSpec):
     starts one for each GPU that the template requests. Defaults to 1, whatever the number of GPUs."""
     install_backup_sync: bool | None = None
     """Installs BackupSync when a worker's pod starts, so that the template can name any image with Python
-    3.11 to 3.14 and torch 2.6 or newer. An init container brings the packages, so no network is needed.
+    3.11 to 3.15 and torch 2.6 or newer. An init container brings the packages, so no network is needed.
     program.requirements implies it."""
 
     @property

@@ -78,6 +78,6 @@ def test_a_release_builds_its_arm_images_for_arm(commands, tmp_path):
 
 
 def test_an_old_python_is_refused_before_the_build(commands, tmp_path):
-    done = make_with("import sys; sys.version_info = (3, 9, 6)", "images", tmp_path)
-    assert mentions(done.stderr, "Python 3.11", "PYTHON=")
+    done = make_with("import sys; sys.version_info = (3, 14, 8)", "images", tmp_path)
+    assert mentions(done.stderr, "Python 3.15", "PYTHON=")
     assert not commands.exists()

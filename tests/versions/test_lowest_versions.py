@@ -1,5 +1,6 @@
 """The versions that pyproject.toml promises are those that `make test-all` tries."""
 
+import re
 import runpy
 import tomllib
 from itertools import chain
@@ -43,7 +44,7 @@ def promised() -> dict[str, str]:
 
 def pinned(file: str) -> dict[str, str]:
     lines = (line.partition("#")[0].strip() for line in (ROOT / file).read_text().splitlines())
-    pairs = (line.split("==") for line in lines if line)
+    pairs = (re.split("[=<]=", line) for line in lines if line)
     return {canonicalize_name(name): version for name, version in pairs}
 
 
@@ -104,5 +105,5 @@ def test_every_python_promised_is_tried():
     matrix = (ROOT / "tests" / "matrix.py").read_text()
     prefix = "Programming Language :: Python :: 3."
     promised = [c.rpartition(" ")[2] for c in PROJECT["classifiers"] if c.startswith(prefix)]
-    assert promised == ["3.11", "3.12", "3.13", "3.14"]
+    assert promised == ["3.11", "3.12", "3.13", "3.14", "3.15"]
     assert all(f'("{version}", "{version}", "constraints.txt", FULL)' in matrix for version in promised)

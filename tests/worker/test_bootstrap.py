@@ -238,11 +238,11 @@ def test_an_image_without_torch_is_rejected_before_anything_is_installed(tmp_pat
     [
         ("3.11", True, "2.6.0+cu124", []),
         ("3.13", True, "2.10.0", []),
-        ("3.14", True, "2.16.0", []),
-        ("3.10", True, "2.8.0", [r"Python 3.10.*3.11 to 3.14"]),
+        ("3.15", True, "2.16.0", []),
+        ("3.10", True, "2.8.0", [r"Python 3.10.*3.11 to 3.15"]),
         ("3.13t", True, "2.8.0", ["is Python 3.13t"]),
         ("3.12", True, "2.5.1", [r"torch 2.5.1.*torch 2.6"]),
-        ("3.15", False, "", ["is Python 3.15", "musl", "torch is not installed"]),
+        ("3.16", False, "", ["is Python 3.16", "musl", "torch is not installed"]),
     ],
 )
 def test_every_mismatch_is_named(python, glibc, torch, expected):

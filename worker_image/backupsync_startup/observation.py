@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 OBSERVE_VARIABLE = "BACKUPSYNC_OBSERVE"
-PYTHON_VERSIONS = ((3, 11), (3, 12), (3, 13), (3, 14))
+PYTHON_VERSIONS = ((3, 11), (3, 12), (3, 13), (3, 14), (3, 15))
 MINIMUM_TORCH = (2, 6)
 _LAUNCH_VARIABLE = "BACKUPSYNC_OBSERVED_LAUNCH"
 """The environment variable in which a rank that BackupSync measures records its torchrun or srun launch. Its

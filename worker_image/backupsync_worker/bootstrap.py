@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import NoReturn
 from urllib.parse import unquote, urlsplit
 
-PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14")
+PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 """The Python versions that the user's image may have: those for which the init container brings wheels."""
 MINIMUM_TORCH = (2, 6)
 REQUIREMENTS_VARIABLE = "BACKUPSYNC_REQUIREMENTS"

@@ -2602,7 +2602,7 @@ spec:
                   installBackupSync:
                     description: >-
                       Installs BackupSync when a worker's pod starts, so that the template can name any
-                      image with Python 3.11 to 3.14 and torch 2.6 or newer. An init container brings
+                      image with Python 3.11 to 3.15 and torch 2.6 or newer. An init container brings
                       the packages, so no network is needed. program.requirements implies it.
                     type: boolean
               aggregator:

@@ -44,7 +44,7 @@ class PodOptions(NamedTuple):
         _pod_option(
             "--image",
             metavar="IMAGE",
-            help="With a script, the image in which it runs. Any image with Python 3.11 to 3.14 "
+            help="With a script, the image in which it runs. Any image with Python 3.11 to 3.15 "
             "and torch 2.6 or newer works. (default: the operator's worker image)",
         ),
     ] = None

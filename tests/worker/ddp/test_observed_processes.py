@@ -71,7 +71,7 @@ def test_the_ranks_of_a_torchrun_that_an_observed_process_starts_are_observed(py
     ("code", "variables", "facts"),
     [
         ("", {"BACKUPSYNC_OBSERVE": "on"}, ("BACKUPSYNC_OBSERVE", "'on'", "1 or 0")),
-        ("sys.version_info = (3, 10, 0)", {}, ("Python 3.10", "3.11 to 3.14")),
+        ("sys.version_info = (3, 10, 0)", {}, ("Python 3.10", "3.11 to 3.15")),
         ("sys.modules['zmq'] = None", {"TORCH": "2.6.0a0"}, ("zmq", "[worker]")),
         ("", {"TORCH": "unknown"}, ("ValueError", "report")),
     ],
