@@ -25,11 +25,10 @@ def spawn(
     log.parent.mkdir(parents=True, exist_ok=True)
     environment = os.environ | {"CLUSTER_GROUPS": " ".join(map(str, groups))}
     to_log = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-    pid = os.posix_spawn(
-        "/bin/sh",
-        ["sh", "-c", ENTER, "sh", *map(str, command)],
+    pid = os.posix_spawnp(
+        "setsid",  # conda's Python lacks the argument of that name
+        ["setsid", "sh", "-c", ENTER, "sh", *map(str, command)],
         environment,
-        setsid=True,
         file_actions=[
             (os.POSIX_SPAWN_OPEN, 0, "/dev/null", os.O_RDONLY, 0),
             (os.POSIX_SPAWN_OPEN, 1, str(log), to_log, 0o644),
