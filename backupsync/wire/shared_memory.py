@@ -14,12 +14,24 @@ from typing import Final
 
 from backupsync.wire.messages import Region
 
-AVAILABLE: Final = hasattr(os, "memfd_create")
-
-_SIZE_SEALS: Final = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL if AVAILABLE else 0
+# Python from conda-forge is built for an old glibc, and lacks `os.memfd_create` and these constants of Linux.
+_MFD_CLOEXEC: Final = 0x1
+_MFD_ALLOW_SEALING: Final = 0x2
+_F_ADD_SEALS: Final = 1033
+_SIZE_SEALS: Final = 0x7  # F_SEAL_SEAL, F_SEAL_SHRINK and F_SEAL_GROW
 _numbers = itertools.count(1)
 _MAP_FIXED: Final = 0x10
 _FAILED: Final = ctypes.c_void_p(-1).value
+
+
+def create_memory_file(name: str) -> int:
+    """Return the descriptor of a new anonymous file in memory. Raises OSError."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    descriptor: int = libc.memfd_create(name.encode(), _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
+    if descriptor < 0:
+        error = ctypes.get_errno()
+        raise OSError(error, os.strerror(error))
+    return descriptor
 
 
 class SharedMemory:
@@ -27,10 +39,10 @@ class SharedMemory:
 
     def __init__(self, size: int) -> None:
         """Create `size` bytes of shared memory. Raises OSError if memory or file descriptors run out."""
-        descriptor = os.memfd_create("backupsync", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        descriptor = create_memory_file("backupsync")
         weakref.finalize(self, os.close, descriptor)
         os.ftruncate(descriptor, size)
-        fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, _SIZE_SEALS)
+        fcntl.fcntl(descriptor, _F_ADD_SEALS, _SIZE_SEALS)
         self.data = mmap.mmap(descriptor, size)
         """This process's mapping of the shared memory, which stays valid while any view of it exists."""
         self.given_up = False

@@ -36,7 +36,6 @@ from backupsync.trace import Header, Noticed, Resumed, read_trace
 from backupsync.trace.migration import DATA_LOADING, DATA_LOADING_VERSION
 from backupsync.waiting.parameter_server import GradientWaits
 from backupsync.wire.auth import derive_key
-from backupsync.wire.shared_memory import AVAILABLE
 from backupsync_aggregator.backup_advisor import BackupAdvisor
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, LoadedCheckpoint, NoSpace
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes
@@ -165,7 +164,7 @@ class Service:
         if launch.resumed_by:
             self._check_resumable(directory)
         self._desired = desired_of(launch)
-        self._shares_memory = spec.may_share_memory and launch.endpoint.startswith("ipc://") and AVAILABLE
+        self._shares_memory = spec.may_share_memory and launch.endpoint.startswith("ipc://")
         """Whether workers exchange tensors with the aggregator through shared memory."""
         self._real_clock = Clock(progress.get("started") or start_in_trace(launch))
         self._initial_digest: str = progress.get("initial_digest", "")

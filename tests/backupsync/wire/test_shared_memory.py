@@ -8,9 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from backupsync.wire.shared_memory import AVAILABLE, SharedMemory, map_readable, map_writable
-
-pytestmark = pytest.mark.skipif(not AVAILABLE, reason="only Linux has such memory")
+from backupsync.wire.shared_memory import SharedMemory, map_readable, map_writable
 
 
 @pytest.fixture

@@ -4,10 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from backupsync.wire.shared_memory import AVAILABLE, ReadOnlyMapping, SharedMemory, map_readable
+from backupsync.wire.shared_memory import ReadOnlyMapping, SharedMemory, map_readable
 from backupsync_worker.tensors.flat_model import FlatModel
-
-pytestmark = pytest.mark.skipif(not AVAILABLE, reason="only Linux has such memory")
 
 
 class Publisher:

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from backupsync.wire.messages import Region
-from backupsync.wire.shared_memory import AVAILABLE, SharedMemory, map_readable
+from backupsync.wire.shared_memory import SharedMemory, map_readable
 
 _LARGE_BYTES: Final = 1 << 20
 """The size from which a dataset's array reaches loader processes through shared memory. Below it, a copy is
@@ -61,7 +61,7 @@ class SharedPickle:
         def keep(buffer: pickle.PickleBuffer) -> bool:
             """Return True to pickle a buffer in band, or False after setting it aside for sharing."""
             raw = buffer.raw()
-            if not AVAILABLE or raw.nbytes < _LARGE_BYTES:
+            if raw.nbytes < _LARGE_BYTES:
                 return True
             buffers.append(raw)
             return False

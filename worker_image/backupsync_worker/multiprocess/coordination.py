@@ -21,6 +21,7 @@ from backupsync.reasons import Notice
 from backupsync.runtime.exit_codes import Exit
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import Abandoned, Assign, DataFingerprint, Exhausted, TensorEntry
+from backupsync.wire.shared_memory import create_memory_file
 from backupsync_worker.runtime.local_rank import LocalRank
 from backupsync_worker.tensors.accumulation import Abandon
 
@@ -35,7 +36,7 @@ class MemoryFile:
     """An anonymous in-memory file, created before the fork and freed when the last process exits."""
 
     def __init__(self) -> None:
-        self.descriptor = os.memfd_create("backupsync-group")
+        self.descriptor = create_memory_file("backupsync-group")
         self.path = f"/proc/self/fd/{self.descriptor}"
         self._mapped = memoryview(bytearray())
 
