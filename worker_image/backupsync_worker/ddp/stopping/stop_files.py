@@ -9,8 +9,8 @@ The stop for a straggler's replacement is optional. Its request is confirmed onl
 completed the agreed iteration, and is withdrawn if that takes too long. The next request has a new number.
 """
 
-import signal
 from pathlib import Path
+from signal import Signals
 from typing import TypeVar
 
 import msgspec
@@ -26,7 +26,7 @@ class Request(msgspec.Struct, frozen=True):
     It names the signal that the script will then get.
     """
 
-    signal: signal.Signals
+    signal: Signals
     number: int = 0
     """The sequence number of the stop request: how many were withdrawn before it."""
     is_confirmed: bool = True
@@ -66,7 +66,7 @@ class StopFiles:
         """Return the torchrun agent's request to stop the ranks, unless it is absent or withdrawn."""
         return self._read("stop-request", Request)
 
-    def requested_signal(self) -> signal.Signals | None:
+    def requested_signal(self) -> Signals | None:
         """Return the signal with which the script is being stopped.
 
         Returns None if no stop is requested, or if the request may still be withdrawn.
