@@ -53,6 +53,9 @@ class LogsOnlyDuringTests:
 def pytest_configure(config: pytest.Config) -> None:
     """Ignore the warnings that only some rows of the version matrix get."""
     config.addinivalue_line("filterwarnings", "ignore:Guards may run slower on Python 3.13.0")
+    # Python 3.15 warns of the extension in `kernels`, and of every script that `runpy.run_path` has run.
+    config.addinivalue_line("filterwarnings", "ignore:type builtins.* has multiple Py_tp_repr")
+    config.addinivalue_line("filterwarnings", "ignore:Module globals is missing a __spec__.loader")
     # Old versions of Hypothesis cannot see the references that `gc.freeze()` hides.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
     config.pluginmanager.register(LogsOnlyDuringTests())
