@@ -77,4 +77,4 @@ def test_an_alias_cannot_refer_to_another_document(valid):
 def test_the_limit_holds_for_all_documents_together(valid):
     half = f"apiVersion: v1\nkind: x\nrow: &row [{'1,' * 240}]\nrows: [{'*row,' * 250}]\n"  # 60,000 values
     assert parse_manifest(f"{half}---\n{valid}") == parse_manifest(valid)
-    assert "contains more than 100000 values" in refusal(f"{half}---\n{valid}---\n{half}")
+    assert "contains more than 100,000 values" in refusal(f"{half}---\n{valid}---\n{half}")
