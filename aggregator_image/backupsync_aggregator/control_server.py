@@ -17,6 +17,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 import msgspec
 
 from backupsync.control_api import AggregatorStatus, Desired, LiveSettings
+from backupsync.file_status import is_file
 from backupsync.launch_config import AggregatorLaunch
 from backupsync.upload import archive
 from backupsync_aggregator.network.connection_limits import CONNECTION_LIMIT
@@ -285,7 +286,7 @@ class _Application:
     def _archive(self, environ: dict[str, Any]) -> _Response:
         if self._project is not None and not _has_token(environ, self._project.token):
             return _error(HTTPStatus.UNAUTHORIZED, "the job's project token is required as a Bearer token")
-        if self._project is None or not self._project.file.is_file():
+        if self._project is None or not is_file(self._project.file):
             return _error(HTTPStatus.NOT_FOUND, "the job has no project on a volume")
         return HTTPStatus.OK, "application/gzip", self._project.file
 

@@ -13,6 +13,7 @@ from setproctitle import setproctitle
 from backupsync.checkpoints.layout import ClaimOwner, trace_file
 from backupsync.checkpoints.object_store import StoreError
 from backupsync.errors import BackupSyncError, CheckpointError, Fenced
+from backupsync.file_status import is_dir
 from backupsync.launch_config import AggregatorLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
@@ -89,7 +90,7 @@ def _claim(launch: AggregatorLaunch, spec: JobSpec) -> Claim:
     """
     if (path := launch.checkpoint_directory) is None:
         return Claim(None, followed=False)
-    if launch.resumed_by and not (is_store_url(path) or Path(path).is_dir()):
+    if launch.resumed_by and not (is_store_url(path) or is_dir(Path(path))):
         raise nothing_to_resume(launch.uid, path)  # before a mistyped directory is created
     kept = (spec.checkpoint.keep, spec.checkpoint.keep_every_seconds)
     claimant = ClaimOwner(job=launch.resumed_by or launch.uid, run=launch.uid)

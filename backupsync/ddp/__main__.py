@@ -8,6 +8,7 @@ from pathlib import Path
 
 from backupsync.ddp import enable
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import is_file
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -60,7 +61,7 @@ def main() -> None:
         command = command[1:]
     if not command:
         parser.error("name the script to run, such as train.py")
-    if not options.module and not Path(command[0]).is_file():
+    if not options.module and not is_file(Path(command[0])):
         parser.error(f"there is no file {command[0]}; for a module, put -m before its name")
     if not sys.flags.safe_path:
         del sys.path[0]  # the working directory, which `python SCRIPT` does not search

@@ -9,6 +9,8 @@ from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from backupsync.file_status import exists, is_file
+
 READ_BYTES: Final = 4096
 """A read size that is enough for any whole /proc or cgroup file with CPU time counters, such as cpu.stat."""
 
@@ -84,7 +86,7 @@ def cpu_limit() -> float:
     """Return how many CPUs this process's cgroup may use now; infinity if it has no limit."""
     if (stat := _cpu_stat()) is None:
         return math.inf
-    names = ["cpu.max"] if stat.with_name("cpu.max").exists() else ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+    names = ["cpu.max"] if exists(stat.with_name("cpu.max")) else ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
     try:
         quota, period = (int(word) for name in names for word in stat.with_name(name).read_bytes().split())
     except (OSError, ValueError):  # cgroup v2 writes "max"
@@ -120,4 +122,4 @@ def cgroup_file(controller: str, name: str) -> Path | None:
     except (OSError, ValueError):
         pass
     candidates += [root / name, root / controller / name]
-    return next((candidate for candidate in candidates if candidate.is_file()), None)
+    return next((candidate for candidate in candidates if is_file(candidate)), None)

@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import Final
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import is_symlink
 
 _SHADOWABLE: Final = frozenset(
     {"decimal", "faulthandler", "fractions", "html", "mimetypes", "resource", "secrets"}
@@ -37,7 +38,7 @@ def resolve_links(path: Path | str) -> Path:
     """
     resolved = Path(path).resolve()
     for folder in (resolved, *resolved.parents):
-        if folder.name.startswith("..") and (folder.parent / "..data").is_symlink():
+        if folder.name.startswith("..") and is_symlink(folder.parent / "..data"):
             return folder.parent / resolved.relative_to(folder)
     return resolved
 

@@ -15,6 +15,7 @@ from typing import Final
 from msgspec import UNSET, structs
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists, is_dir, is_file, is_symlink
 from backupsync.launch_config import WorkerLaunch
 from backupsync.upload.working_copy import copy_project, written_files
 
@@ -33,7 +34,7 @@ _log = logging.getLogger(__name__)
 
 def _require_earlier_files(directory: Path) -> None:
     """Raise BackupSyncError if a DDP job that resumes an earlier one would start in an empty directory."""
-    if not directory.is_dir() or all(entry.name == OWN_DIRECTORY for entry in directory.iterdir()):
+    if not is_dir(directory) or all(entry.name == OWN_DIRECTORY for entry in directory.iterdir()):
         raise BackupSyncError(
             f"spec.checkpoint.resumeFrom: the working directory {directory} has no files of an earlier job, "
             "so the script would start over; use a UID that `backupsync checkpoints` lists, or remove the "
@@ -107,18 +108,18 @@ def link_program(program: Path, directory: Path) -> None:
         _remove_dangling_links(source, target)
         for entry in entries:
             link = target / entry.name
-            is_own_link = link.is_symlink() and link.readlink() == entry
-            if entry == directory or (not is_own_link and (link.is_symlink() or link.is_file())):
+            is_own_link = is_symlink(link) and link.readlink() == entry
+            if entry == directory or (not is_own_link and (is_symlink(link) or is_file(link))):
                 continue
             inner = _entries(entry) if _is_own_directory(entry) else None
-            if inner is not None and (len(inner) <= links_left or (link.is_dir() and not is_own_link)):
+            if inner is not None and (len(inner) <= links_left or (is_dir(link) and not is_own_link)):
                 links_left -= len(inner)
                 if is_own_link:  # an earlier version of the program had a file or a large directory here
                     with suppress(FileNotFoundError, IsADirectoryError):  # another worker was faster
                         link.unlink()
                 link.mkdir(exist_ok=True)
                 queue.append((entry, link, inner))
-            elif not link.exists():
+            elif not exists(link):
                 with suppress(FileExistsError):
                     link.symlink_to(entry)
 
@@ -130,7 +131,7 @@ def _entries(directory: Path) -> list[Path]:
 
 def _is_own_directory(entry: Path) -> bool:
     """Whether an entry is a readable directory that is neither another volume nor a link to elsewhere."""
-    if not os.access(entry, os.R_OK | os.X_OK) or not entry.is_dir() or os.path.ismount(entry):
+    if not os.access(entry, os.R_OK | os.X_OK) or not is_dir(entry) or os.path.ismount(entry):
         return False
     return entry.parent.resolve() in entry.resolve().parents
 
@@ -142,5 +143,5 @@ def _remove_dangling_links(source: Path, target: Path) -> None:
     """
     for link in target.iterdir():
         with suppress(FileNotFoundError):
-            if link.is_symlink() and link.readlink() == source / link.name and not link.exists():
+            if is_symlink(link) and link.readlink() == source / link.name and not exists(link):
                 link.unlink()

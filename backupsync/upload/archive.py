@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists
 from backupsync.wire.auth import derive_key
 
 ROUTE: Final = "/project"
@@ -57,7 +58,7 @@ def wait_for(file: Path, idle_seconds: float = IDLE_SECONDS) -> None:
     """
     received_bytes = 0
     grown_at = time.monotonic()
-    while not file.exists():
+    while not exists(file):
         with suppress(FileNotFoundError):
             size = sum(part.stat().st_size for part in file.parent.iterdir())
             if size != received_bytes:

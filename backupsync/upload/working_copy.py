@@ -18,6 +18,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final
 
+from backupsync.file_status import exists, is_dir, is_file, is_symlink
+
 COPY_LOG: Final = "uploaded.log"
 """The name of the log of the project files that were copied into the script's working directory. Each line is
 JSON with a file's path, size and modification time in nanoseconds."""
@@ -42,7 +44,7 @@ def copy_project(project: Path, records: Path, upload: str) -> None:
     with (records / COPY_LOG).open("a+", encoding="ascii", errors="replace") as log:
         with suppress(OSError):  # without locks, the workers of a DDP job make the same copies
             fcntl.flock(log, fcntl.LOCK_EX)
-        if marker.exists() and marker.read_bytes() == version.encode():
+        if exists(marker) and marker.read_bytes() == version.encode():
             return
         marker.unlink(missing_ok=True)
         _update(project, records, log)
@@ -68,21 +70,21 @@ def _update(project: Path, records: Path, log: IO[str]) -> None:
     sources = dict(_walk(project))
     unchanged = _unchanged_copies(directory, log)
     for name in unchanged:
-        if name not in sources or sources[name].is_dir():
+        if name not in sources or is_dir(sources[name]):
             (directory / name).unlink(missing_ok=True)
             with suppress(OSError):  # an empty directory could still be imported as a package
                 os.removedirs((directory / name).parent)
     for name, source in sources.items():
         target = directory / name
-        if target.is_symlink() and target.readlink() == source:  # as earlier versions left it
+        if is_symlink(target) and target.readlink() == source:  # as earlier versions left it
             target.unlink()
-        if not target.parent.is_dir():
+        if not is_dir(target.parent):
             continue
-        if source.is_dir():
+        if is_dir(source):
             _create_directory(source, target)
         elif name in unchanged or not os.path.lexists(target):
             _copy(source, name, records, log)
-        elif not (target.is_file() and filecmp.cmp(source, target, shallow=False)):
+        elif not (is_file(target) and filecmp.cmp(source, target, shallow=False)):
             sys.stderr.write(
                 f"backupsync: keeping {name!r} as the job wrote it, instead of the uploaded file\n"
             )
@@ -137,12 +139,12 @@ def _walk(directory: Path, prefix: str = "") -> Iterator[tuple[str, Path]]:
     for entry in sorted(directory.iterdir()):
         if not (is_config_map and entry.name.startswith("..")):
             yield prefix + entry.name, entry
-            if entry.is_dir() and not entry.is_mount():
+            if is_dir(entry) and not entry.is_mount():
                 yield from _walk(entry, f"{prefix}{entry.name}/")
 
 
 def _is_config_map(directory: Path) -> bool:
-    return (directory / "..data").is_symlink()
+    return is_symlink(directory / "..data")
 
 
 def _config_map_digest(project: Path) -> str:
@@ -152,5 +154,5 @@ def _config_map_digest(project: Path) -> str:
     """
     if not _is_config_map(project):
         return ""
-    files = [(name, file.read_bytes()) for name, file in _walk(project) if file.is_file()]
+    files = [(name, file.read_bytes()) for name, file in _walk(project) if is_file(file)]
     return hashlib.sha256(ascii(files).encode()).hexdigest()

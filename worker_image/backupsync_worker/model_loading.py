@@ -18,6 +18,7 @@ from backupsync.checkpoints.layout import INITIAL, MODEL, STATE
 from backupsync.checkpoints.model_metadata import FROZEN_DIGEST_KEY, SEED_KEY
 from backupsync.checkpoints.state_dict_keys import KeyTranslator, source_field
 from backupsync.errors import BackupSyncError, CheckpointError
+from backupsync.file_status import is_file
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import JobSpec, ProgramSpec, load_manifest
 from backupsync.spec.overrides import Override, Overrides
@@ -108,7 +109,7 @@ def _read_spec(manifest: Path, settings: Mapping[str, Any]) -> JobSpec:
 
 def _read_file(file: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
     """Return the tensors and the metadata of a safetensors file. Raises CheckpointError."""
-    if not file.is_file():
+    if not is_file(file):
         raise CheckpointError(
             f"{file}: is not a file; name a model file such as {MODEL}, which a job writes into "
             "spec.checkpoint.path, and which `backupsync get-model` fetches"
@@ -263,7 +264,7 @@ def _load_starting_weights(model: nn.Module, spec: JobSpec, file: Path) -> None:
     candidates = [file.with_name(INITIAL)]
     if named is not None and named.endswith(".safetensors"):
         candidates.append(Path(named).expanduser())
-    found = next(filter(Path.is_file, candidates), None)
+    found = next(filter(is_file, candidates), None)
     if found is None:
         raise CheckpointError(
             f"{file}: lacks the frozen parameters, which the job may have taken from {field}, and there is "

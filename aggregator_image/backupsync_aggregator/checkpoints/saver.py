@@ -14,6 +14,7 @@ from backupsync.checkpoints.background_write import LONGEST_DELAY_SECONDS, Backg
 from backupsync.checkpoints.layout import BEST, EVALUATING, NOT_WRITTEN
 from backupsync.checkpoints.model_metadata import origin_metadata
 from backupsync.errors import BackupSyncError, CheckpointError
+from backupsync.file_status import exists
 from backupsync.spec.storage import BestSpec
 from backupsync.trace import Evaluation
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, NoSpace
@@ -526,7 +527,7 @@ class Saver:
         A pod's local files are lost with the pod.
         """
         trace = self._hooks.trace
-        if isinstance(self._directory, CheckpointStore) and trace is not None and trace.exists():
+        if isinstance(self._directory, CheckpointStore) and trace is not None and exists(trace):
             try:
                 with self._hooks.writing():
                     self._directory.store.upload(trace, trace.name)

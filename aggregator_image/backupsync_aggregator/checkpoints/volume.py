@@ -10,6 +10,7 @@ from typing import Final
 
 from backupsync.checkpoints.layout import ABANDONED, AVERAGED, BEST, EVALUATING, MODEL, MODELS, CheckpointKey
 from backupsync.checkpoints.retention import Retention
+from backupsync.file_status import is_file, is_symlink
 from backupsync.spec import JobSpec
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints import space
@@ -183,7 +184,7 @@ class Volume:
         folders = self._directory.checkpoints_by_usefulness()
         checkpoints = [StoredFiles((folder.name,), _bytes_in(folder)) for folder in folders]
         newest_key = CheckpointKey.of(folders[-1].name) if folders else None
-        models = tuple(name for name in (AVERAGED, MODEL) if (path / name).is_file())
+        models = tuple(name for name in (AVERAGED, MODEL) if is_file(path / name))
         traces = [] if self._trace is None else [self._trace.path, *earlier_epochs(self._trace.path)]
         evaluating = [StoredFiles((EVALUATING,), size)] if (size := _bytes_of(path / EVALUATING)) else []
         return Usage(
@@ -205,7 +206,7 @@ class Volume:
         path = self._directory.path
         listing = self._directory.listing()
         folders = [ABANDONED + key.name for key in (*listing.obsolete, *listing.abandoned)]
-        models = [ABANDONED + name for name in MODELS if (path / (ABANDONED + name)).is_file()]
+        models = [ABANDONED + name for name in MODELS if is_file(path / (ABANDONED + name))]
         return [
             *(StoredFiles((name,), _bytes_in(path / name)) for name in folders),
             *(StoredFiles((name,), _bytes_of(path / name)) for name in models),
@@ -231,7 +232,7 @@ def _same_volume(file: Path, directory: Path) -> bool:
 def _bytes_in(folder: Path) -> int:
     """Return the space that deleting a folder of files frees."""
     with suppress(OSError):
-        if not folder.is_symlink():
+        if not is_symlink(folder):
             return sum(map(_bytes_of, folder.iterdir()))
     return 0
 

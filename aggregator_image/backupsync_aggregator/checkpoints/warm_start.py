@@ -34,6 +34,7 @@ from backupsync.checkpoints.model_metadata import FROZEN_DIGEST_KEY, iteration_i
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.state_dict_keys import source_field
 from backupsync.errors import CheckpointError
+from backupsync.file_status import exists, is_dir, is_file
 from backupsync.spec import JobSpec
 from backupsync.spec.store_urls import is_store_url
 from backupsync.trace import Noticed
@@ -186,14 +187,14 @@ def read_source(place: Path, own: Path | None, field: str = FIELD) -> WarmStartS
 
 
 def _read_newest(place: Path, own: Path | None) -> WarmStartSource:
-    if place.is_file():
+    if is_file(place):
         return _read_model(place)
-    is_checkpoint = any((place / name).exists() for name in (STATE, AGGREGATOR_STATE))
+    is_checkpoint = any(exists(place / name) for name in (STATE, AGGREGATOR_STATE))
     candidates = [place] if is_checkpoint else _candidates(place, own)
     damaged: list[str] = []
     for path in candidates:
         try:
-            source = _read_model(path) if path.is_file() else _read_checkpoint(path)
+            source = _read_model(path) if is_file(path) else _read_checkpoint(path)
         except CheckpointError as error:
             damaged.append(str(error))
         except (DamagedCheckpoint, OSError, SafetensorError, ValueError, KeyError) as error:
@@ -252,7 +253,7 @@ def _candidates(place: Path, own: Path | None) -> list[Path]:
         if checkpoints:
             newest_first = [folder / name for name in _newest_first(checkpoints, _head(folder / MODEL))]
             paths = list(dict.fromkeys((*newest_first, *models[:1])))
-        ranked.append((bool(checkpoints) or (folder / CLAIMS).is_dir(), written, paths))
+        ranked.append((bool(checkpoints) or is_dir(folder / CLAIMS), written, paths))
     return [path for *_, paths in sorted(ranked, reverse=True) for path in paths]
 
 
@@ -275,7 +276,7 @@ def _saved_below(place: Path, own: Path | None) -> Iterator[tuple[dict[Checkpoin
     for path, subfolders, files in os.walk(place, onerror=unreadable):
         folder = Path(path)
         checkpoints = {key: folder / name for name in subfolders if (key := CheckpointKey.of(name))}
-        models = [folder / name for name in _MODEL_FILES if name in files and (folder / name).is_file()]
+        models = [folder / name for name in _MODEL_FILES if name in files and is_file(folder / name)]
         if folder != own:
             yield checkpoints, models
         is_too_deep = len(folder.relative_to(place).parts) >= MAX_SEARCH_DEPTH

@@ -4,6 +4,7 @@ import logging
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from backupsync.file_status import exists
 from backupsync.launch_config import AggregatorLaunch
 from backupsync.report.trace_totals import Totals
 from backupsync.run_warnings import RunCounters
@@ -52,9 +53,9 @@ def read_earlier_trace(launch: AggregatorLaunch) -> EarlierTrace:
     if launch.epoch == 1 or launch.trace_file is None:
         return earlier
     current = Path(launch.trace_file)
-    if not current.parent.exists():
+    if not exists(current.parent):
         return earlier
-    for path in filter(Path.exists, [*earlier_epochs(current), current]):
+    for path in filter(exists, [*earlier_epochs(current), current]):
         try:
             for line in read_trace(path):
                 earlier.take(line)

@@ -15,6 +15,7 @@ import zmq
 from msgspec import UNSET, structs
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists
 from backupsync.spec import WireSpec
 from backupsync.wire.frames import Buffer, encode, largest_message
 from backupsync.wire.messages import (
@@ -170,7 +171,7 @@ def _clear_path(path: str) -> None:
     """Create a private directory for an ipc socket, and remove a stale socket file."""
     target = Path(path)
     try:
-        if not target.parent.exists():
+        if not exists(target.parent):
             target.parent.mkdir(parents=True, mode=0o700)
         with contextlib.suppress(FileNotFoundError):
             target.unlink()

@@ -19,6 +19,7 @@ from typing import IO, Final
 import msgspec
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists
 from backupsync.report.trace_accumulator import Accumulator
 from backupsync.trace import SUMMED_VERSION, Header, Iteration, Line, Resumed, TraceError, TraceWriter
 from backupsync.trace.files import MIN_TRACE_BYTES, decode, encode, resumed_in
@@ -204,7 +205,7 @@ class TraceFile:
     @property
     def exists(self) -> bool:
         """Whether an earlier aggregator left a trace to append to."""
-        return self.path.exists() and self.path.stat().st_size > 0
+        return exists(self.path) and self.path.stat().st_size > 0
 
     @property
     def opened(self) -> bool:

@@ -12,6 +12,7 @@ from pydantic import ValidationError
 from rich.table import Table
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists, names_in
 from backupsync.kube import names
 from backupsync.kube.job_status import job_time
 from backupsync.lifecycle.state.straggler_status import applied_rule
@@ -278,7 +279,7 @@ class LocalBackend(Struct, frozen=True):
         """
         directory = self.job(job)
         is_running = directory.lock.holder() is not None
-        if not directory.trace_file.exists():
+        if not exists(directory.trace_file):
             raise BackupSyncError(
                 f"job {job}: has no trace (the record of its iterations); either it has not started, or "
                 "spec.trace.limitMebibytes is 0"
@@ -431,7 +432,7 @@ def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
         # Inside the job's own state, another UID is that of a `--replace` that was killed as it began.
         uid = None if is_inside_state else facts.uid
         is_deleted = remove and checkpoint_ownership.delete(path, name, uid)
-        if is_inside_state and any(path.glob("*")):
+        if is_inside_state and names_in(path):
             what = "files that the job did not write" if remove else "its checkpoints"
             remedy = "" if remove else ", or pass --checkpoints to delete them too"
             raise BackupSyncError(
@@ -441,7 +442,7 @@ def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
         directory.remove()
     if is_deleted or checkpoint_ownership.taken_over_by(address, facts.uid):
         return None
-    return path if path.exists() else None
+    return path if exists(path) else None
 
 
 def metrics_targets(directory: JobDirectory) -> list[dict[str, Any]]:

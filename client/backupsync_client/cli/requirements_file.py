@@ -10,6 +10,7 @@ from pydantic import ValidationError
 
 from backupsync.bounded_reading import read_bounded
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists, is_dir
 from backupsync.spec import ProgramSpec
 from backupsync.spec.yaml_limits import MAX_BYTES
 from backupsync_client.cluster.passwords import PIP_VARIABLE, has_password, hide_passwords
@@ -149,7 +150,7 @@ class Requirements:
         path = Path(line.partition("[")[0])
         if _package_name(line) == "backupsync":  # the pods get the operator's version
             return
-        if line.startswith(".") and path.is_dir():
+        if line.startswith(".") and is_dir(path):
             self.directories.append(path)
             line = line if "/" in line else f"./{line}"
         line = self.with_upload(line)
@@ -167,9 +168,9 @@ class Requirements:
         For a URL, or a path that is missing or outside the current directory, nothing is uploaded and
         `written`, the user's own spelling, is returned.
         """
-        if "://" in written or not is_local(path) or not path.exists():
+        if "://" in written or not is_local(path) or not exists(path):
             return written
-        if path.is_dir():
+        if is_dir(path):
             self.uploads += [file for file in sorted(path.iterdir()) if file.name.endswith(_DISTRIBUTIONS)]
         else:
             self.uploads.append(path)

@@ -10,6 +10,7 @@ import typer
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import is_dir, is_file
 from backupsync.kube.cluster_backend import expected_job
 from backupsync.kube.template_validation import container_of, template_problems
 from backupsync.runtime.import_path import program_directory_of
@@ -365,7 +366,7 @@ def _locate_script(source: JobSource, selection: Selection, image: str | None) -
                 "files with --include"
             )
         return source._replace(file=script), selection
-    if source.file.is_file():
+    if is_file(source.file):
         root = root_of_script(source.file, source.argv, includes=bool(selection.include))
         script = absolute(source.file).relative_to(root)
         return source._replace(file=script), selection._replace(script_root=root)
@@ -378,11 +379,11 @@ def _locate_script(source: JobSource, selection: Selection, image: str | None) -
 
 def _inside(uploaded: Path, script: Path) -> Path | None:
     """Return a script's path within an uploaded file or directory; None if it is not there."""
-    root = uploaded if uploaded.is_dir() else uploaded.parent
-    script = script if script.is_file() else root / script
+    root = uploaded if is_dir(uploaded) else uploaded.parent
+    script = script if is_file(script) else root / script
     for full in (Path.resolve, absolute):
         if (
-            script.is_file()
+            is_file(script)
             and full(script).is_relative_to(full(uploaded))
             and full(script).is_relative_to(full(root))
         ):

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import is_dir, is_file
 from backupsync.kube.cluster_backend import expected_job
 from backupsync.kube.shared_claims import permission_warnings
 from backupsync.kube.template_validation import (
@@ -69,15 +70,15 @@ def _file_of(module: str, name: str, directory: Path) -> Path | None:
     for index, part in enumerate(parts, 1):
         package = folder / part
         plain = folder / f"{part}.py"
-        if (package / "__init__.py").is_file():
+        if is_file(package / "__init__.py"):
             folder = package
             file = package / "__init__.py"
-        elif plain.is_file():
+        elif is_file(plain):
             if index < len(parts):
                 meant = f"{'.'.join(parts[:index])}:{name}"
                 raise _InvalidError(f"{plain} is a module, not a package; did you mean {meant}?")
             return plain
-        elif package.is_dir():
+        elif is_dir(package):
             folder = package
             file = None
         elif any(folder.glob(f"{part}.*")):
@@ -177,7 +178,7 @@ def check_job(manifest: Path, job: BackupSyncJob) -> tuple[list[Problem], list[s
 
 def _script_problems(manifest: Path, job: BackupSyncJob) -> list[Problem]:
     script = job.spec.program.script
-    if script is None or (program_directory_of(manifest) / script).is_file():
+    if script is None or is_file(program_directory_of(manifest) / script):
         return []
     remedy = f"no such file in {program_directory_of(manifest)}; paths are relative to the manifest"
     return [Problem("spec.program.script", repr(script), remedy)]

@@ -30,6 +30,7 @@ from backupsync.checkpoints.model_metadata import RUN_KEY, origin_metadata
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
 from backupsync.checkpoints.shard_files import is_sharded, merge_shard_files
 from backupsync.errors import CheckpointError
+from backupsync.file_status import exists, is_file
 from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location, resume_uid, run_uid
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec.pods import value_at
@@ -196,7 +197,7 @@ def write_model_files(folder: Path, request: ModelRequest) -> list[Path]:
 
     Raises Damaged, or Conflict if that would replace another run's files. Either way, nothing is written.
     """
-    names = [BEST] if (folder / BEST).exists() else _final_or_extracted(folder, request)
+    names = [BEST] if exists(folder / BEST) else _final_or_extracted(folder, request)
     for name in names:
         read_header(folder / name)
     recorded_run = model_run(folder / names[0])
@@ -214,7 +215,7 @@ def write_model_files(folder: Path, request: ModelRequest) -> list[Path]:
 
 def _final_or_extracted(folder: Path, request: ModelRequest) -> list[str]:
     """Return the names of the requested files, after extracting them if `folder` holds a checkpoint."""
-    if not (folder / MODEL).exists():
+    if not exists(folder / MODEL):
         document = _whole_checkpoint(folder)
         entries = document["schema"]
         iteration = document.get("iteration")
@@ -225,7 +226,7 @@ def _final_or_extracted(folder: Path, request: ModelRequest) -> list[str]:
         extract(folder / MODEL, averaged=False)
         if request.averaged:
             extract(folder / AVERAGED, averaged=True)
-    elif request.averaged and not (folder / AVERAGED).exists():
+    elif request.averaged and not exists(folder / AVERAGED):
         raise CheckpointError(
             "the job kept no moving average of its weights; set spec.training.emaDecay to keep one"
         )
@@ -249,12 +250,12 @@ def _whole_checkpoint(folder: Path) -> dict[str, Any]:
 
 
 def _verify(folder: Path) -> None:
-    lines = (folder / SUMS).read_text("ascii", "replace").splitlines() if (folder / SUMS).exists() else []
+    lines = (folder / SUMS).read_text("ascii", "replace").splitlines() if exists(folder / SUMS) else []
     sums = {}
     for line in lines:
         digest, _, path = line.partition("  ")
         sums[Path(path).name] = digest
-    if missing := [name for name in dict.fromkeys((SUMS, *sums)) if not (folder / name).is_file()]:
+    if missing := [name for name in dict.fromkeys((SUMS, *sums)) if not is_file(folder / name)]:
         raise Damaged(f"it lacks {' and '.join(missing)}")
     if DOCUMENT not in sums or not sums.keys() & {STATE, AGGREGATOR_STATE}:
         raise Damaged(f"its {SUMS} is truncated")

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from backupsync.checkpoints.layout import CLAIMS, ClaimOwner, claim_file, highest_claim
+from backupsync.file_status import exists, is_file, names_in
 from backupsync_client.cluster.errors import Conflict
 from backupsync_client.cluster.safetensors_file import model_run
 
@@ -18,7 +19,7 @@ _REMEDY: Final = "choose another directory with --out, or pass --overwrite (in P
 
 def require_replaceable(existing: Path, new: Path, run: str | None) -> None:
     """Raise Conflict if `existing` is a file that differs from `new`, and is no model of `run`."""
-    if not existing.exists():
+    if not exists(existing):
         return
     other_run = model_run(existing)
     if (run is not None and other_run == run) or filecmp.cmp(existing, new, shallow=False):
@@ -29,7 +30,7 @@ def require_replaceable(existing: Path, new: Path, run: str | None) -> None:
 
 def require_unclaimed(out: Path, run: str | None) -> None:
     """Raise Conflict if `out` is the checkpoint directory of another run than `run`."""
-    claim = out / CLAIMS / claim_file(highest_claim(file.name for file in out.glob(f"{CLAIMS}/epoch-*")))
+    claim = out / CLAIMS / claim_file(highest_claim(names_in(out / CLAIMS)))
     try:
         owner = ClaimOwner.of(json.loads(claim.read_bytes())["owner"])
     except (OSError, ValueError, KeyError, TypeError):
@@ -49,7 +50,7 @@ class DownloadLog:
 
     def has(self, path: str, run: str | None) -> bool:
         """Whether the file `path` was downloaded from `run`, and has not changed since."""
-        return run is not None and (self._out / path).is_file() and self._line(path, run) in self._lines
+        return run is not None and is_file(self._out / path) and self._line(path, run) in self._lines
 
     def add(self, path: str, run: str | None) -> None:
         """Record that the file `path` was just downloaded from `run`. Raises OSError."""

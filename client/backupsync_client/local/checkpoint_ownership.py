@@ -20,6 +20,7 @@ from backupsync.checkpoints.layout import ABANDONED, CLAIMS, EVALUATING, INITIAL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.resume_iteration import RECORD_PATTERN
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import is_dir, is_symlink
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.local.files import temporary_prefix, write_atomically
 from backupsync_client.retired_jobs import PROGRESS_FILE
@@ -69,7 +70,7 @@ def check(path: Path, job: str, *, replace: bool) -> None:
     """
     try:
         path.lstat()
-        if not path.is_dir():
+        if not is_dir(path):
             raise _path_error(path, "is not a directory")
         if all(entry.name == LOCK or entry.match(_PARTIAL_MARKER) for entry in path.iterdir()):
             return
@@ -143,7 +144,7 @@ def clear(path: Path) -> None:
     """Delete all checkpoints and models in a directory that the caller has locked. Raises BackupSyncError."""
     try:
         for entry in _written(path):
-            if entry.is_dir() and not entry.is_symlink():
+            if is_dir(entry) and not is_symlink(entry):
                 shutil.rmtree(entry)
             else:
                 entry.unlink()

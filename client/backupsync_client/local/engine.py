@@ -12,6 +12,7 @@ from msgspec import structs
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import is_dir
 from backupsync.launch_config import control_token
 from backupsync.lifecycle import must_persist, plan
 from backupsync.lifecycle.roles.aggregator import overdue_seconds
@@ -305,7 +306,7 @@ class Engine:
             self._emit(
                 event("Warning", reasons.STATE_NOT_WRITTEN, f"{path}: {error.strerror}; {consequence}")
             )
-        if not path.is_dir() or now - self._unwritten_since > MAX_UNSAVED_SECONDS:
+        if not is_dir(path) or now - self._unwritten_since > MAX_UNSAVED_SECONDS:
             raise BackupSyncError(
                 f"state directory {path}: cannot be written: {error.strerror}; all processes were stopped. "
                 "Free some space and start the job again, or choose another directory"

@@ -15,6 +15,7 @@ from backupsync.checkpoints.layout import MODEL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.resume_iteration import CheckpointListing, no_checkpoints_error, record_file
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists, is_dir
 from backupsync.inject import Profile
 from backupsync.launch_config import hash_seed
 from backupsync.lifecycle import reopen
@@ -239,7 +240,7 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
         how = "and left no checkpoint;"
         if has_saved:
             how = "already; continue from its latest checkpoint with --resume,"
-        elif model.exists():
+        elif exists(model):
             how += f" start a new job from its weights with --set training.initFrom={model},"
         raise BackupSyncError(
             f"job {name} has {status.phase.lower()} {how} delete its results and start over with --replace, "
@@ -296,7 +297,7 @@ def _check_program(job: BackupSyncJob, stopped: JobSpec, status: JobStatus, sett
             "with --replace, or set the field (--script-resumes) if the script loads its own checkpoints"
         )
     resumable = status.begun and status.phase not in FINISHED
-    if resumable and before is not UNSET and Path(before).is_dir() and not Path(before).samefile("."):
+    if resumable and before is not UNSET and is_dir(Path(before)) and not Path(before).samefile("."):
         raise BackupSyncError(
             f"job {name} was stopped in {before}, where its script looks for its checkpoints; run the "
             "command there to resume, or start a new job here with another --name or with --replace"

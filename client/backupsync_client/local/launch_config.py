@@ -17,6 +17,7 @@ import msgspec
 
 from backupsync.control_api import Desired
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists
 from backupsync.inject import local_node
 from backupsync.kube.cluster_backend import expected_job
 from backupsync.launch_config import NODE_VARIABLE, AggregatorLaunch, ShardLaunch, WorkerLaunch
@@ -304,6 +305,6 @@ class LaunchBuilder:
 
     def _free_start(self, replica: ReplicaId, starts: int) -> int:
         # Skip the start numbers of earlier engines: the aggregator knows them, and their logs exist.
-        while self._directory.worker_log(replica.rank, replica.attempt, starts).exists():
+        while exists(self._directory.worker_log(replica.rank, replica.attempt, starts)):
             starts += 1
         return starts

@@ -8,6 +8,7 @@ from pathlib import Path
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists, is_file
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report import Report, from_trace
 from backupsync.spec import BackupSyncJob
@@ -64,16 +65,16 @@ class Outputs:
                 )
             try:
                 path.parent.mkdir(parents=True, exist_ok=True)
-                exists = path.exists()
+                is_taken = exists(path)
             except OSError as error:
                 raise BackupSyncError(f"{option} {path}: cannot be written: {error.strerror}") from error
-            if exists and not path.is_file():
+            if is_taken and not is_file(path):
                 raise BackupSyncError(
                     f"{option} {path}: is not a regular file; choose a file that can be overwritten"
                 )
-            if not os.access(path.parent, os.W_OK) or (exists and not os.access(path, os.R_OK | os.W_OK)):
+            if not os.access(path.parent, os.W_OK) or (is_taken and not os.access(path, os.R_OK | os.W_OK)):
                 raise BackupSyncError(f"{option} {path}: cannot be written or replaced")
-            if exists and not _is_ours(path):
+            if is_taken and not _is_ours(path):
                 raise BackupSyncError(
                     f"{option} {path}: the file exists and is neither a trace nor a report of an earlier "
                     "run, so it is not overwritten; choose another file, or delete this one"
@@ -101,7 +102,7 @@ class Outputs:
         source = self._directory.trace_file
         for name, write in (("report", self._write_report), ("trace", self._copy_trace)):
             try:
-                if self._traced and source.exists() and source.stat().st_size:
+                if self._traced and exists(source) and source.stat().st_size:
                     write(source)
             except (BackupSyncError, OSError) as error:
                 self.problem = self.problem or f"the {name} was not written: {error}"
@@ -175,4 +176,4 @@ def _is_ours(path: Path) -> bool:
 
 
 def _same(path: Path, source: Path) -> bool:
-    return path.exists() and path.samefile(source)
+    return exists(path) and path.samefile(source)

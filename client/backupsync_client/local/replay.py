@@ -18,6 +18,7 @@ from msgspec import Struct
 from backupsync import reasons
 from backupsync.checkpoints.layout import DOCUMENT, INITIAL, CheckpointKey
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists, is_dir
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report.trace_history import History, applied_in
 from backupsync.runtime.library_versions import versions
@@ -62,7 +63,7 @@ def find_origin(trace: Path, history: History, checkpoints: Path) -> ReplayOrigi
     first = history.iterations[0].iteration
     last = history.iterations[-1].iteration
     candidates = []
-    folders = checkpoints.iterdir() if checkpoints.is_dir() else ()
+    folders = checkpoints.iterdir() if is_dir(checkpoints) else ()
     for folder in folders:
         key = CheckpointKey.of(folder.name)
         if key and first <= key.iteration <= last:
@@ -195,11 +196,11 @@ def _recompute(
         prepared = msgspec.structs.replace(prepared, settings=settings)
         if origin is not None:
             shutil.copytree(origin.checkpoint, directory.checkpoints / origin.checkpoint.name)
-            if (initial := origin.checkpoint.with_name(INITIAL)).exists():
+            if exists(initial := origin.checkpoint.with_name(INITIAL)):
                 shutil.copy(initial, directory.checkpoints)
         status = start(prepared, NullObserver(), options).run()
     written = directory.trace_file
-    replayed = History.read(read_trace(written)) if written.exists() else None
+    replayed = History.read(read_trace(written)) if exists(written) else None
     return status, replayed
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists
 
 MAX_DIRECTORY_BYTES: Final = 70
 """The longest path of a directory for Unix sockets, in bytes. A socket's path has at most 107 (unix(7)), and
@@ -60,7 +61,7 @@ def runtime_directory(note: Path) -> Iterator[Path]:
     Its path is written to the file `note`. If a killed run has left a path there, that directory is removed
     first.
     """
-    if note.exists():
+    if exists(note):
         shutil.rmtree(note.read_text(encoding="utf-8"), ignore_errors=True)
     path = Path(tempfile.mkdtemp(prefix="backupsync-", dir=directory_for_sockets()))  # mode 0700
     guard = remove_on_close(path)

@@ -22,6 +22,7 @@ from backupsync.bounded_reading import MAX_STORED_BYTES, read_bounded
 from backupsync.checkpoints.layout import CheckpointKey, complete_checkpoints
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists, is_dir, is_symlink, names_in
 from backupsync.lifecycle.types import JobStatus
 from backupsync.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
 from backupsync.spec import BackupSyncJob, stored_job
@@ -79,10 +80,16 @@ class RunSettings(Struct, frozen=True, kw_only=True):
 
 
 def has_checkpoint(directory: str) -> bool:
-    """Whether the directory holds a checkpoint to resume from."""
+    """Whether the directory holds a checkpoint to resume from. Raises BackupSyncError."""
     if is_store_url(directory):
         return bool(complete_checkpoints(ObjectStore(directory).names()))
-    return any(CheckpointKey.of(entry.name) for entry in Path(directory).glob("*"))
+    try:
+        return any(map(CheckpointKey.of, names_in(Path(directory))))
+    except OSError as error:
+        raise BackupSyncError(
+            f"checkpoint directory {directory}: cannot be read: {error.strerror}; make it readable, and run "
+            "the command again"
+        ) from error
 
 
 def latest_checkpoint(directory: Path) -> int | None:
@@ -160,7 +167,7 @@ class JobDirectory:
     @property
     def exists(self) -> bool:
         """Whether the job exists, which is when its state folder holds run.json."""
-        return self.settings_file.exists()
+        return exists(self.settings_file)
 
     def require(self) -> None:
         """Raise BackupSyncError unless the job exists."""
@@ -194,7 +201,7 @@ class JobDirectory:
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
             for folder in (self.logs, self.ports):
                 folder.mkdir(exist_ok=True)
-            if not self.key_file.exists():
+            if not exists(self.key_file):
                 write_atomically(self.key_file, secrets.token_bytes(32).hex().encode())
         except OSError as error:
             raise state_directory_error(self.path, f"cannot be written: {error.strerror}") from error
@@ -210,7 +217,7 @@ class JobDirectory:
             for entry in self.path.iterdir():
                 if entry == self.lock.path or kept.is_relative_to(entry.resolve()):
                     continue
-                if entry.is_dir() and not entry.is_symlink():
+                if is_dir(entry) and not is_symlink(entry):
                     shutil.rmtree(entry)
                 else:
                     entry.unlink()
@@ -278,7 +285,7 @@ class JobDirectory:
 
     def read_status(self) -> JobStatus:
         """Return the saved status, or an empty one."""
-        stored = self._decode(self.status_file, dict[str, Any]) if self.status_file.exists() else {}
+        stored = self._decode(self.status_file, dict[str, Any]) if exists(self.status_file) else {}
         with _decoding(self.status_file):
             return msgspec.convert(upgrade_status(stored), JobStatus, str_keys=True)
 
@@ -295,7 +302,7 @@ class JobDirectory:
 
     def read_explanation(self) -> tuple[str, ...]:
         """Return the saved lines that explain the latest reconcile's decisions, if there are any."""
-        return self._decode(self.explanation_file, tuple[str, ...]) if self.explanation_file.exists() else ()
+        return self._decode(self.explanation_file, tuple[str, ...]) if exists(self.explanation_file) else ()
 
     def write_verdicts(self, verdicts: tuple[WorkerHealth, ...]) -> None:
         """Save the latest health of each worker for `backupsync explain`."""
@@ -303,7 +310,7 @@ class JobDirectory:
 
     def read_verdicts(self) -> tuple[WorkerHealth, ...]:
         """Return the latest health of each worker; empty before the first assessment."""
-        if not self.verdicts_file.exists():
+        if not exists(self.verdicts_file):
             return ()
         return self._decode(self.verdicts_file, tuple[WorkerHealth, ...])
 

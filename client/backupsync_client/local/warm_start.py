@@ -6,6 +6,7 @@ from typing import Final
 from backupsync.checkpoints.layout import MODEL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists
 from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.spec.resume import WITH_REPLACE
 from backupsync.spec.storage import WarmStartSpec
@@ -100,8 +101,8 @@ def _canonical(location: str | None) -> Path | str | None:
 
 def _existing(field: str, value: str) -> str:
     location = value if is_store_url(value) else str(Path(value).expanduser().absolute())
-    exists = bool(ObjectStore(location, field).names()) if is_store_url(location) else Path(location).exists()
-    if not exists:
+    found = bool(ObjectStore(location, field).names()) if is_store_url(location) else exists(Path(location))
+    if not found:
         raise BackupSyncError(f"{field} = {value!r}: {location} does not exist")
     return location
 

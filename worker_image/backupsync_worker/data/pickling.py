@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from backupsync.file_status import exists
 from backupsync.wire.messages import Region
 from backupsync.wire.shared_memory import SharedMemory, map_readable
 
@@ -256,7 +257,7 @@ def _file_behind(array: np.ndarray[Any, Any]) -> tuple[Any, ...] | None:
         mapped = getattr(mapped, "base", None)
     path = getattr(mapped, "filename", None)
     source = getattr(mapped, "_mmap", None)
-    if mapped is None or path is None or source is None or not Path(path).exists():
+    if mapped is None or path is None or source is None or not exists(Path(path)):
         return None
     private = mapped.mode == "c"  # its changes are not in the file
     if private or array.dtype.hasobject or not array.flags.c_contiguous or not array.size:

@@ -11,6 +11,7 @@ import msgspec
 
 import backupsync
 from backupsync.errors import ProgramError
+from backupsync.file_status import exists
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.termination_message import LOST_PEER
 from backupsync_worker.ddp.launch.agent_link import offer_stack
@@ -76,7 +77,7 @@ def _run(launch: WorkerLaunch) -> None:
     argv = program.argv or ()
     if program.script is not None:
         path = directory / program.script
-        is_here = Path(program.script).exists() and path.samefile(program.script)
+        is_here = exists(Path(program.script)) and path.samefile(program.script)
         run_script(program.script if is_here else str(path), argv, module=False)
         return
     if not directory.samefile("."):  # the module may be beside a manifest in another directory

@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from backupsync.file_status import exists
+
 _GROUP_ACCESS: Final = stat.S_IRGRP | stat.S_IWGRP
 
 
@@ -23,7 +25,7 @@ def find_access_problem(files: Iterable[Path]) -> DeviceProblem | None:
 
     A container gets a device with the group ID and the mode that it has on the node.
     """
-    denied = [file for file in files if file.exists() and not os.access(file, os.R_OK | os.W_OK)]
+    denied = [file for file in files if exists(file) and not os.access(file, os.R_OK | os.W_OK)]
     if not denied:
         return None
     statuses = [file.stat() for file in denied]

@@ -15,6 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
+from backupsync.file_status import is_file
 from backupsync.runtime.patches import Patch
 from backupsync.wire.messages import MAX_PROGRAM_FILES
 
@@ -121,7 +122,7 @@ class ProgramFiles:
             return
         if written:  # an output of the program, even if it reads it back
             self._seen.add(name)
-        elif path.is_file() and (is_code or path.stat().st_size <= _LARGEST_BYTES):
+        elif is_file(path) and (is_code or path.stat().st_size <= _LARGEST_BYTES):
             self._seen.add(name)
             printable = name.encode(errors="replace").decode()[-_MAX_NAME_LENGTH:]
             self.digests.append((printable, hashlib.sha256(path.read_bytes()).digest()))

@@ -8,6 +8,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from backupsync.errors import ProgramError
+from backupsync.file_status import is_file
 from backupsync.launch_config import WorkerLaunch, to_environment
 from backupsync.runtime.import_path import prepend_import_path, resolve_links
 from backupsync.spec import ProgramSpec
@@ -23,7 +24,7 @@ def prepare_script(launch: WorkerLaunch, program: ProgramSpec) -> Path:
     os.environ.update(to_environment(launch))
     assert program.script is not None
     path = directory / program.script
-    if not path.is_file():
+    if not is_file(path):
         raise ProgramError(f"spec.program.script = {program.script!r}: there is no file {path}")
     prepend_import_path(resolve_links(path).parent)
     return path
@@ -56,4 +57,4 @@ def advising_module(path: Path) -> Iterator[None]:
 
 
 def _is_package(folder: Path) -> bool:
-    return (folder / "__init__.py").is_file()
+    return is_file(folder / "__init__.py")

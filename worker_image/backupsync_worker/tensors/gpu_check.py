@@ -13,6 +13,7 @@ from typing import Final
 
 import torch
 
+from backupsync.file_status import exists
 from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED
 from backupsync_worker.runtime.device_access import DeviceProblem, find_access_problem
 
@@ -33,8 +34,8 @@ def machine_has_gpu() -> bool:
     if os.environ.get("CUDA_VISIBLE_DEVICES") in _NO_DEVICES:
         return False
     if torch.version.hip is not None:
-        return _AMD_DRIVER_FILE.exists() and os.environ.get("HIP_VISIBLE_DEVICES") not in _NO_DEVICES
-    return _DRIVER_FILE.exists()
+        return exists(_AMD_DRIVER_FILE) and os.environ.get("HIP_VISIBLE_DEVICES") not in _NO_DEVICES
+    return exists(_DRIVER_FILE)
 
 
 def find_amd_access_problem() -> DeviceProblem | None:

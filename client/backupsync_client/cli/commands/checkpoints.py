@@ -13,6 +13,7 @@ import typer
 from backupsync.checkpoints.layout import AVERAGED, BEST, CLAIMS, MODEL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import is_dir
 from backupsync.spec.store_urls import is_store_url, store_url_problem
 from backupsync_client.cli.backend import Backend, CommandResult
 from backupsync_client.cli.backend_selection import with_cluster_default
@@ -122,7 +123,7 @@ def _store_at(out: str) -> ObjectStore | None:
         existing = next(
             place for place in (Path(out).absolute(), *Path(out).absolute().parents) if os.path.lexists(place)
         )
-        if not existing.is_dir() or not os.access(existing, os.W_OK):
+        if not is_dir(existing) or not os.access(existing, os.W_OK):
             raise BackupSyncError(f"--out {out}: {existing} is not a writable directory; choose another")
         return None
     if problem := store_url_problem(out):

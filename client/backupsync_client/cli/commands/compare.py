@@ -11,6 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from backupsync.best_and_mean_metrics import Best
+from backupsync.file_status import exists
 from backupsync.formatting import percent
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report import from_trace, read_report
@@ -80,9 +81,9 @@ def _run(directory: JobDirectory) -> tuple[dict[str, Any], Result]:
 def _result(directory: JobDirectory, *, evaluates_last_update: bool) -> Result:
     from_status = _result_from_status(directory.read_status(), evaluates_last_update=evaluates_last_update)
     with suppress(TraceError):  # the trace of a job that has not started has no header
-        if directory.report_file.exists() and directory.lock.holder() is None:
+        if exists(directory.report_file) and directory.lock.holder() is None:
             result = Result.of_report(read_report(directory.report_file))
-        elif directory.trace_file.exists():
+        elif exists(directory.trace_file):
             result = Result.of_report(from_trace(read_trace(directory.trace_file)))
         else:
             return from_status

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 from msgspec import structs
 
+from backupsync.file_status import is_file
 from backupsync.report import Report, from_trace, read_report
 from backupsync.trace import read_trace
 from backupsync_client.cli.options import StateDir
@@ -64,6 +65,6 @@ def disambiguate_names(reports: Sequence[Report], files: Sequence[str]) -> list[
 
 
 def _report(path: Path, state: Path) -> Report:
-    if not path.is_file() and (job := JobDirectory(state, str(path))).exists:
+    if not is_file(path) and (job := JobDirectory(state, str(path))).exists:
         path = job.trace_file
     return from_trace(read_trace(path)) if path.suffix == ".jsonl" else read_report(path)

@@ -11,6 +11,7 @@ import typer
 
 from backupsync.checkpoints.resume_iteration import already_used
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import is_file
 from backupsync.formatting import format_count
 from backupsync.inject import Profile, load_profile
 from backupsync.kube.cluster_backend import expected_job
@@ -262,7 +263,7 @@ def _read(source: JobSource, dry_run: bool, standalone: bool) -> BackupSyncJob:
     Raises BackupSyncError if the job is invalid, or if `--standalone` is given for a job that does not use
     DDP.
     """
-    if is_script(source.file) and not source.file.is_file():
+    if is_script(source.file) and not is_file(source.file):
         raise BackupSyncError(f"{source.file}: no such script in {Path.cwd()}")
     text = source.text()
     job = read_job(source.manifest, source.changes, text)

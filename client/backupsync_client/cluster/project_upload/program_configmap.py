@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import is_dir, is_file
 from backupsync.kube import names
 from backupsync.kube.template_validation import ADDED_ANNOTATION
 from backupsync.runtime.import_path import program_directory_of
@@ -24,11 +25,11 @@ def find_program(manifest: Path, program: ProgramSpec) -> Path | None:
     folder = program_directory_of(manifest)
     if program.script is not None:
         script = folder / program.script
-        inside = script.is_file() and script.resolve().is_relative_to(folder.resolve())
+        inside = is_file(script) and script.resolve().is_relative_to(folder.resolve())
         return script if inside else None
     head = (program.entrypoint or program.module or "").partition(":")[0].partition(".")[0]
     for path in (folder / head, folder / f"{head}.py"):
-        if (path.is_dir() and any(path.glob("**/*.py"))) or path.is_file():
+        if (is_dir(path) and any(path.glob("**/*.py"))) or is_file(path):
             return path
     return None
 

@@ -12,6 +12,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
+from backupsync.file_status import is_file, is_symlink
+
 _PIECE: Final = re.compile(r"(?<![^/])\*\*+/|\*+|\[[!^]?+\]?+(?:\[:\w+:\]|\\.|[^]\\])*+\]|\\?.")
 """Splits a glob into its pieces: `**/`, a run of `*`, a set in brackets, or a character with its escape."""
 _CLASSES: Final = {
@@ -46,7 +48,7 @@ class IgnoreRules(NamedTuple):
         if os.path.lexists(directory / ".git"):
             top, repository_patterns, ignore_case = _repository_rules(directory)
             patterns = (
-                repository_patterns if (directory / ".git").is_file() else patterns + repository_patterns
+                repository_patterns if is_file(directory / ".git") else patterns + repository_patterns
             )  # a submodule starts anew
         elif directory != top and os.path.islink(directory):  # noqa: PTH114 -- never raises
             top = None
@@ -63,7 +65,7 @@ class IgnoreRules(NamedTuple):
         last_match_ignores = next(matches, False)
         if last_match_ignores:
             return True
-        return bool(slash) and path.is_symlink() and self.ignores(path, "")
+        return bool(slash) and is_symlink(path) and self.ignores(path, "")
 
 
 def top_of(directory: Path) -> Path | None:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import is_dir, is_file, is_symlink
 from backupsync.spec import ProgramSpec
 from backupsync_client.cluster.project_upload.project_scan import absolute
 
@@ -22,17 +23,17 @@ def program_code(root: Path, program: ProgramSpec) -> tuple[dict[str, Path], set
         sources = _with_imports(_sources_of(top, root), root)
     else:
         script = absolute(root / program.script)
-        if not (script.is_file() and script.is_relative_to(root)):
+        if not (is_file(script) and script.is_relative_to(root)):
             return {}, set()
         import_root = script.parent
         sources = _with_imports([script], script.parent)
-        if script.is_symlink():  # Python searches the directory of its target
+        if is_symlink(script):  # Python searches the directory of its target
             target = script.resolve()
             sources = _with_imports([target], target.parent) | sources
-    packages = {import_root / name.parts[0] for name in sources if (import_root / name.parts[0]).is_dir()}
+    packages = {import_root / name.parts[0] for name in sources if is_dir(import_root / name.parts[0])}
     for package in sorted(packages):
         libraries = sorted([*package.glob("**/*.so"), *package.glob("**/*.so.[0-9]*")])
-        sources |= {file.relative_to(import_root): file for file in libraries if file.is_file()}
+        sources |= {file.relative_to(import_root): file for file in libraries if is_file(file)}
     code = {(import_root / name).relative_to(root).as_posix(): file for name, file in sources.items()}
     return code, packages
 
@@ -67,7 +68,7 @@ def _with_imports(files: list[Path], root: Path) -> dict[Path, Path]:
 
 def _sources_of(name: str, root: Path) -> list[Path]:
     candidates = (root / f"{name}.py", *sorted((root / name).glob("**/*.py")))
-    return [file for file in candidates if file.is_file()]
+    return [file for file in candidates if is_file(file)]
 
 
 def _imported_names(file: Path) -> Iterator[str]:

@@ -13,6 +13,7 @@ from typing import Final
 from pathspec import GitIgnoreSpec
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import is_dir, is_symlink
 from backupsync_client.cluster.passwords import has_password
 from backupsync_client.cluster.project_upload.project import ProjectFile
 from backupsync_client.cluster.project_upload.project_ignore import (
@@ -119,7 +120,7 @@ class Scan:
 
         Files in the directory that may hold secrets are added only if its own name says the same.
         """
-        if not path.is_dir():
+        if not is_dir(path):
             self.files[name] = project_file(path, name)
             return
         if _SECRETS.match_file(f"{name.lower()}/"):
@@ -206,7 +207,7 @@ class Scan:
             return Omission.EXCLUDED
         if slash and _is_environment(path):
             return Omission.ENVIRONMENT
-        target = Path(os.path.realpath(path)).parts[-2:] if path.is_symlink() else (name,)
+        target = Path(os.path.realpath(path)).parts[-2:] if is_symlink(path) else (name,)
         candidates = (name, "/".join(target))
         if any(self._secret_names.match_file(candidate.lower() + slash) for candidate in candidates):
             return Omission.SECRET

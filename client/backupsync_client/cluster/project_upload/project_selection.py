@@ -11,6 +11,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists, is_dir, is_file
 from backupsync.kube.names import PROGRAM_DIRECTORY
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import BackupSyncJob, ProgramSpec
@@ -52,7 +53,7 @@ class Selection(NamedTuple):
     def root(self) -> Path | None:
         """The local directory that becomes the job's working directory; None for the manifest's directory."""
         if self.program is not None:
-            return self.program if self.program.is_dir() else self.program.parent
+            return self.program if is_dir(self.program) else self.program.parent
         return self.project or self.script_root
 
     @property
@@ -67,11 +68,11 @@ class Selection(NamedTuple):
 
     def check(self) -> None:
         """Raise BackupSyncError if an option names a path that does not exist."""
-        if self.project is not None and not self.project.is_dir():
+        if self.project is not None and not is_dir(self.project):
             raise BackupSyncError(f"--project {self.project}: no such directory in {Path.cwd()}")
         included = [("--include", path) for path in self.include]
         for option, path in (("--program", self.program), *included):
-            if path is not None and not path.exists():
+            if path is not None and not exists(path):
                 raise BackupSyncError(f"{option} {path}: no such file or directory")
 
 
@@ -82,7 +83,7 @@ def root_of_script(script: Path, argv: Sequence[str], *, includes: bool) -> Path
     paths, or files that `argv` names), it is the current directory, provided that the script is inside it.
     """
     folder = absolute(script).parent
-    more = includes or work_tree_of(folder) or any(is_local(p) and p.is_file() for p in named_paths(argv))
+    more = includes or work_tree_of(folder) or any(is_local(p) and is_file(p) for p in named_paths(argv))
     return Path.cwd() if more and folder.is_relative_to(Path.cwd()) else folder
 
 
@@ -151,11 +152,11 @@ class _Selector:
     def select(self, main: Path | None) -> Project:
         """Choose the files to upload. `main` is the program's own file or directory, if it is known."""
         named_files: _Files = {}
-        if main is not None and main.is_file():
+        if main is not None and is_file(main):
             name = main.relative_to(self._root).as_posix()
             named_files[name] = project_file(main, name)
         named_files |= self._included.files
-        if self._selection.program is not None and self._selection.program.is_file():
+        if self._selection.program is not None and is_file(self._selection.program):
             return self._project(named_files, self._included)
         code, packages = program_code(self._root, self._program)
         script = self._program.script
@@ -178,7 +179,7 @@ class _Selector:
         )
         name = path.relative_to(base).as_posix()
         other = self._root / name
-        if other.exists() and not other.samefile(path):
+        if exists(other) and not other.samefile(path):
             raise BackupSyncError(
                 f"--include {given}: would replace {other} in the upload; rename one of them"
             )
@@ -219,9 +220,9 @@ class _Selector:
         for name, path in code.items():  # code that git ignores was generated, and is needed
             scan.add_file(path, name)
         for path in self._named:
-            if is_local(path) and path.is_file():
+            if is_local(path) and is_file(path):
                 inner = self._root / path
-                scan.add_file(inner if inner.exists() else absolute(path), path.as_posix())
+                scan.add_file(inner if exists(inner) else absolute(path), path.as_posix())
         return scan
 
     def _check_size(self, project: Project) -> None:

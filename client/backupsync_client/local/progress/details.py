@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from msgspec import structs
 
 from backupsync import reasons
+from backupsync.file_status import exists
 from backupsync.formatting import format_count
 from backupsync.kube.job_status import JobObservation, observed_status
 from backupsync.lifecycle.state.straggler_status import straggler_ranks
@@ -75,7 +76,7 @@ def read_details(directory: JobDirectory, events: Iterable[Event], flags: str = 
         directory.read_verdicts(),
     )
     file = directory.explanation_file
-    decided_at = datetime.fromtimestamp(file.stat().st_mtime if file.exists() else time.time(), UTC)
+    decided_at = datetime.fromtimestamp(file.stat().st_mtime if exists(file) else time.time(), UTC)
     decisions = tuple(job_types.Decision(time=decided_at, text=text) for text in directory.read_explanation())
     return structs.replace(
         details,

@@ -12,6 +12,7 @@ from rich.text import Text
 from backupsync import reasons
 from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL
 from backupsync.ddp.totals import describe_saving
+from backupsync.file_status import exists
 from backupsync.formatting import format_count, name_workers, percent
 from backupsync.lifecycle.types import JobStatus
 from backupsync.memory_needs import ContainerMemory
@@ -315,9 +316,9 @@ def _model_paths(summary: RunSummary) -> Iterator[tuple[str, str]]:
         yield "best", f"{summary.checkpoints}/{BEST}  ({progress.best})"
         if progress.best.iteration < progress.iteration:
             note = "  (the last model, not the best)"
-    if is_trained and (checkpoints / MODEL).exists():
+    if is_trained and exists(checkpoints / MODEL):
         yield "model", f"{checkpoints / MODEL}{note}"
-    if is_trained and (checkpoints / AVERAGED).exists():
+    if is_trained and exists(checkpoints / AVERAGED):
         evaluated = summary.report is not None and summary.report.evaluations
         yield "average", f"{checkpoints / AVERAGED}{'  (used for evaluation)' if evaluated else ''}"
     if is_store_url(summary.checkpoints) and is_trained:

@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 from setproctitle import setproctitle
 
+from backupsync.file_status import is_file
 from backupsync.launch_config import OBSERVE_VARIABLE, WORKER_VARIABLE, WorkerLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
@@ -101,7 +102,7 @@ def _missing_program(program: ProgramSpec, directory: Path) -> str:
     """Return an error if the script or the module's top-level package does not exist; else ""."""
     if program.script is not None:
         path = directory / program.script
-        return "" if path.is_file() else f"spec.program.script = {program.script!r}: there is no file {path}"
+        return "" if is_file(path) else f"spec.program.script = {program.script!r}: there is no file {path}"
     name = str(program.module).partition(".")[0]
     if PathFinder.find_spec(name, [str(Path.cwd()), str(directory)]) or find_spec(name):
         return ""

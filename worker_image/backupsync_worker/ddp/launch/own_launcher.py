@@ -25,6 +25,7 @@ import msgspec
 
 from backupsync.ddp import standalone
 from backupsync.errors import BackupSyncError
+from backupsync.file_status import exists
 from backupsync.launch_config import NODE_VARIABLE, OBSERVE_VARIABLE
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.tested_torch import untested_torch_warning
@@ -389,7 +390,7 @@ class _OwnRank(Rank):
     def _check_use(self) -> None:
         if self.is_passive:
             return
-        if self._parent_pid == os.getpid() and not self._was_used and not self._marker.exists():
+        if self._parent_pid == os.getpid() and not self._was_used and not exists(self._marker):
             copies = ", as with independent copies" if launcher_rank() else ""
             self._warn_unused(
                 f"backup workers had no effect{copies}, because neither this process nor one that it started "

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from backupsync.errors import ProgramError
+from backupsync.file_status import exists
 from backupsync.runtime.crash_output import parse_frames, strip_module_list, summarize_crash
 from backupsync.runtime.exit_codes import Exit, killed_by
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure, parse_rank_failure
@@ -57,7 +58,7 @@ class RankFiles:
 
     def raised_program_error(self, rank: int) -> bool:
         """Whether a rank has failed with a ProgramError, so that a restart cannot help."""
-        return (self.directory / f"program-error-{rank}").exists()
+        return exists(self.directory / f"program-error-{rank}")
 
     def refuse(self, message: str) -> NoReturn:
         """End this rank, and make its worker fail the job with `message`, without retries.
@@ -102,7 +103,7 @@ def temporary_rank_files() -> Iterator[RankFiles]:
 
 
 def _read(path: Path) -> str:
-    return path.read_text(encoding="utf-8", errors="replace") if path.exists() else ""
+    return path.read_text(encoding="utf-8", errors="replace") if exists(path) else ""
 
 
 def _exited(code: object) -> str:

@@ -15,6 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
+from backupsync.file_status import exists
 from backupsync.wire.ddp_messages import StopAfterStep
 
 T = TypeVar("T")
@@ -108,7 +109,7 @@ class StopFiles:
 
         `number` is the sequence number of the stop request.
         """
-        return (self._directory / f"stop-{number}-reached-{rank}").exists()
+        return exists(self._directory / f"stop-{number}-reached-{rank}")
 
     def claim_signal(self, rank: int) -> bool:
         """Claim the right to send a rank its stop signal; return False if that was already claimed.
@@ -123,7 +124,7 @@ class StopFiles:
 
     def is_signalled(self, rank: int) -> bool:
         """Whether the rank's stop signal has been sent, or is about to be, by it or by its torchrun agent."""
-        return (self._directory / f"signalled-{rank}").exists()
+        return exists(self._directory / f"signalled-{rank}")
 
     def set_optional_stop(self, command: StopAfterStep | None) -> None:
         """Pass the aggregator's command to stop after a step on to the torchrun agent; None withdraws it."""
