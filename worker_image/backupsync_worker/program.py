@@ -2,7 +2,6 @@
 
 import difflib
 import importlib
-import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from pathlib import Path
@@ -14,6 +13,7 @@ from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
 from backupsync.runtime.import_path import module_name_conflict, prepend_import_path
+from backupsync.runtime.signatures import signature_of
 from backupsync.spec.program import ProgramSpec
 from backupsync_worker.runtime.program_errors import is_transient
 from backupsync_worker.tensors.seeding import seed_everything
@@ -218,7 +218,7 @@ def _find_class(module: ModuleType, name: str, entrypoint: str) -> type[Any]:
 
 
 def _check_arguments(program_class: type[Any], spec: ProgramSpec) -> None:
-    signature = inspect.signature(program_class)
+    signature = signature_of(program_class)
     try:
         signature.bind(**spec.args)
     except TypeError as error:

@@ -13,6 +13,7 @@ import os
 import pickle
 import sys
 import threading
+import types
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import CodeType, FunctionType, ModuleType
@@ -151,6 +152,8 @@ class _UsedCode:
             self._seen |= {id(value): value for value in pending}
             for name in self.names:  # such as an import inside a function
                 self._add_module(name)
+            for name in sorted(self.modules):
+                _resolve_lazy_imports(sys.modules[name], self.names)
             namespaces = (vars(sys.modules[module]) for module in sorted(self.modules))
             named = (space[name] for space in namespaces for name in sorted(self.names & space.keys()))
             pending = list({id(value): value for value in named if id(value) not in self._seen}.values())
@@ -180,6 +183,15 @@ class _UsedCode:
             return False
         self.modules.add(name)
         return True
+
+
+def _resolve_lazy_imports(module: ModuleType, names: set[str]) -> None:
+    """Replace the placeholders that `lazy import` has left under `names`, which hide what they stand for."""
+    placeholder_type = getattr(types, "LazyImportType", None)  # since Python 3.15
+    for name in sorted(names & vars(module).keys()):
+        if type(vars(module).get(name)) is placeholder_type:
+            with suppress(Exception):  # the program gets the error if it ever uses the name
+                getattr(module, name)
 
 
 def _runs_only_in_worker(function: FunctionType) -> bool:

@@ -1,6 +1,5 @@
 """Reads examples from map-style datasets by index, and tracks a worker's shard of a stream."""
 
-import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from torch.utils.data import DataLoader, StackDataset, Subset
 from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.reasons import Remark
+from backupsync.runtime.signatures import signature_of
 from backupsync_worker.data.dataloader_advice import dataloader_advice
 from backupsync_worker.data.dataset_copy import read_copy
 from backupsync_worker.data.example_copies import isolate
@@ -280,7 +280,7 @@ def has_shard_method(dataset: Any) -> bool:
     there may be fewer files than workers.
     """
     shard = getattr(dataset, "shard", None)
-    return callable(shard) and not {"num_shards", "index"} <= inspect.signature(shard).parameters.keys()
+    return callable(shard) and not {"num_shards", "index"} <= signature_of(shard).parameters.keys()
 
 
 def wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:

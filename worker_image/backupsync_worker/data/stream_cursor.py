@@ -1,6 +1,5 @@
 """Reads a stream's mini-batches in order, with the same random numbers in every process."""
 
-import inspect
 import time
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
@@ -9,6 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from backupsync.runtime.signatures import signature_of
 from backupsync_worker.data.example_copies import isolate
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_seeds import StreamSeeds
@@ -165,6 +165,6 @@ def _one_pass(iterator: Iterator[Any]) -> Iterator[Any]:
 
 def _parameters_of(method: Callable[..., Any]) -> Collection[str]:
     try:
-        return inspect.signature(method).parameters.keys()
+        return signature_of(method).parameters.keys()
     except ValueError:  # a compiled function may have no signature
         return ()

@@ -6,7 +6,6 @@ notice uses of the gradients that the graph does not show. The list of patches i
 """
 
 import gc
-import inspect
 import sys
 import threading
 from collections.abc import Callable, Hashable
@@ -27,6 +26,7 @@ from backupsync import reasons
 from backupsync.ddp.decisions import WARM_UP
 from backupsync.reasons import Remark
 from backupsync.runtime.patches import Function, Patch, around
+from backupsync.runtime.signatures import signature_of
 from backupsync_worker.ddp.graph import (
     CommunicationCounter,
     Graph,
@@ -605,7 +605,7 @@ def _reads_argument(hook: Function) -> bool:
     It is assumed not to if the name of its first parameter begins with an underscore.
     """
     try:
-        parameters = inspect.signature(hook).parameters
+        parameters = signature_of(hook).parameters
     except (TypeError, ValueError):
         return True
     first_name = next(iter(parameters), "")
