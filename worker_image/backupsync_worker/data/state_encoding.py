@@ -62,7 +62,7 @@ def _describe(value: Any) -> Any:
     attributes = getattr(value, "__dict__", None)
     if attributes and not isinstance(value, torch.Tensor):
         return _tagged(attributes, _describe)
-    return pickle.dumps(value)  # it is only hashed
+    return pickle.dumps(value, protocol=4)  # checkpoints store its hash, and Python's default changes
 
 
 def _tagged(value: Any, other: Callable[[Any], Any]) -> Any:
