@@ -229,8 +229,8 @@ def _fork_next_server(spawn, hash_seed, path, args, passfds) -> int:
 
     A fork cannot change the hash seed, and is not safe beside other threads.
     """
-    code = args[-1]
-    is_server = code.startswith("from multiprocessing.forkserver import main")
+    code, *arguments = args[args.index("-c") + 1 :]
+    is_server = "from multiprocessing.forkserver import main" in code
     if not is_server or os.environ.get(HASH_SEED_VARIABLE) != hash_seed or threading.active_count() > 1:
         return spawn(path, args, passfds)
     if pid := os.fork():
@@ -239,7 +239,7 @@ def _fork_next_server(spawn, hash_seed, path, args, passfds) -> int:
     util.spawnv_passfds = spawn
     tempfile.tempdir = None
     del sys.modules[PRELOADED]  # importing it again ties the new server to its parent
-    _run_and_exit(partial(_run_code, code, []))
+    _run_and_exit(partial(_run_code, code, arguments))
 
 
 def _fork_ranks(default_path: list[str], *_) -> None:

@@ -65,7 +65,8 @@ def _starts_other_processes() -> bool:
     arguments = getattr(sys, "argv", [""])
     command = getattr(sys, "orig_argv", arguments)[-len(arguments) :]  # it names the module after -m
     program = command[0] if command else ""
-    return program.rpartition("/")[2] in _LAUNCHERS or program.startswith("from multiprocessing.")
+    is_spawned = program.removeprefix("import sys; ").startswith("from multiprocessing.")
+    return program.rpartition("/")[2] in _LAUNCHERS or is_spawned
 
 
 def _belongs_to_our_job() -> bool:

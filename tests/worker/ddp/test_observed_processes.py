@@ -58,6 +58,14 @@ def test_other_processes_print_nothing(python, arguments, variables):
     assert python(*arguments, **variables) == ""
 
 
+def test_a_forkserver_is_not_observed(python):
+    code = (
+        "import multiprocessing as mp; context = mp.get_context('forkserver'); "
+        "context.set_forkserver_preload(['torch']); child = context.Process(); child.start(); child.join()"
+    )
+    assert python("-c", code, "--lr=1", RANK="0") == ""
+
+
 def test_a_wrapper_without_torch_leaves_the_rank_to_its_child(python):
     assert python("-c", CHILD, RANK="0").count(TRIED) == 1
 
