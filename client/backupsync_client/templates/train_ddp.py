@@ -11,6 +11,7 @@ import argparse
 import itertools
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -74,7 +75,10 @@ def save(state: dict, path: Path) -> None:
 
 def resume(path: Path, model: nn.Module, optimizer: torch.optim.Optimizer) -> int:
     """Load rank 0's checkpoint, if it has one, on every rank. Return the number of completed steps."""
-    found = [torch.load(path, map_location="cpu") if dist.get_rank() == 0 and path.exists() else None]
+    found = [None]
+    if dist.get_rank() == 0:
+        with suppress(FileNotFoundError):  # an unreadable checkpoint must not be overwritten
+            found = [torch.load(path, map_location="cpu")]
     dist.broadcast_object_list(found)
     if (state := found[0]) is None:
         return 0

@@ -120,6 +120,15 @@ class SaveOnSigterm(lightning.Callback):
         self.sampler.set_epoch(checkpoint["epoch"])
 
 
+def exists(path: Path) -> bool:
+    """Unlike `Path.exists`, raise if the volume fails, so that the training does not start over."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
 def main() -> None:
     args = parse_arguments()
     # The launcher sets these variables, so the script fits any number of workers.
@@ -143,7 +152,7 @@ def main() -> None:
     )
     train = DataLoader(data, BATCH_SIZE, sampler=sampler)
     validation = DataLoader(spirals(1000, seed=1), batch_size=250)
-    trainer.fit(Classifier(args.lr), train, validation, ckpt_path=checkpoint if checkpoint.exists() else None)
+    trainer.fit(Classifier(args.lr), train, validation, ckpt_path=checkpoint if exists(checkpoint) else None)
     trainer.save_checkpoint(args.out / "model.ckpt")
     if trainer.is_global_zero and not stop_requested.is_set():
         checkpoint.unlink(missing_ok=True)  # the next run starts from the beginning

@@ -50,9 +50,19 @@ def load_rows() -> list[dict[str, torch.Tensor]]:
     return [{"input_ids": row, "labels": row} for row in rows]
 
 
+def exists(path: Path) -> bool:
+    """Unlike `Path.exists`, raise if the volume fails, so that the training does not start over."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
 def complete_checkpoints(out: Path) -> dict[int, Path]:
     """Return the checkpoints by step, without those whose save was interrupted."""
-    found = [marker.parent for marker in out.glob(f"checkpoint-*/{COMPLETE}")]
+    entries = out.iterdir() if exists(out) else ()
+    found = [path for path in entries if path.match("checkpoint-*") and exists(path / COMPLETE)]
     return {int(path.name.removeprefix("checkpoint-")): path for path in found}
 
 
