@@ -77,7 +77,10 @@ def batches_from(step: int) -> Iterator[torch.Tensor]:
     sampler = DistributedSampler(data)
     for epoch in itertools.count(first_epoch):
         sampler.set_epoch(epoch)
-        yield from DataLoader(data, BATCH_SIZE, sampler=list(sampler)[skipped * BATCH_SIZE :], num_workers=1)
+        indices = list(sampler)[skipped * BATCH_SIZE :]
+        yield from DataLoader(
+            data, BATCH_SIZE, sampler=indices, num_workers=1, multiprocessing_context="fork"
+        )
         skipped = 0
 
 

@@ -3,6 +3,7 @@
 Each rank appends its steps to `steps-RANK`.
 """
 
+import multiprocessing
 import os
 import time
 from pathlib import Path
@@ -23,6 +24,7 @@ class LogSteps(TrainerCallback):
             print(state.global_step, file=log)
 
 
+multiprocessing.set_start_method("fork", force=True)  # the script has no guard for `__main__`
 arguments = TrainingArguments(
     "out",
     use_cpu=True,
