@@ -2,6 +2,7 @@
 
 import gc
 import logging
+import os
 import random
 import sys
 from collections.abc import Generator
@@ -20,6 +21,10 @@ settings.register_profile(
     "mutate", parent=settings.get_profile("fixed"), phases=[Phase.explicit, Phase.generate]
 )
 settings.load_profile("fixed")
+
+# Mirrors of Hugging Face recommend a timeout of years, which overflows in httpcore2 2.19. A day is as good.
+if etag_seconds := os.environ.get("HF_HUB_ETAG_TIMEOUT"):
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = str(min(int(etag_seconds), 86_400))
 
 # The lowest dependency versions are tested without the Kubernetes client, which needs newer ones.
 EXTRAS = {
