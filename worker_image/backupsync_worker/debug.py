@@ -15,7 +15,7 @@ from backupsync.launch_config import WorkerLaunch, to_environment
 from backupsync.runtime import logs
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.main import run_user_code
-from backupsync_worker.runtime.debugging import DEBUGGING
+from backupsync_worker.runtime.debugging import DEBUGGING, quitting_pdb_raises
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS
 from backupsync_worker.runtime.program_digests import user_packages
 from backupsync_worker.runtime.program_errors import trim_traceback
@@ -45,7 +45,8 @@ def train(launch: WorkerLaunch, between_steps: Callable[[], None]) -> int | Exce
     try:
         set_up_device(launch, spec, SINGLE_PROCESS)
         NOTE_SENDER.configure(launch, spec, SINGLE_PROCESS.process)
-        return run_user_code(launch, spec, SINGLE_PROCESS)
+        with quitting_pdb_raises():
+            return run_user_code(launch, spec, SINGLE_PROCESS)
     except Exception as error:
         return trim_traceback(_original(error))
     finally:

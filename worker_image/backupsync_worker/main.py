@@ -34,7 +34,7 @@ from backupsync_worker.connection.shards import ShardsUnreachable
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.multiprocess.supervisor import SUPERVISOR
 from backupsync_worker.program import Program, build_dataset, build_model, example_lengths, load_program
-from backupsync_worker.runtime.debugging import DEBUGGING
+from backupsync_worker.runtime.debugging import DEBUGGING, quitting_pdb_raises
 from backupsync_worker.runtime.gil_watchdog import WATCHDOG
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.runtime.program_digests import PROGRAM_FILES, user_packages
@@ -92,7 +92,8 @@ def _run_worker(launch: WorkerLaunch) -> int:
         STARTUP_OUTPUT.record(program)
         if not local_rank.process:
             PROGRAM_FILES.watch(launch.program_directory, program.entrypoint)
-        return run_user_code(launch, spec, local_rank)
+        with quitting_pdb_raises():
+            return run_user_code(launch, spec, local_rank)
     except BaseException as error:
         DEBUGGING.exit_if_breakpoint(error)
         return _exit_code_for_error(error)

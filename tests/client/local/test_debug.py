@@ -142,6 +142,9 @@ def test_quitting_the_debugger_ends_the_run(visited, debug, place):
     terminal = debug(visited(), PLACES=place)
     terminal.expect("(Pdb) ")
     terminal.send("quit\n")
+    if sys.version_info >= (3, 14):
+        terminal.expect("[y/n] ")
+        terminal.send("y\n")
     assert terminal.finish() == 130
     assert "Traceback" not in terminal.unread
 

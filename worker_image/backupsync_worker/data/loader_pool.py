@@ -29,7 +29,7 @@ from backupsync_worker.data.module_settings import ignored_settings, settings_fo
 from backupsync_worker.data.pickling import Payload, SharedPickle, dumps, load_payload
 from backupsync_worker.data.readers import UNREADABLE_INDEX
 from backupsync_worker.data.worker_info import explain_missing_worker_info
-from backupsync_worker.runtime.debugging import LOADER_PROCESS_NAME, BreakpointInLoader
+from backupsync_worker.runtime.debugging import LOADER_PROCESS_NAME, BreakpointInLoader, quitting_pdb_raises
 from backupsync_worker.runtime.shown_output import SHOWN_OUTPUT
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 
@@ -249,7 +249,8 @@ def _serve(pipe: Connection) -> None:
                     functions = _unpack(payload)
                     payload = None
                 fetch, finish = functions
-                answer = _answer(fetch, finish, task)
+                with quitting_pdb_raises():
+                    answer = _answer(fetch, finish, task)
                 status = _SUCCEEDED
             except (Exception, BreakpointInLoader) as error:  # forward any error of the dataset to the parent
                 explain_missing_worker_info(error)

@@ -5,7 +5,8 @@ import logging
 import multiprocessing
 import os
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, NoReturn
 
 from backupsync.runtime.exit_codes import NO_DEBUGGER, Exit
@@ -67,6 +68,18 @@ class Debugging:
 
 
 DEBUGGING: Final = Debugging()
+
+
+@contextmanager
+def quitting_pdb_raises() -> Iterator[None]:
+    """Raise BdbQuit if the user quits pdb in the block. Since Python 3.14, pdb calls `sys.exit` instead."""
+    try:
+        yield
+    except SystemExit as stop:
+        *_, (innermost_frame, _) = traceback.walk_tb(stop.__traceback__)
+        if innermost_frame.f_globals.get("__name__") == "pdb":
+            raise bdb.BdbQuit from None
+        raise
 
 
 def refuse_breakpoint(*_arguments: object, **_keywords: object) -> NoReturn:
