@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 from backupsync import reasons
 from backupsync.errors import VERSION_REMEDY
 from backupsync.lifecycle.types import Role
-from backupsync.runtime.crash_output import strip_module_list
+from backupsync.runtime.crash_output import strip_native_details
 from backupsync.runtime.logs import as_text, without_routine_lines
 
 Status = Mapping[str, Any]
@@ -77,7 +77,7 @@ def has_started(container: Status) -> bool:
 def termination_message(terminated: Status) -> str:
     """Return a container's termination message as text. It may be the end of its log, as text or JSON."""
     message = without_routine_lines(str(terminated.get("message") or ""))
-    return strip_module_list(as_text(message)).strip()
+    return strip_native_details(as_text(message)).strip()
 
 
 def node_restarted(pod: Mapping[str, Any], name: str) -> bool:

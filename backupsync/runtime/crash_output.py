@@ -5,6 +5,7 @@ of a log, so the list would push out the stack. `faulthandler` cannot disable th
 modules in `sys.stdlib_module_names`.
 """
 
+import faulthandler
 import re
 import sys
 from collections.abc import Iterable, Iterator
@@ -19,6 +20,8 @@ FATAL_PREFIX: Final = "Fatal Python error: "
 _MODULES: Final = re.compile(r"\n*^(?:Extension modules: )?\S+(?:, \S+)* \(total: \d+\)$", re.MULTILINE)
 """Matches the list of extension modules that `faulthandler` prints after a crash, even if its start was cut
 off."""
+_C_STACK: Final = re.compile(r"\n*^Current thread's C stack trace.*(?:\n  .*)*", re.MULTILINE)
+"""Matches the C stack that Python 3.14 adds, unless `enable_crash_reports` was the last to configure it."""
 _FRAME: Final = re.compile(r'^ +File "(?P<file>.+)", line (?P<line>\d+) in (?P<function>.+)$', re.MULTILINE)
 _CURRENT: Final = "Current thread "
 
@@ -45,6 +48,17 @@ class _Names(frozenset[str]):
         return len(self._visible)
 
 
+def enable_crash_reports(descriptor: int = 2, *, all_threads: bool = True) -> None:
+    """Write the Python stack to a file descriptor if this process crashes.
+
+    The C stack is left out, because it would push the Python stack out of the end of the log.
+    """
+    if sys.version_info >= (3, 14):
+        faulthandler.enable(descriptor, all_threads, c_stack=False)
+    else:
+        faulthandler.enable(descriptor, all_threads)
+
+
 def list_no_modules() -> None:
     """Keep `faulthandler` from listing the currently loaded extension modules after a crash.
 
@@ -53,9 +67,9 @@ def list_no_modules() -> None:
     Patch.CRASH_OUTPUT.replace(sys, "stdlib_module_names", _Names.of(sys.stdlib_module_names, sys.modules))
 
 
-def strip_module_list(text: str) -> str:
-    """Remove the list of extension modules that `faulthandler` prints at the end of a crash report."""
-    return _MODULES.sub("", text)
+def strip_native_details(text: str) -> str:
+    """Remove the C stack and the list of extension modules from the end of a crash report."""
+    return _C_STACK.sub("", _MODULES.sub("", text))
 
 
 def parse_frames(text: str) -> list[tuple[str, int, str]]:

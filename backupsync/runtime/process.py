@@ -2,7 +2,6 @@
 
 import atexit
 import ctypes
-import faulthandler
 import gc
 import io
 import os
@@ -15,6 +14,7 @@ from typing import Final, NoReturn
 from backupsync.errors import BackupSyncError
 from backupsync.runtime.clean_stop import container_exit_code
 from backupsync.runtime.cpu_usage import cgroup_file
+from backupsync.runtime.crash_output import enable_crash_reports
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import prepare_for_torch
 from backupsync.runtime.termination_message import write_termination_message
@@ -120,7 +120,7 @@ def begin(on_sigterm: Exit = Exit.SUCCESS, *, tune_allocator: bool = True) -> No
         _continue_as_child()
     signal.signal(signal.SIGTERM, lambda _number, _frame: os._exit(on_sigterm))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
-    faulthandler.enable()
+    enable_crash_reports()
     if tune_allocator:
         prepare_for_torch()
 

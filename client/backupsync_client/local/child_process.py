@@ -1,7 +1,6 @@
 """Entry point of the processes of a local job. The forkserver imports it, so keep it light."""
 
 import ctypes
-import faulthandler
 import multiprocessing
 import os
 import platform
@@ -16,7 +15,7 @@ from multiprocessing.connection import Connection, wait
 from typing import Any, Final
 
 from backupsync.launch_config import Launch, to_environment
-from backupsync.runtime.crash_output import list_no_modules
+from backupsync.runtime.crash_output import enable_crash_reports, list_no_modules
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.inherited_attributes import ASSIGNMENTS
 from backupsync.runtime.process import fast_exit
@@ -123,7 +122,7 @@ def _redirect_output(log: str, streams: Sequence[Connection] = ()) -> None:
     os.close(handle)
     for end in streams:
         end.close()
-    faulthandler.enable(sys.stderr)
+    enable_crash_reports(sys.stderr.fileno())
 
 
 def _reset_multiprocessing() -> None:

@@ -15,7 +15,7 @@ from msgspec import structs
 from backupsync.launch_config import Launch
 from backupsync.lifecycle.state.descriptions import MESSAGE_LIMIT
 from backupsync.lifecycle.types import Replica, ReplicaId
-from backupsync.runtime.crash_output import FATAL_PREFIX, strip_module_list, summarize_crash
+from backupsync.runtime.crash_output import FATAL_PREFIX, strip_native_details, summarize_crash
 from backupsync.runtime.exit_codes import NO_DEBUGGER, ExitKind, kind_of
 from backupsync.runtime.logs import as_text, printable, without_routine_lines
 from backupsync.runtime.oom_counter import oom_kills
@@ -42,7 +42,7 @@ _CHECK_SECONDS = 1.0
 def error_output(text: str) -> str:
     """Return the last traceback or fatal error in a log, else the last error, else the last lines."""
     text = as_text(text, prefix="00:00:00.000 {level} log: ")
-    text = strip_module_list("\n".join(map(printable, text.splitlines())).rstrip()).rstrip()
+    text = strip_native_details("\n".join(map(printable, text.splitlines())).rstrip()).rstrip()
     start = max(text.rfind(_TRACEBACK), text.rfind(FATAL_PREFIX))
     errors = list(_ERROR.finditer(text))
     if start >= 0 and NO_DEBUGGER not in text[start:]:  # a breakpoint may follow a tolerated error

@@ -7,7 +7,7 @@ import sys
 import pytest
 from message_facts import mentions
 
-from backupsync.runtime.crash_output import list_no_modules, strip_module_list, summarize_crash
+from backupsync.runtime.crash_output import list_no_modules, strip_native_details, summarize_crash
 from backupsync.runtime.exit_codes import killed_by
 
 KUBELET_KEEPS = 2048
@@ -94,10 +94,13 @@ def test_a_program_sees_stdlib_module_names_unchanged(monkeypatch):
         "\n\nExtension modules: numpy._core, scipy.linalg._fblas (total: 2)",
         "\n\nExtension modules: numpy._core (total: 1)\n",
         "\n.sparse._lib, scipy.linalg._fblas (total: 155)",
+        "\n\nCurrent thread's C stack trace (most recent call first):\n"
+        '  Binary file "python", at +0x1f114d [0x55d4fa46214d]\n  <truncated rest of calls>\n\n'
+        "Extension modules: numpy._core (total: 1)\n",
     ],
 )
-def test_the_module_list_is_stripped(modules):
-    assert strip_module_list(STACK + modules).rstrip() == STACK
+def test_the_module_list_and_the_c_stack_are_stripped(modules):
+    assert strip_native_details(STACK + modules).rstrip() == STACK
 
 
 def test_the_one_line_summary_names_the_crashing_frame():

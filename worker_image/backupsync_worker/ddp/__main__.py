@@ -1,6 +1,5 @@
 """Entry point of each process that the worker of a DDP job starts. It runs the user's script."""
 
-import faulthandler
 import os
 import sys
 from collections.abc import Iterator
@@ -13,6 +12,7 @@ import backupsync
 from backupsync.errors import ProgramError
 from backupsync.file_status import exists
 from backupsync.launch_config import WorkerLaunch
+from backupsync.runtime.crash_output import enable_crash_reports
 from backupsync.runtime.termination_message import LOST_PEER
 from backupsync_worker.ddp.launch.agent_link import offer_stack
 from backupsync_worker.ddp.launch.one_machine import explain_missing_gpu, present_one_node
@@ -30,7 +30,7 @@ def main(files: RankFiles) -> None:
     rank = int(os.environ["RANK"])
     world = int(os.environ["WORLD_SIZE"])
     pid = os.getpid()
-    faulthandler.enable(os.open(files.crash_output(rank), os.O_WRONLY | os.O_CREAT), all_threads=False)
+    enable_crash_reports(os.open(files.crash_output(rank), os.O_WRONLY | os.O_CREAT), all_threads=False)
     offer_stack(files.directory, rank)
     launch = msgspec.json.decode(files.launch.read_bytes(), type=WorkerLaunch)
     if launch.standalone:

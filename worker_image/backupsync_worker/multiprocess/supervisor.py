@@ -17,7 +17,7 @@ from multiprocessing import Pipe
 from typing import Final
 
 from backupsync.runtime import termination_message
-from backupsync.runtime.crash_output import strip_module_list
+from backupsync.runtime.crash_output import enable_crash_reports, strip_native_details
 from backupsync.runtime.exit_codes import Exit, killed_by
 from backupsync.runtime.process import fast_exit
 from backupsync_worker.multiprocess.coordination import Follower, GroupMemory, Leader, MemoryFile, WorkerGroup
@@ -121,7 +121,7 @@ class ProcessSupervisor:
             if self._stopping or code == self.group.ended:
                 return
             cause = killed_by(code) if code < 0 else f"exited with code {code}"
-            output = strip_module_list(self._message_files[number].text())
+            output = strip_native_details(self._message_files[number].text())
             message = f"process {number} of this worker: {cause}\n{output}"
             if code < 0:
                 code = 128 - code  # as a shell reports a signal
@@ -164,7 +164,7 @@ def _set_up_follower(parent: int, message: MemoryFile) -> None:
     if os.getppid() != parent:
         os._exit(Exit.CRASHED)
     os.environ[termination_message.VARIABLE] = message.path
-    faulthandler.enable(message.descriptor)
+    enable_crash_reports(message.descriptor)
     faulthandler.register(_DUMP_STACK, message.descriptor, all_threads=False)
 
 

@@ -13,7 +13,7 @@ from typing import Final, NoReturn
 
 from backupsync.errors import ProgramError
 from backupsync.file_status import exists
-from backupsync.runtime.crash_output import parse_frames, strip_module_list, summarize_crash
+from backupsync.runtime.crash_output import parse_frames, strip_native_details, summarize_crash
 from backupsync.runtime.exit_codes import Exit, killed_by
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure, parse_rank_failure
 from backupsync_worker.ddp.stopping.stop_files import StopFiles
@@ -90,7 +90,7 @@ class RankFiles:
             cause = f"was {killed}"
         else:
             cause = _exited(code)
-        stack = strip_module_list(_read(self.crash_output(rank)))
+        stack = strip_native_details(_read(self.crash_output(rank)))
         cause += _script_line([(file, line) for file, line, _ in parse_frames(stack)])
         return RankFailure(rank, time.time(), cause, f"{stack}\n{summarize_crash(stack)}")
 
