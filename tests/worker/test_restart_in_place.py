@@ -124,9 +124,8 @@ def test_if_exec_fails_the_backend_restarts_the_worker(aggregator, spawn_interpr
 
 def test_sigterm_ends_a_process_that_has_yet_to_load_torch():
     code = "import backupsync.runtime.process as process; process.begin(); print('up', flush=True)"
-    code += (
-        "\nimport time\nwhile True: time.sleep(0.1)"  # a signal just before a blocking read would wait for it
-    )
+    # Python would not handle a signal that arrives just before a read blocks.
+    code += "\nimport time\nwhile True: time.sleep(0.1)"
     child = subprocess.Popen(
         [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )

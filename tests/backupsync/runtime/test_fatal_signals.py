@@ -40,9 +40,9 @@ def test_other_exit_codes_are_not_signals(code):
 @pytest.mark.integration
 def test_a_fatal_error_leaves_its_stack_at_the_end_of_the_log():
     program = (
-        "import ctypes, faulthandler, sklearn.datasets\n"
-        "from backupsync.runtime.crash_output import list_no_modules\n"
-        "faulthandler.enable(); list_no_modules()\n"
+        "import ctypes, sklearn.datasets\n"
+        "from backupsync.runtime.crash_output import enable_crash_reports, list_no_modules\n"
+        "enable_crash_reports(); list_no_modules()\n"
         "def loss(): ctypes.string_at(0)\n"
         "loss()"
     )
