@@ -295,9 +295,11 @@ def _rank(memory: JobStatus, view: JobObservation, history: RankHistory) -> Memb
     reported = memory.progress.members if memory.progress is not None else ()
     metrics = next((m for m in reported if m.rank == rank and m.attempt == attempt), WorkerMetrics(rank=rank))
     pod = ReplicaId("worker", rank, history.pod_attempt or attempt)
+    replica_fields = _replica_fields(view, pod, history)
+    replica_fields["attempt"] = attempt
     return Member(
         **values_of(WorkerMetrics, metrics),
-        **_replica_fields(view, pod, history) | {"attempt": attempt},
+        **replica_fields,
         crashes=history.crashes,
         restarts=history.restarts_total,
     )

@@ -94,7 +94,8 @@ def _mistyped(node: yaml.ScalarNode) -> str:
     if not lookalike:
         return ""
     mark = node.start_mark
-    begins_line = not (mark.buffer or "")[mark.pointer - mark.column : mark.pointer].strip(" -")
+    position = mark.pointer or 0
+    begins_line = not (mark.buffer or "")[position - mark.column : position].strip(" -")
     text = node.value
     mistyped = is_misquoted(text) or mistyped_number(text) or hides_syntax(text, begins_line=begins_line)
     return _describe_character(node, lookalike) if mistyped else ""

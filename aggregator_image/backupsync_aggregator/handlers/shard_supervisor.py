@@ -162,8 +162,10 @@ class ShardSupervisor:
         slow = self.placement.is_proven_slow(link) or (
             metrics.slow and self.parts.served_by(link) == [self.parts.all[index]]
         )
+        measured = values_of(ShardMetrics, metrics)
+        measured["slow"] = slow
         return ShardStatus(
-            **values_of(ShardMetrics, metrics) | {"slow": slow},
+            **measured,
             attempt=attempt,
             state="Live" if link.leaving_since is None else "Leaving",
         )

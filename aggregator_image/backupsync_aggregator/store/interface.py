@@ -163,6 +163,9 @@ class ParameterStore(Protocol):
         Returns the step's statistics, such as its learning rate and gradient norm.
         """
 
+    def wrote_model(self, member: MemberId, ticket: int) -> bool:
+        """Whether the program wrote to buffers or parameters for a gradient that has arrived whole."""
+
     def change_roles(self, member: MemberId, roles: Roles) -> bool:
         """Adopt a worker's change of which tensors are trained or synchronized, such as an unfrozen layer.
 

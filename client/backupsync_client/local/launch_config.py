@@ -275,8 +275,10 @@ class LaunchBuilder:
         attempt = replica.attempt
         aggregation = job.spec.aggregation
         tcp = aggregation.wire.transport is Transport.TCP
+        common = self._common(job)
+        common["endpoint"] = self._shard_endpoint
         launch = ShardLaunch(
-            **self._common(job) | {"endpoint": self._shard_endpoint},
+            **common,
             index=index,
             attempt=attempt,
             listen="tcp://127.0.0.1:0" if tcp else f"ipc://{self._runtime}/s{index}-{attempt}",

@@ -4,7 +4,8 @@ Neither update is needed for training, so a failure never holds up the job's pod
 """
 
 import logging
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from backupsync import reasons
 from backupsync.kube import names
@@ -76,7 +77,7 @@ class ClaimUpdater:
             self._events.emit(record.key, record.uid, "Normal", reasons.NOT_RESUMED, message)
 
     async def _expand(
-        self, record: JobRecord, existing: Object, wanted: Object, context: render.JobContext
+        self, record: JobRecord, existing: Object, wanted: Mapping[str, Any], context: render.JobContext
     ) -> None:
         """Expand the job's `existing` checkpoint PVC if the rendered PVC, `wanted`, requests more storage.
 

@@ -149,7 +149,7 @@ def upload_pod(context: JobContext, aggregator: Object) -> Object:
     # The API server rejects an AppArmor annotation for a container that the pod does not have.
     given = aggregator["metadata"].get("annotations", {})
     metadata["annotations"] = {k: v for k, v in given.items() if not k.startswith("container.apparmor.")}
-    return aggregator | {"metadata": metadata, "spec": spec}
+    return {**aggregator, "metadata": metadata, "spec": spec}
 
 
 def _mount(container: Object, path: str) -> Object:

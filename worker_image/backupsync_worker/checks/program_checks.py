@@ -66,12 +66,12 @@ class ProgramChecks:
         """
         assert self._ignored_code is not None
         self.loaders.pushed(handed_out=handed_out)
-        loss = self._ignored_code.check_loss(loss)
-        self._eval_mode.check(loss)
+        unscaled: torch.Tensor = self._ignored_code.check_loss(loss)
+        self._eval_mode.check(unscaled)
         if not self.has_pushed:
             self.has_pushed = True
             self.arguments.check_at_first_step()
-        return loss
+        return unscaled
 
     def close(self) -> None:
         """After the job's training loop, stop warning if the user's program steps an optimizer of its own.

@@ -156,9 +156,9 @@ def _cuda_in_use() -> bool:
 
 def numpy_generator() -> Any:
     """Return the bit generator behind NumPy's global functions."""
-    return np.random.get_bit_generator()  # type: ignore[attr-defined]
+    return np.random.get_bit_generator()
 
 
 def set_numpy_generator(generator: Any) -> None:
     """Replace the bit generator behind NumPy's global functions."""
-    np.random.set_bit_generator(generator)  # type: ignore[attr-defined]
+    np.random.set_bit_generator(generator)

@@ -49,7 +49,8 @@ class Iteration(_Fields):
         return self._epoch
 
     def _replace(self, **changes: Any) -> Self:
-        return type(self)(**(self._asdict() | {"epoch": self._epoch} | changes))
+        fields: dict[str, Any] = self._asdict() | {"epoch": self._epoch} | changes
+        return type(self)(**fields)
 
     def __repr__(self) -> str:
         return f"{super().__repr__().removesuffix(')')}, epoch={self._epoch})"
