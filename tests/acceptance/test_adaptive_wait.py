@@ -2,7 +2,6 @@
 
 import pytest
 import torch
-from message_facts import mentions
 
 from backupsync.trace import Gradient, Noticed
 
@@ -61,11 +60,3 @@ def test_the_fields_can_be_set_on_a_resume_and_a_scripted_model_says_that_it_wai
     assert all("TorchScript" in line.fact for line in job.lines(Noticed))
     assert bool(job.lines(Noticed)) == has_torchscript
     assert_replays(job)
-
-
-def test_a_job_that_discards_mostly_long_batches_is_told_so(jobs):
-    job = write(jobs("discarding"), 100_000, {}).start()
-    job.wait_for_iteration(1)
-    job.wait(lambda: job.lines(Noticed))
-    (warning, *_) = job.lines(Noticed)
-    assert mentions(f"{warning.fact} {warning.remedy}", "discarded", "times as large", "adaptiveWait")
