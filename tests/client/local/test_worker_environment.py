@@ -41,7 +41,7 @@ class Home(Tiny):
 
 def test_a_program_sees_its_own_modules_numerics_and_multiprocessing_defaults(job):
     pytest.importorskip("tqdm")
-    for name in sys.stdlib_module_names - {"__future__"}:
+    for name in sys.stdlib_module_names - {"__future__", "_ast_unparse"}:  # `ast` imports the latter late
         (job.directory / f"{name}.py").write_text("raise RuntimeError(f'{__name__} beside the program')")
     (job.directory / "secrets.py").write_text("KEY = 'mine'")
     (job.directory / "home.py").write_text(PROGRAM)

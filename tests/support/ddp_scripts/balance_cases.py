@@ -104,7 +104,8 @@ class SlowLoaderProcess(Plain):
         time.sleep(0 if self.alone else 3 * BATCH * SECONDS)
 
     def loader(self, sampler):
-        return DataLoader(self.data, BATCH, sampler=sampler, num_workers=1, collate_fn=self.collate)
+        options = {"num_workers": 1, "multiprocessing_context": "fork"}  # this case cannot be pickled
+        return DataLoader(self.data, BATCH, sampler=sampler, collate_fn=self.collate, **options)
 
     def collate(self, examples):
         time.sleep(2 * self.seconds(len(examples)))
