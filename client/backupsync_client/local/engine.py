@@ -12,7 +12,7 @@ from msgspec import structs
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import is_dir
+from backupsync.file_status import exists
 from backupsync.launch_config import control_token
 from backupsync.lifecycle import must_persist, plan
 from backupsync.lifecycle.roles.aggregator import overdue_seconds
@@ -285,6 +285,8 @@ class Engine:
         If it did not, the caller must not execute the result's actions.
         """
         try:
+            # The aggregator recreates a deleted directory for its checkpoints, but not this file.
+            self._directory.key_file.stat()
             self._save(result)
         except OSError as error:
             self._tolerate(error)
@@ -306,7 +308,7 @@ class Engine:
             self._emit(
                 event("Warning", reasons.STATE_NOT_WRITTEN, f"{path}: {error.strerror}; {consequence}")
             )
-        if not is_dir(path) or now - self._unwritten_since > MAX_UNSAVED_SECONDS:
+        if not exists(self._directory.key_file) or now - self._unwritten_since > MAX_UNSAVED_SECONDS:
             raise BackupSyncError(
                 f"state directory {path}: cannot be written: {error.strerror}; all processes were stopped. "
                 "Free some space and start the job again, or choose another directory"
