@@ -34,8 +34,8 @@ def delete_by_name(
         raise NotFound(
             f"{describe_job(connection, name)}: not found, but PersistentVolumeClaim "
             f"{names.claim_name(name)} still holds the results of deleted jobs with this name; `backupsync "
-            f"checkpoints {name} --image IMAGE` lists them; to delete them all, pass --checkpoints and "
-            f"{_ALL_RUNS}"
+            f"checkpoints {name} -n {connection.namespace} --image IMAGE` lists them; to delete them all, "
+            f"pass --checkpoints and {_ALL_RUNS}"
         ) from error
     if checkpoints and not all_runs:
         _require_no_other_runs(connection, document)

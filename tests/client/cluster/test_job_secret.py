@@ -181,6 +181,12 @@ def test_a_password_that_no_pod_could_insert_is_refused(fake, option, field, rem
     assert "MADE-UP" not in refused.output and fake.objects == {}
 
 
+@pytest.mark.parametrize(("options", "flag"), [([], ""), (["--namespace=team"], " -n team")])
+def test_a_dry_run_tells_to_create_the_secret_in_the_namespace_of_the_job(fake, options, flag):
+    result = submit("--dry-run", "--env=HF_TOKEN", *options)
+    assert mentions(result.stderr, f"generic train-submit-env{flag} --from-literal")
+
+
 def test_a_dry_run_shows_the_secret_without_its_values(fake):
     result = submit("--dry-run", "--env=HF_TOKEN", f"--package={LIBRARY}")
     secret, _, _ = yaml.safe_load_all(result.stdout)

@@ -200,10 +200,12 @@ def _secret_note(submission: Submission) -> str:
     if not submission.secret_data:
         return ""
     name = names.variables_name(submission.name)
+    namespace = submission.job["metadata"].get("namespace")
+    place = f" -n {namespace}" if namespace else ""
     literals = " ".join(f"--from-literal {key}=VALUE" for key in submission.secret_data)
     return (
         f"Secret {name} is shown without its values, for which the pods would wait; before `kubectl apply`, "
-        f"run `kubectl create secret generic {name} {literals}`"
+        f"run `kubectl create secret generic {name}{place} {literals}`"
     )
 
 
