@@ -113,7 +113,9 @@ for attempt in range(5):
         if not os.path.isdir(root):
             break
 if not source and not unusable:
-    sys.exit(f"no checkpoint in {root} yet" if os.path.isdir(root) else f"there is no directory {root}")
+    if os.path.isdir(root):
+        sys.exit(f"no checkpoint in {root} yet")
+    sys.exit(f"the job has not saved anything yet, or its files were removed: there is no directory {root}")
 sys.stdout.buffer.write(source.encode() + b"\n")
 with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.PAX_FORMAT) as archive:
     for name, file in files:
