@@ -1,6 +1,6 @@
 """Follows the heartbeats of a DDP job's ranks, and describes the job when it stands still. Pure."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -27,6 +27,11 @@ HANG_SECONDS: Final = 60.0
 """How long a DDP job's ranks must wait for another rank before that counts as a hang. A shorter wait is
 common in a healthy job, as while one rank saves."""
 MAY_BE_NORMAL: Final = "this is normal during a long download, compilation, evaluation or save"
+_FORKSERVER_FRAME: Final = "multiprocessing/forkserver.py"
+_NEEDS_MAIN_GUARD: Final = (
+    "a new process is running the script's top level again; move that code under "
+    '`if __name__ == "__main__":`, or pass multiprocessing_context="fork" to the DataLoader'
+)
 _HANG_ITERATIONS: Final = 10
 """A wait is reported as a hang only if it lasts this many times as long as an iteration, in addition to
 lasting `HANG_SECONDS`."""
@@ -245,7 +250,7 @@ class HangDetector:
         groups = grouped(sorted(states), states.__getitem__)
         parts = [f"{self._name(ranks)} {_to_be(ranks)} {states[ranks[0]]}" for ranks in groups[:_MAX_PLACES]]
         message = f"no rank has moved for {format_duration(seconds)}: {'; '.join(parts)}"
-        ending = f"; {MAY_BE_NORMAL}"
+        ending = f"; {standstill_advice(self._positions().values())}"
         return Note(message[: _MAX_MESSAGE - len(ending)] + ending, frozenset(states.values()), unresponsive)
 
     def describe_early_finish(self, finished: Collection[int]) -> str:
@@ -411,6 +416,12 @@ class HangDetector:
     def _place(self, rank: int, separator: str = "") -> str:
         place = describe_place(self._position(rank))
         return f"{separator} {place}" if place else ""
+
+
+def standstill_advice(positions: Iterable[Position]) -> str:
+    """Return what to make of ranks that stand still at these positions, and wait for no other rank."""
+    awaits_forkserver = any(_FORKSERVER_FRAME in position.stack for position in positions)
+    return _NEEDS_MAIN_GUARD if awaits_forkserver else MAY_BE_NORMAL
 
 
 def describe_place(position: Position) -> str:

@@ -359,6 +359,15 @@ def test_the_note_has_the_line_of_each_rank_also_at_exit():
     ]
 
 
+def test_ranks_that_wait_for_the_forkserver_are_told_of_the_guard_for_main():
+    stack = 'File "/lib/multiprocessing/forkserver.py", line 118, in connect_to_new_process'
+    job = Job(2)
+    job.run(100, 2 * [replace(still(90), stack=stack)])
+    message = job.detector.note(1).message
+    assert 'if __name__ == "__main__":' in message
+    assert "normal" not in message
+
+
 def test_a_finished_rank_is_in_the_note_until_its_process_ends():
     job = Job(2)
     for rank in range(2):

@@ -22,7 +22,7 @@ from backupsync_startup.import_callbacks import after_import
 
 import backupsync.ddp.decisions  # noqa: F401 -- before a module of the script can shadow its imports
 from backupsync import reasons
-from backupsync.ddp.hangs import HANG_SECONDS, MAY_BE_NORMAL, describe_place
+from backupsync.ddp.hangs import HANG_SECONDS, describe_place, standstill_advice
 from backupsync.formatting import format_duration
 from backupsync.inject import InjectedStep
 from backupsync.launch_config import NODE_VARIABLE, WorkerLaunch
@@ -212,7 +212,7 @@ class Rank:
         say(
             f"note: rank {rank} has not moved for {duration}, and is {place or 'in native code'};\n"
             "  it has no connection to the aggregator, so it cannot say where the other ranks are;\n"
-            f"  {MAY_BE_NORMAL}\n"
+            f"  {standstill_advice([position])}\n"
             f"stack of rank {rank} (most recent call last):\n{position.stack}"
         )
 
