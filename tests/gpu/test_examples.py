@@ -45,7 +45,7 @@ def test_a_manifest_trains_and_evaluates(jobs, name):
     spec["aggregation"] |= {"workers": 1, "backupWorkers": 0}
     ends = {"epochs": None, "examples": None, "iterations": STEPS, "warmup": None}
     spec["training"] |= {"device": "cuda", "threads": 1, **ends}
-    spec["checkpoint"]["path"] = str(job.directory / "out")
+    spec.setdefault("checkpoint", {})["path"] = str(job.directory / "out")
     spec["runPolicy"] = {"backoffLimit": 0}
     for section, changes in SMALLER.get(name, {}).items():
         spec[section] |= changes
