@@ -24,7 +24,7 @@ from tools import ROOT
 CONSTRAINTS = ROOT / "constraints.txt"
 PINS = {
     canonicalize_name(name): pin
-    for name, pin in re.findall(r"(?m)^(\S+)==([^\s;]+)", CONSTRAINTS.read_text())
+    for name, pin in re.findall(r"(?m)^([\w.-]+)[=<]=([^\s;]+)", CONSTRAINTS.read_text())
 }
 PINNED = PINS["torch"]
 UNTESTED = "2.99.0"
