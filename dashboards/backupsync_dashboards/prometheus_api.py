@@ -60,7 +60,9 @@ def _over_http(base: str, path: str, parameters: Mapping[str, str]) -> Any:
         with urlopen(Request(url), timeout=TIMEOUT_SECONDS) as answer:  # noqa: S310 -- the caller's own
             return json.load(answer)["data"]
     except HTTPError as error:
-        raise PrometheusError(f"{url}: {error.code} {error.read().decode(errors='replace')}") from error
+        with error:
+            body = error.read().decode(errors="replace")
+        raise PrometheusError(f"{url}: {error.code} {body}") from error
     except (URLError, TimeoutError, ValueError, KeyError) as error:
         raise PrometheusError(f"{url}: {error}") from error
 
