@@ -149,8 +149,9 @@ def upload_pod(context: JobContext, aggregator: Object) -> Object:
     # The API server rejects an AppArmor annotation for a container that the pod does not have.
     given = aggregator["metadata"].get("annotations", {})
     metadata["annotations"] = {k: v for k, v in given.items() if not k.startswith("container.apparmor.")}
-    return {**aggregator, "metadata": metadata, "spec": spec}
+    return aggregator | {"metadata": metadata, "spec": spec}
 
 
 def _mount(container: Object, path: str) -> Object:
-    return next(mount for mount in container["volumeMounts"] if mount.get("mountPath") == path)
+    mounts: list[Object] = container["volumeMounts"]
+    return next(mount for mount in mounts if mount.get("mountPath") == path)
