@@ -7,7 +7,10 @@ from frozen_lists import assert_frozen, patches_in
 
 ROOT = Path(__file__).parents[3]
 FOLDERS = ("backupsync/ddp", "worker_image/backupsync_worker/ddp")
-READS_NAMES = r"co_(?:qual)?name|co_varnames|inspect\.\w+|script_source|import (?:ast|dis)\b|linecache"
+READS_NAMES = (
+    r"co_(?:qual)?name|co_varnames|inspect\.\w+|signature_of(?=\()"
+    r"|script_source|import (?:ast|dis)\b|linecache"
+)
 """The ways to learn how a function is written, or what it and its arguments are called."""
 
 
