@@ -107,7 +107,8 @@ def test_redistributed_updates_of_f588b6e8_replay_bit_for_bit(name, replay_of, c
 @pytest.mark.integration
 def test_an_int8_trace_of_f588b6e8_replays_bit_for_bit(replay_of, capsys):
     trace = DATA / "f588b6e8" / "traces" / "trace-2.jsonl"
-    if not versions().items() <= next(read_trace(trace)).versions.items():
-        pytest.skip("the trace was recorded with other libraries or another kind of CPU")
+    recorded = next(read_trace(trace)).versions
+    if any(versions()[name] != recorded[name] for name in ("torch", "cpu_capability")):
+        pytest.skip("the trace was recorded with another torch or another kind of CPU")
     assert replay_of(INT8_JOB, trace) == 0
     assert "bit for bit" in capsys.readouterr().err
