@@ -36,6 +36,8 @@ def spawn(
         ],
     )
     remember(record, pid)
+    # Until setsid has run, Ctrl-C in the caller's terminal would also end the daemon.
+    until(lambda: not alive(pid) or os.getsid(pid) == pid, f"{record.stem} to start its session", timeout=30)
     if child:
         try:
             pid = until(lambda: _only_child(pid), f"{record.stem} to start", timeout=30)

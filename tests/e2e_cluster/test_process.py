@@ -32,7 +32,7 @@ def test_a_process_is_found_by_its_record_until_it_is_stopped(record, log):
 
 def test_of_a_command_that_forks_the_child_is_recorded(record, log):
     pid = process.spawn(["sh", "-c", "sleep 600; true"], record, log, [], child=True)
-    assert run(["ps", "-o", "comm=", "-p", str(pid)]).strip() == "sleep"
+    until(lambda: run(["ps", "-o", "comm=", "-p", str(pid)]).strip() == "sleep", "the child to run sleep")
     process.stop(record)
     assert not process.alive(pid)
 
