@@ -122,6 +122,13 @@ NOTHING_TRAINED = groups.FAILED.declare(
     remedy="Check that `loss` has a `return`, and that the dataset can be read. "
     "`backupsync logs NAME --rank R` shows a worker's errors.",
 )
+WRONG_DATA = groups.FAILED.declare(
+    "WrongData",
+    "The job is sure that it would not train on the data that the program and the manifest describe. The "
+    "message says [what it has seen](../advanced/data-checks.md#what-fails-a-job). The job has written a "
+    "checkpoint, but no final model.",
+    remedy="Follow the message. The last updates have used the wrong data, so start again if they matter.",
+)
 UNKNOWN_METRIC = groups.FAILED.declare(
     "UnknownMetric",
     "`training.stopWhen` or `checkpoint.best` names a metric that `evaluate` does not return. If training "

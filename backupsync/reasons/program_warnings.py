@@ -213,13 +213,6 @@ SAME_AUGMENTATION = groups.PROGRAM_WARNINGS.declare(
     "workers repeat each other's random numbers.",
     remedy="[Remove the seed](random-numbers.md#a-generator-with-a-seed-of-its-own).",
 )
-DATA_SET_RESIZED = groups.PROGRAM_WARNINGS.declare(
-    "DataSetResized",
-    "The dataset's length has changed since the job started. Every pass still covers the original number of "
-    "examples.",
-    remedy="Have `dataset()` return all examples from the start. A job that is stopped and resumed reads "
-    "the length again.",
-)
 DATA_SET_UNSEEN = groups.PROGRAM_WARNINGS.declare(
     "DataSetUnseen",
     "Loader processes do not see the dataset as the worker has it. They have read other examples than the "

@@ -19,7 +19,7 @@ RECENT_BATCHES: Final = 16
 earlier ones. A dataset with a few duplicate examples would not cause that by accident."""
 
 MIN_DIFFERENT_EXAMPLES: Final = 2
-"""How many examples must differ between two workers' datasets, at the same indices, for a warning. One
+"""How many examples must differ between two workers' datasets, at the same indices, to fail the job. One
 example may differ because a float was rounded the other way."""
 
 _Key = TypeVar("_Key")
@@ -30,12 +30,13 @@ _SAME_BATCHES_REMEDY: Final = (
     "shard(rank, total) give each rank other examples; no action is needed if the data repeats on purpose"
 )
 READS_CHANGE_DATASET: Final = (
-    reasons.SAME_MINI_BATCHES,
     "dataset[i] depends on the reads before it, in the same way in every worker; if it changes its stored "
     "data in place, an example is wrong whenever a process reads it again, as in a later epoch, and "
     "otherwise the workers repeat each other's examples or their augmentation",
-    f"copy stored arrays and lists before __getitem__ changes them; {_SAME_BATCHES_REMEDY}",
+    "copy stored arrays and lists before __getitem__ changes them, make dataset[i] depend only on i, and "
+    "return data that must be read in order as an IterableDataset",
 )
+"""The fact and the remedy."""
 _STREAM_REMEDY: Final = (
     "give every shuffle a fixed seed, as in WebDataset's shuffle(1000, seed=1); sort lists of files; retry a "
     "failed read instead of skipping it; or give each worker its own part with a method shard(rank, total). "
@@ -52,7 +53,7 @@ _GENERATOR_REMEDY: Final = (
 
 
 class DataComparison:
-    """Compares hashes of the data that workers read, to warn if their datasets differ or data repeats."""
+    """Compares hashes of the data that workers read, to find datasets that differ and data that repeats."""
 
     def __init__(self) -> None:
         self._stream: dict[int, tuple[bytes, str]] = {}
@@ -69,7 +70,7 @@ class DataComparison:
         self._generators: dict[bytes, str] = {}
 
     def add(self, sender: str, message: DataFingerprint) -> Remark | None:
-        """Record a hash of a worker's data, and return a warning if it reveals a problem, or else None.
+        """Record a hash of a worker's data, and return the problem that it reveals, if any.
 
         `sender` is a name such as `worker 2`.
         """
@@ -123,14 +124,14 @@ class DataComparison:
             return None
         fact = (
             f"{first_sender} and {sender} have different examples at the same indices of their datasets, "
-            "so some are repeated, others never used, and held-out ones may be trained on"
+            "so some would be repeated, others never used, and held-out ones may be trained on"
         )
-        return Remark(reasons.DATA_DIFFERS, fact, _DATASET_REMEDY)
+        return Remark(reasons.WRONG_DATA, fact, _DATASET_REMEDY)
 
     def _add_of_changing(self, sender: str, message: DataFingerprint) -> Remark | None:
         if _first(self._changing, message.digest, sender) == sender:
             return None
-        return Remark(*READS_CHANGE_DATASET)
+        return Remark(reasons.WRONG_DATA, *READS_CHANGE_DATASET)
 
     def _add_of_generator(self, sender: str, message: DataFingerprint) -> Remark | None:
         first_sender = _first(self._generators, message.digest, sender)

@@ -13,7 +13,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.busy_threads import ThreadLoad
 
-PROTOCOL: Final = 18
+PROTOCOL: Final = 19
 """The version of the messages between all processes of a job: the aggregator, workers, shards and DDP ranks.
 Any change of a message needs a new one."""
 
@@ -514,7 +514,7 @@ class Finished(Message, tag="finished", frozen=True):
 
 
 class Noticed(Message, tag="noticed", frozen=True):
-    """A worker's warning about the user's program, which the job reports."""
+    """A worker's warning about the user's program. With the reason WrongData, it fails the job."""
 
     reason: Short
     """The warning's reason, in CamelCase."""

@@ -291,9 +291,11 @@ class Dispatcher:
             self._feed(events.ProgramFinished(peer.member, message.why))
 
     def _on_noticed(self, peer: Peer, message: wire.Noticed, _: Buffer | None) -> None:
-        self._feed(
-            events.ProgramWarning(peer.member, reasons.Reason(message.reason), message.fact, message.remedy)
-        )
+        reason = reasons.Reason(message.reason)
+        if reason == reasons.WRONG_DATA:
+            self._feed(events.WrongData(message.fact, message.remedy))
+        else:
+            self._feed(events.ProgramWarning(peer.member, reason, message.fact, message.remedy))
 
     def _on_heartbeat(self, peer: Peer, message: wire.Heartbeat, _: Buffer | None) -> None:
         peer.phase = message.phase

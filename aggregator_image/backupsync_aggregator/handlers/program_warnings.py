@@ -9,7 +9,7 @@ from backupsync.reasons import Remark
 from backupsync.wire import messages as wire
 from backupsync.wire.data_comparison import DataComparison
 from backupsync_aggregator.round import AnyRound
-from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.round.events import MemberId, WrongData
 from backupsync_aggregator.telemetry.recorder import Recorder
 
 _MAX_FINGERPRINTS: Final = 100_000
@@ -88,10 +88,10 @@ class ProgramVersions:
         if wire.EXAMPLE_LENGTHS in differing:
             differing.remove(wire.EXAMPLE_LENGTHS)
             yield Remark(
-                reasons.DATA_DIFFERS,
+                reasons.WRONG_DATA,
                 f"lengths(dataset) has returned other lengths in {worker} than in "
-                f"{self._first[wire.EXAMPLE_LENGTHS][1]}, so some examples are trained twice in an epoch, "
-                "and some never",
+                f"{self._first[wire.EXAMPLE_LENGTHS][1]}, so an epoch would have some examples twice, "
+                "and others never",
                 "give every worker the same data in the same order, and let the lengths depend only on it",
             )
         if wire.EXAMPLE_LENGTHS in changed:
@@ -131,12 +131,19 @@ class ScriptReports:
     """
 
     def __init__(
-        self, recorder: Recorder, round_: AnyRound, clock: Callable[[], float], *, script: bool
+        self,
+        recorder: Recorder,
+        round_: AnyRound,
+        clock: Callable[[], float],
+        feed: Callable[[WrongData], None],
+        *,
+        script: bool,
     ) -> None:
         """Set up the collection of workers' reports. `script` is False if the job runs a `Program` class."""
         self._recorder = recorder
         self._round = round_
         self._clock = clock
+        self._feed = feed
         self._script = script
         self._after_loop: set[MemberId] = set()
         self._until_joined: dict[str, Remark] = {}
@@ -222,5 +229,8 @@ class ScriptReports:
                 self.record(Remark(reasons.SAME_MINI_BATCHES, _SAME_GRADIENTS, _SAME_GRADIENTS_REMEDY))
 
     def record(self, remark: Remark) -> None:
-        """Write a warning to the trace, once per reason."""
-        self._recorder.warn_once(remark, self._round.iteration, self._clock())
+        """Write a warning to the trace, once per reason, or fail the job if the reason is WrongData."""
+        if remark.reason == reasons.WRONG_DATA:
+            self._feed(WrongData(remark.fact, remark.remedy))
+        else:
+            self._recorder.warn_once(remark, self._round.iteration, self._clock())

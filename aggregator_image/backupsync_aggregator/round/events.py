@@ -270,6 +270,14 @@ class ProgramWarning:
 
 
 @dataclass(frozen=True, slots=True)
+class WrongData:
+    """A check is sure that the job would train on other data than its program describes."""
+
+    fact: str
+    remedy: str
+
+
+@dataclass(frozen=True, slots=True)
 class DataLength:
     """The job has learned its number of mini-batches per epoch, which is None if the data has no length."""
 
@@ -303,6 +311,7 @@ Event = (
     | EvaluationDone
     | ProgramFinished
     | ProgramWarning
+    | WrongData
     | DataLength
     | Tick
 )

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import torch
 
+from backupsync import reasons
 from backupsync.best_and_mean_metrics import Best
 from backupsync.checkpoints.layout import BEST
 from backupsync.checkpoints.model_metadata import RUN
@@ -74,7 +75,7 @@ from backupsync_aggregator.network.shard_links import ShardLinks, link_wire
 from backupsync_aggregator.network.transport import Link, Sender
 from backupsync_aggregator.round import AnyRound, ReplayRound, Round, VirtualRound
 from backupsync_aggregator.round.data.tickets import GivenUp
-from backupsync_aggregator.round.events import DataLength, Event
+from backupsync_aggregator.round.events import DataLength, Event, WrongData
 from backupsync_aggregator.round.features.evaluation.evaluation_state import SavedEvaluations
 from backupsync_aggregator.service.saved_state import (
     Claim,
@@ -327,7 +328,7 @@ class Service:
         )
         self._handshake = Handshake(identity, peers, sender, self._executor, refuser, callbacks)
         script = self._spec.program.target is not None
-        scripts = ScriptReports(self._recorder, self._round, self._clock.now, script=script)
+        scripts = ScriptReports(self._recorder, self._round, self._clock.now, self._feed, script=script)
         sources = StatusSources(
             link=link,
             peers=peers,
@@ -422,6 +423,9 @@ class Service:
 
     def _warn(self, remarks: Iterable[Remark]) -> None:
         for remark in remarks:
+            if remark.reason == reasons.WRONG_DATA:
+                self._feed(WrongData(remark.fact, remark.remedy))
+                continue
             at = self._clock.now()
             iteration = self._round.iteration
             self._recorder.write(

@@ -320,7 +320,7 @@ def test_a_resized_dataset_causes_one_warning(data, reading, workers):
     for ticket in (2, 4):
         assert not batches.get(ticket)[0].data.any()
     ((reason, fact, _),) = reported
-    assert reason == "DataSetResized"
+    assert reason == "WrongData"
     assert "now has 60 examples, but had 40" in fact
 
 

@@ -374,6 +374,7 @@ class Membership:
         `buffers` are the packed bytes of the model's buffers, which go with it. Raises ConnectionLost.
         """
         self._report_files()  # the program may have imported more
+        self._send_notices()  # one may fail the job, which this gradient could otherwise complete
         if buffers is not None and self._send_buffers_separately(commit, buffers):
             commit = structs.replace(commit, apart=True)
             buffers = None

@@ -268,13 +268,13 @@ class Batches:
         """Start the checks of the dataset before the first mini-batch is read; later calls do nothing.
 
         `may_have_changed` means that the user's script may have modified the dataset since it handed it over,
-        so the loader processes need a new copy. Raises ProgramError for a stream that was split for another
-        rank or world size, unless the job is under way.
+        so the loader processes need a new copy. A stream that was split wrongly fails the job: with a
+        ProgramError, unless the job is under way.
         """
         if self._has_begun:
             return
         if self._wrong_split is not None:
-            self._refuse_or_warn_of_split(self._wrong_split, job_has_trained=job_has_trained)
+            self._refuse_split(self._wrong_split, job_has_trained=job_has_trained)
         self._has_begun = True
         if may_have_changed and isinstance(self.stream, ShardedStream):
             self.stream.follow_changes()
@@ -287,10 +287,10 @@ class Batches:
             if self._length is None and self._pool is not None:
                 self._checks.check_stream_in_loader()
 
-    def _refuse_or_warn_of_split(self, problem: reasons.Remark, *, job_has_trained: bool) -> None:
+    def _refuse_split(self, problem: reasons.Remark, *, job_has_trained: bool) -> None:
         if not job_has_trained:
             raise ProgramError(f"dataset: {problem.fact}; {problem.remedy}")
-        self._warn_once(problem.reason, problem.fact, problem.remedy)
+        self._warn_once(problem.reason, problem.fact, problem.remedy)  # the job then fails with a checkpoint
 
     def set_order(self, kind: OrderKind, grouping: LengthGrouping | None = None) -> None:
         """Set how a map-style dataset is shuffled, and whether it is grouped by length.
@@ -613,11 +613,11 @@ class Batches:
         self._epoch = number
         if len(self._dataset) != self._length:
             self._warn_once(
-                reasons.DATA_SET_RESIZED,
+                reasons.WRONG_DATA,
                 f"the dataset now has {len(self._dataset)} examples, but had {self._length} when the job "
-                f"started; every epoch still uses {self._length}",
-                "make dataset() return all examples from the start, or stop and resume the job so that it "
-                "uses the new length",
+                "started, and a running job cannot change the length of its epochs",
+                "make dataset() return all examples from the start, or return an IterableDataset; a resumed "
+                "job reads the length again",
             )
         self._update_loaders()
 

@@ -171,7 +171,8 @@ class LoaderCheck:
             assert isinstance(copy, MapReader)
             copy(task._replace(indices=task.indices[:_LOADER_EXAMPLES]))
             if histories.intersection(_fingerprints_of(copy, task.indices)):
-                self._notice(*READS_CHANGE_DATASET)
+                # A DataLoader in a plain loop would read the same values, so this is only a warning.
+                self._notice(reasons.SAME_MINI_BATCHES, *READS_CHANGE_DATASET)
 
     def begin_stream(self, stream: Any) -> None:
         """Hash the worker's iterable dataset, to notice if the program changes it later.

@@ -284,7 +284,7 @@ def has_shard_method(dataset: Any) -> bool:
 
 
 def wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:
-    """Return a warning if `split_dataset_by_node` has split a stream for another rank or world size.
+    """Return the problem if `split_dataset_by_node` has split a stream for another rank or world size.
 
     Returns None if the split matches this worker's `rank` and the `total` number of workers, if it has a
     world size of 1, or if there is none.
@@ -293,7 +293,7 @@ def wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:
     if split is None or split.world_size == 1 or split == (rank, total):
         return None
     return Remark(
-        reasons.DATA_DIFFERS,
+        reasons.WRONG_DATA,
         f"the stream was split with rank={split.rank} and world_size={split.world_size}, but this is worker "
         f"{rank} of {total}, including backup workers, so examples are repeated or never read",
         "remove split_dataset_by_node, or call it in a method shard(self, rank, total) of the dataset, as "
