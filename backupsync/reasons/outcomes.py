@@ -122,6 +122,13 @@ NOTHING_TRAINED = groups.FAILED.declare(
     remedy="Check that `loss` has a `return`, and that the dataset can be read. "
     "`backupsync logs NAME --rank R` shows a worker's errors.",
 )
+TOO_MUCH_LEFT_OUT = groups.FAILED.declare(
+    "TooMuchLeftOut",
+    "Unreadable examples, and mini-batches that crash their workers or give NaN or infinity, have cost more "
+    "than [`training.maxLeftOut`](../advanced/data-recipes.md#how-much-a-job-may-lose) of the job's "
+    "examples. The job has written a checkpoint, but no final model.",
+    remedy=f"Repair the data or the program, or raise that field. {_RESUME}",
+)
 WRONG_DATA = groups.FAILED.declare(
     "WrongData",
     "The job is sure that it would not train on the data that the program and the manifest describe. The "

@@ -45,14 +45,19 @@ GRADIENTS_NOT_FINITE = groups.TRAINING_WARNINGS.declare(
     remedy="Check for mini-batches with no labels or only padding (their mean loss is 0/0), the learning "
     "rate, and `training.clipNorm`. If all come from one worker, check its machine.",
 )
+EXAMPLES_LEFT_OUT = groups.TRAINING_WARNINGS.declare(
+    "ExamplesLeftOut",
+    "Examples could not be read, also in `aggregation.maxRequeues` retries, and their mini-batches were "
+    "trained without them. The message names the first ones. They count towards `training.maxLeftOut`.",
+    remedy="Repair them, or remove them from the dataset.",
+)
 MINI_BATCHES_LEFT_OUT = groups.TRAINING_WARNINGS.declare(
     "MiniBatchesLeftOut",
-    "No worker could finish a mini-batch, usually because of an unreadable item, and it was skipped after "
-    "`aggregation.maxRequeues` retries. The message has the last error, the share of the "
-    "mini-batches that were left out, and the first unreadable examples.",
-    remedy="Fix the item, remove it from the dataset, or "
-    "[drop it in `collate`](../advanced/data-recipes.md#drop-one-bad-example). If no mini-batch was ever "
-    "used for training, the program itself is failing: see its traceback.",
+    "No worker could collate or compute a mini-batch, and it was skipped after `aggregation.maxRequeues` "
+    "retries. The message has the last error, and the share of the mini-batches that were left out. Their "
+    "examples count towards `training.maxLeftOut`.",
+    remedy="Correct the error, or remove the example that causes it. If no mini-batch was ever used for "
+    "training, the program itself is failing: see its traceback.",
 )
 SHORT_BATCH_LEFT_OUT = groups.TRAINING_WARNINGS.declare(
     "ShortBatchLeftOut",

@@ -131,6 +131,9 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     """The number of updates that averaged fewer gradients than the usual N, because workers were missing."""
     left_out: int = 0
     left_out_last: str = ""
+    examples_left_out: int = 0
+    """The unreadable examples without which their mini-batches were trained."""
+    example_left_out_last: str = ""
     unreadable_examples: list[str] = []
     """The first few dataset examples that raised an error when they were loaded, such as `dataset[357]`."""
     skipped_batches: int = 0
@@ -314,13 +317,18 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         if line.error.startswith((SHORT_BATCH, SKIPPED_BATCH)):
             self.skipped_batches += line.error.startswith(SKIPPED_BATCH)
             return
-        self.left_out += 1
+        is_one_example = line.position is not msgspec.UNSET
+        self.left_out += not is_one_example
+        self.examples_left_out += is_one_example
         example = example_in(line.error)
         has_room = len(self.unreadable_examples) < _NAMED_EXAMPLES
         if example and has_room and example not in self.unreadable_examples:
             self.unreadable_examples.append(example)
         error = f": {line.error}" if line.error else ""
-        self.left_out_last = f"mini-batch {batch_index(line.ticket)}{error}"
+        if is_one_example:
+            self.example_left_out_last = line.error
+        else:
+            self.left_out_last = f"mini-batch {batch_index(line.ticket)}{error}"
 
     def _warning(self, line: Noticed) -> None:
         """Keep a warning from the trace for the run's summary, unless one with its reason is already kept.

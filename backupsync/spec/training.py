@@ -207,6 +207,10 @@ class TrainingSpec(SpecModel):
     batchSize or less also lets workers divide the examples of missing ones evenly."""
     accumulate: int = Field(default=1, ge=1)
     """Number of micro-batches per mini-batch (gradient accumulation). It must divide batchSize."""
+    max_left_out: float | None = Field(default=None, ge=0, le=1)
+    """Largest fraction of the job's examples that may be lost to unreadable examples, and to mini-batches
+    that crash their workers or give NaN or infinity; 0.01 by default. All examples of such a mini-batch
+    count. Beyond it the job fails with a checkpoint, and can be resumed with a higher value."""
     seed: int = Field(default=0, ge=0, lt=2**63)
     """Random seed. Together with the mini-batch's index, it determines every random number in the job."""
     optimizer: OptimizerSpec

@@ -360,7 +360,10 @@ class Waiting(_Line, tag="waiting", frozen=True, kw_only=True):
 
 
 class LeftOut(_Line, tag="left-out", frozen=True, kw_only=True):
-    """A mini-batch was skipped: no worker could finish it, it was too short, or its loss was None."""
+    """A mini-batch was skipped: no worker could finish it, it was too short, or its loss was None.
+
+    With a `position`, only one of its examples was.
+    """
 
     at: float
     iteration: int
@@ -369,6 +372,9 @@ class LeftOut(_Line, tag="left-out", frozen=True, kw_only=True):
     """The nominal number of examples in the skipped mini-batch; the last one of an epoch may have fewer."""
     error: str = ""
     """Why the mini-batch was skipped, such as the error of the last worker that tried it."""
+    position: int | UnsetType = UNSET
+    """If only one unreadable example was left out, its position in the shuffled order of all epochs. The
+    gradient of the mini-batch then has the `ranges` of the others."""
 
 
 class Noticed(_Line, tag="noticed", frozen=True, kw_only=True):

@@ -469,6 +469,8 @@ class Abandoned(Message, tag="abandoned", frozen=True):
     repeat: bool = False
     """Whether the worker asks for the same mini-batch again, to compute it with a smaller loss scale, or
     without overlapping forward with the arrival of the parameters."""
+    position: Index | None = None
+    """If one example is `unreadable`, its position in the shuffled order, counted as in `Assign.ranges`."""
 
 
 class Exhausted(Message, tag="exhausted", frozen=True):
@@ -724,8 +726,8 @@ class Assign(Message, tag="assign", frozen=True):
     ranges: dict[Index, tuple[tuple[Index, Index], ...]] | UnsetType = UNSET
     """By ticket (a mini-batch's index), the [start, stop) ranges of shuffled examples that make up the
     mini-batch, where they do not follow from its index and the batch size. That applies to `ticket` and
-    `next_ticket` if a resume has regrouped the examples, and to each of `batches` that is not a whole
-    mini-batch."""
+    `next_ticket` if a resume has regrouped the examples or one is unreadable, and to each of `batches` that
+    is not a whole mini-batch."""
     batches: Annotated[tuple[Index, ...], Meta(min_length=1)] | UnsetType = UNSET
     """The indices of the mini-batches to accumulate into one gradient, of which `ticket` is the first. It is
     set while this worker covers for missing workers."""

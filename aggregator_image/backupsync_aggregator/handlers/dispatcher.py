@@ -257,9 +257,16 @@ class Dispatcher:
         self._gradients(peer).abandon(peer.member, message.iteration, message.ticket)
         self._answered(peer, message)
         why = message.unreadable or ""
-        repeat = message.repeat
         self._feed(
-            events.BatchAbandoned(peer.member, message.iteration, message.ticket, message.timing, why, repeat)
+            events.BatchAbandoned(
+                peer.member,
+                message.iteration,
+                message.ticket,
+                message.timing,
+                why,
+                message.repeat,
+                message.position,
+            )
         )
 
     def _answered(self, peer: Peer, message: wire.Commit | wire.Abandoned) -> None:

@@ -224,6 +224,8 @@ class BatchAbandoned:
     returned None. Empty if the mini-batch was abandoned for another reason."""
     repeat: bool = False
     """Whether the worker asks to be assigned the abandoned mini-batch again."""
+    position: int | None = None
+    """The position in the shuffled order of the example that could not be read, if the worker knows it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -166,6 +166,7 @@ def origin_from_progress(progress: dict[str, Any], attempt: int) -> Origin:
         evaluations=msgspec.convert(progress.get("evaluations", {}), SavedEvaluations),
         early_end=msgspec.convert(progress.get("early_end"), Conclusion | None),
         stream=msgspec.convert(progress.get("stream", {}), SavedStream, str_keys=True),
+        lost_examples=progress.get("lost_examples", 0),
     )
 
 

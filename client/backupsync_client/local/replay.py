@@ -309,9 +309,8 @@ def _fields_affecting_weights(given: JobSpec) -> dict[str, Any]:
     relevant["aggregation"]["shards"] = given.aggregation.shard_replicas or 1
     for name in ("mirrorShards", "adaptiveWait", "overlapForward"):
         relevant["aggregation"].pop(name, None)
-    relevant["training"] = {
-        k: v for k, v in spec["training"].items() if k not in (*_END, "initFrom", "minBatchSize")
-    }
+    irrelevant = (*_END, "initFrom", "minBatchSize", "maxLeftOut")
+    relevant["training"] = {k: v for k, v in spec["training"].items() if k not in irrelevant}
     relevant["worker"] = {"processes": given.worker.process_count}
     return relevant
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from itertools import chain, starmap
 from typing import Any, Final
 
 import torch
@@ -333,6 +334,14 @@ class Batches:
             return self._order.indices_in(self._ranges[ticket])
         epoch, places = self._locate(ticket)
         return self._order.indices(epoch, places.start, places.stop)
+
+    def position_of(self, ticket: int, index: int | None) -> int | None:
+        """Return where in the shuffled order of all epochs a mini-batch has `dataset[index]`, if it has."""
+        assert self._length is not None
+        epoch, places = self._locate(ticket)
+        usual = ((epoch * self._length + places.start, epoch * self._length + places.stop),)
+        positions = chain.from_iterable(starmap(range, self._ranges.get(ticket, usual)))
+        return dict(zip(self.indices(ticket), positions, strict=True)).get(index)
 
     def _epoch_of(self, ticket: int) -> int:
         """Return the epoch of the first example in the mini-batch with index `ticket`."""

@@ -530,7 +530,9 @@ class WorkerLoop:
                 return False
             if not self._batches.try_skip(assign.ticket, error, job_has_trained=assign.iteration > 0):
                 raise
-            self._skip(assign, error, unreadable_reason(error, getattr(error, UNREADABLE_INDEX, None)))
+            index = getattr(error, UNREADABLE_INDEX, None)
+            position = self._batches.position_of(assign.ticket, index)
+            self._skip(assign, error, unreadable_reason(error, index), position)
             return False
         return not task.has_ended
 
@@ -577,10 +579,10 @@ class WorkerLoop:
         with shared_loader_seed():
             return self._batches.read_again_if_short()
 
-    def _skip(self, assign: Assign, error: Exception, message: str) -> None:
+    def _skip(self, assign: Assign, error: Exception, message: str, position: int | None = None) -> None:
         """Give an unreadable mini-batch back to the aggregator, with `message` as the reason.
 
-        `error` is only logged, so that a bad example does not kill the worker.
+        `error` is only logged, so that a bad example does not kill the worker. `position` is that example's.
         """
         _log.warning(
             "mini-batch %d cannot be read: %s",
@@ -589,7 +591,9 @@ class WorkerLoop:
             exc_info=trim_traceback(error),
         )
         self._member.inbox.allow_reassignment()
-        self._member.send(Abandoned(assign.iteration, assign.ticket, unreadable=message[:4096]))
+        self._member.send(
+            Abandoned(assign.iteration, assign.ticket, unreadable=message[:4096], position=position)
+        )
         self._member.ready(at_once=True)
 
     def _evaluate(self, request: Evaluate) -> None:

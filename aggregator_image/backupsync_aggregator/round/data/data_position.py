@@ -98,7 +98,7 @@ class Remainder:
         The padding is the epoch's first examples, as with `DistributedSampler`.
         """
         assert batching.length is not None
-        missing = min(-_count(self.examples) % batching.batch_size, batching.length)
+        missing = min(-count_examples(self.examples) % batching.batch_size, batching.length)
         if not missing:
             return self
         start = (self.end // batching.per_epoch - 1) * batching.length
@@ -135,9 +135,9 @@ def regroup(position: TicketPosition, before: Batching, after: Batching) -> Tick
     """
     assert after.length is not None
     epochs, left = _examples_left(position, before)
-    left = slice_ranges(left, 0, after.count_used(_count(left)))
+    left = slice_ranges(left, 0, after.count_used(count_examples(left)))
     end = epochs * after.per_epoch
-    first = end - after.count_tickets(_count(left))
+    first = end - after.count_tickets(count_examples(left))
     usual = _usual_examples(BatchRange(first * after.ticket_size, after.length), after)
     if not left or left == usual:
         return TicketPosition(first)
@@ -158,7 +158,7 @@ def _examples_left(position: TicketPosition, batching: Batching) -> tuple[int, E
     start = position.next * batching.ticket_size + position.offset
     if remainder is not None and position.next < remainder.end:
         epochs = remainder.end // batching.per_epoch
-        left = list(remainder.examples_of(BatchRange(start, _count(remainder.examples)), batching))
+        left = list(remainder.examples_of(BatchRange(start, count_examples(remainder.examples)), batching))
     else:
         epoch, place = divmod(start, batching.per_epoch * batching.ticket_size)
         epochs = epoch + 1
@@ -169,7 +169,7 @@ def _examples_left(position: TicketPosition, batching: Batching) -> tuple[int, E
     # Tickets are reserved in advance, also from an epoch of which nothing is finished yet.
     while merged and merged[-1][0] <= (epochs - 1) * length and merged[-1][1] == epochs * length:
         epochs -= 1
-        merged = slice_ranges(merged, 0, _count(merged) - length)
+        merged = slice_ranges(merged, 0, count_examples(merged) - length)
     return epochs, merged
 
 
@@ -192,7 +192,8 @@ def _usual_examples(batch: BatchRange, batching: Batching) -> ExampleRanges:
     return ((epoch * batching.length + place, epoch * batching.length + stop),)
 
 
-def _count(ranges: ExampleRanges) -> int:
+def count_examples(ranges: ExampleRanges) -> int:
+    """Return the number of examples in the (start, stop) `ranges`."""
     return sum(stop - start for start, stop in ranges)
 
 
