@@ -24,11 +24,6 @@ FINISHED_BY_PROGRAM = groups.SUCCEEDED.declare(
     "FinishedByProgram",
     'The program called `session.finish("why")`; the message starts with that text.',
 )
-END_OF_DATA = groups.SUCCEEDED.declare(
-    "EndOfData",
-    "A dataset of unknown length ended before `training.iterations` or `examples` was reached. The message "
-    "says how far training got. If it is far from the end, the job also warns with `DataEndedEarly`.",
-)
 
 BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
     "BackoffLimitExceeded",
@@ -121,6 +116,13 @@ NOTHING_TRAINED = groups.FAILED.declare(
     "crashed their workers or gave malformed gradients.",
     remedy="Check that `loss` has a `return`, and that the dataset can be read. "
     "`backupsync logs NAME --rank R` shows a worker's errors.",
+)
+DATA_ENDED_EARLY = groups.FAILED.declare(
+    "DataEndedEarly",
+    "A stream has ended before the job, and had no examples in its next pass. The job has written a "
+    "checkpoint, and the model so far.",
+    remedy="[Let each call of `__iter__` start over](../advanced/streams.md#several-epochs), or set "
+    f"`training.epochs: 1` for a single pass. {_RESUME}",
 )
 TOO_MUCH_LEFT_OUT = groups.FAILED.declare(
     "TooMuchLeftOut",

@@ -30,14 +30,6 @@ DATA_LOADING_CHANGED = groups.TRAINING_WARNINGS.declare(
     "and leaves out others.",
     remedy="No action is needed for other data. Otherwise start a new job if every example matters.",
 )
-DATA_ENDED_EARLY = groups.TRAINING_WARNINGS.declare(
-    "DataEndedEarly",
-    "The data ended before nine tenths of `training.iterations` or `examples`, so the model and its learning "
-    "rate schedule are unfinished. Without `epochs`, a job makes one pass over a stream. With `epochs`, a "
-    "later pass over the stream had no examples.",
-    remedy="[Repeat the stream, or set `epochs`](../advanced/streams.md#several-epochs). Lower the job's "
-    "length if one pass is intended. Let each call of `__iter__` start over.",
-)
 GRADIENTS_NOT_FINITE = groups.TRAINING_WARNINGS.declare(
     "GradientsNotFinite",
     "Gradients contained NaN or infinity. They were not applied, so the model did not learn from their "

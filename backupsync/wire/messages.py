@@ -129,6 +129,10 @@ class DataShardBatch(NamedTuple):
     number: Index
 
 
+Ending = Literal["data", "pass", "no-restart"]
+"""What has ended when a worker has no mini-batch. `data`: all passes that the job asks for. `pass`: the last
+pass that `DataShardReads` allows, although the data shard has another. `no-restart`: a stream that had no
+examples in a later pass."""
 Mobility = Literal[
     "movable",
     "no-state",
@@ -478,6 +482,7 @@ class Exhausted(Message, tag="exhausted", frozen=True):
 
     iteration: Index
     ticket: Index
+    ending: Ending = "data"
 
 
 _AFTER_EXCEPTION_NAME: Final = ": "
@@ -703,6 +708,8 @@ class DataShardReads(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """A saved `state_dict` of the dataset shard from which the first assigned mini-batch comes, or None. The
     worker restores it only as a test, and reports whether the shard then yields the same examples as it did
     after the state was saved."""
+    passes: Index | None = None
+    """How many passes over its data shards the worker may have begun; None for as many as the job has."""
 
 
 class Assign(Message, tag="assign", frozen=True):

@@ -274,7 +274,7 @@ class Dispatcher:
 
     def _on_exhausted(self, peer: Peer, message: wire.Exhausted, _: Buffer | None) -> None:
         self._gradients(peer)
-        self._feed(events.DataExhausted(peer.member, message.iteration, message.ticket))
+        self._feed(events.DataExhausted(peer.member, message.iteration, message.ticket, message.ending))
 
     def _on_evaluated(self, peer: Peer, message: wire.Evaluated, _: Buffer | None) -> None:
         self._gradients(peer)

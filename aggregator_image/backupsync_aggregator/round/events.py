@@ -8,7 +8,7 @@ from msgspec import UNSET, UnsetType
 from backupsync import reasons
 from backupsync.control_api import DesiredMember
 from backupsync.control_api import MemberId as MemberId  # noqa: PLC0414 -- most events name one
-from backupsync.wire.messages import Commit, DataShard, Mobility, Timing, is_exception_reason
+from backupsync.wire.messages import Commit, DataShard, Ending, Mobility, Timing, is_exception_reason
 
 DISCONNECTED: Final = "disconnected: "
 """The prefix of `MemberLeft.detail` if the worker announced that it leaves, instead of timing out. The
@@ -235,6 +235,7 @@ class DataExhausted:
     member: MemberId
     iteration: int
     ticket: int
+    ending: Ending = "data"
 
 
 @dataclass(frozen=True, slots=True)

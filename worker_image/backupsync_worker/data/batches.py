@@ -25,7 +25,7 @@ from backupsync import reasons
 from backupsync.batch_ranges import BatchRange, ExampleRanges, LengthGrouping, OrderKind, batch_index
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
-from backupsync.wire.messages import DataShard, DataShardBatch, Mobility
+from backupsync.wire.messages import DataShard, DataShardBatch, Ending, Mobility
 from backupsync_worker.data.collate import Collate, Collated, Collator
 from backupsync_worker.data.data_checks import DataChecks, DataSource
 from backupsync_worker.data.dataset_checks import COMPARED_EXAMPLES
@@ -80,6 +80,10 @@ _log = logging.getLogger(__name__)
 
 class EndOfData(Exception):  # noqa: N818 -- a state, not a fault
     """The stream has no further mini-batch for this worker."""
+
+    def __init__(self, ending: Ending = "data") -> None:
+        super().__init__(ending)
+        self.ending = ending
 
 
 @dataclass(frozen=True)
@@ -388,10 +392,10 @@ class Batches:
         if self.stream is not None:
             self.stream.reached(ticket if first is None else first)
         if not collated:
-            if self.stream is not None:
-                self.stream.ended()
-            raise EndOfData
+            raise EndOfData("data" if self.stream is None else self.stream.ended())
         epoch = collated[0].stream_epoch if self._length is None else self._epoch_of(ticket)
+        if isinstance(self.stream, ShardedStream) and not self.stream.may_read(epoch):
+            raise EndOfData("pass")
         if self._checks is not None:
             shard = key.shard if isinstance(key, DataShardBatch) else None
             self._checks.after_read(number, epoch, collated[0], shard)

@@ -13,6 +13,7 @@ from backupsync.wire.messages import (
     DataShard,
     DataShardBatch,
     DataShardReads,
+    Ending,
     Mobility,
     ShardRead,
     ShardRestored,
@@ -248,9 +249,13 @@ class ShardedStream:
         if progress.has_unusable_state and self._mobility == "movable":
             self._mobility = "unusable-state"
 
-    def ended(self) -> None:
-        """Warn if the data shard being read has run out of examples before all of `training.epochs`."""
-        self._progress_of(self._current).ended()
+    def ended(self) -> Ending:
+        """Return why the data shard being read has no further mini-batch."""
+        return self._progress_of(self._current).ended()
+
+    def may_read(self, epoch: int) -> bool:
+        """Whether the job has begun this pass over its data shards, counted from 0."""
+        return self._reads is None or self._reads.passes is None or epoch < self._reads.passes
 
     def _progress_of(self, shard: DataShard) -> StreamProgress:
         if shard not in self._progress:

@@ -10,8 +10,15 @@ from typing import Final, NamedTuple
 from msgspec import UNSET, DecodeError, UnsetType, msgpack
 
 from backupsync import reasons
-from backupsync.formatting import format_count
-from backupsync.wire.messages import Assign, CatchingUp, DataShard, ShardRead, ShardRestored, StreamState
+from backupsync.wire.messages import (
+    Assign,
+    CatchingUp,
+    DataShard,
+    Ending,
+    ShardRead,
+    ShardRestored,
+    StreamState,
+)
 from backupsync_worker.data import stream_reader
 from backupsync_worker.data.stream_cursor import StreamBatching
 from backupsync_worker.data.stream_reader import Exchange, Report
@@ -25,10 +32,6 @@ _INEXACT_SHARD: Final = (
     "a worker has restored a data shard of the stream from a state that leaves something out, such as a "
     "shuffle buffer, so some examples are repeated or skipped",
     "no action is needed unless every example matters; plain PyTorch loses such a buffer too",
-)
-_EMPTY_EPOCH_REMEDY: Final = (
-    "let each call of __iter__ start over: reset the position at the end of a pass, and create iterators and "
-    "open files in __iter__, as docs/advanced/streams.md shows"
 )
 BEHIND_ITERATIONS: Final = 4
 """A worker is reported as catching up in a streamed dataset if its position is behind the mini-batch that it
@@ -75,7 +78,6 @@ class StreamProgress:
         has begun."""
         self._report: Future[Report] | None = None
         self._is_catching_up = False
-        self._has_reported_end = False
         self.has_unusable_state = False
         """Whether the stream's `state_dict` could not be saved or restored, so that the reader no longer uses
         it."""
@@ -168,21 +170,11 @@ class StreamProgress:
             self._take(self._report.result())
             self._report = None
 
-    def ended(self) -> None:
-        """Warn if a streamed dataset has run out of examples before the last of `training.epochs`.
-
-        Call it before the worker tells the aggregator that its data has ended.
-        """
+    def ended(self) -> Ending:
+        """Return why the stream has no further mini-batch, and pass on what its reader has yet to report."""
         report = self._submit(Exchange()).result()
         self._take(report)
-        if report.empty_epoch is None or self._has_reported_end:
-            return
-        self._has_reported_end = True
-        fact = (
-            f"pass {report.empty_epoch + 1} over the stream had no examples, so it was trained on for only "
-            f"{format_count(report.empty_epoch, 'epoch')}, and not for all of training.epochs"
-        )
-        self._link.notice(reasons.DATA_ENDED_EARLY, fact, _EMPTY_EPOCH_REMEDY)
+        return "no-restart" if report.cannot_restart else "data"
 
     def _take(self, report: Report) -> None:
         index = self._batching.rank

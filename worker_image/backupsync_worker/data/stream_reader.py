@@ -51,9 +51,8 @@ class Report(NamedTuple):
     was_exact: bool | None
     """Whether the stream continued with its original examples after it was restored from a saved state; None
     if it was not restored since the last report."""
-    empty_epoch: int | None = None
-    """The epoch in which the stream had no examples although an earlier one had, which has ended the data;
-    None if that has not happened."""
+    cannot_restart: bool = False
+    """Whether the stream had no examples in a pass although an earlier one had, which has ended the data."""
 
 
 class StreamReader:
@@ -103,7 +102,7 @@ class StreamReader:
         """The index of each epoch's first mini-batch, for the epochs reached so far. It does not grow while
         the reader uses a copy of the dataset that was restored from a saved state."""
         self._end: int | None = None
-        self._empty_epoch: int | None = None
+        self._cannot_restart = False
         self._cursor: Cursor | None = None
         """The position in the stream; None if the next read must open or restore the stream. There is only
         one, because the iterators of a stream may share their position."""
@@ -147,7 +146,9 @@ class StreamReader:
             self._given = exchange.snapshot
             if self._has_missed(exchange.snapshot):
                 self._cursor = None
-        report = Report(self._position, self._unreported, self._problem, self._was_exact, self._empty_epoch)
+        report = Report(
+            self._position, self._unreported, self._problem, self._was_exact, self._cannot_restart
+        )
         self._unreported = None
         self._problem = None
         self._was_exact = None
@@ -258,7 +259,7 @@ class StreamReader:
         if examples:
             return examples
         if is_pass_empty and epoch > 0:
-            self._empty_epoch = epoch
+            self._cannot_restart = True
         if cursor.epoch >= self._passes or is_pass_empty:
             self._end = cursor.number
         elif cursor.epoch == len(self._epoch_starts) and cursor.dataset is self._dataset:

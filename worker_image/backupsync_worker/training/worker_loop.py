@@ -1,6 +1,7 @@
 """The worker's loop between gradients: waits for work, loads parameters and data, evaluates, and finishes."""
 
 import logging
+import sys
 import time
 import traceback
 from collections.abc import Callable, Sequence
@@ -214,7 +215,7 @@ class WorkerLoop:
             micro_batches=training.accumulate,
             rank=self._launch.rank,
             total=max(self._spec.aggregation.total, self._launch.rank + 1),
-            passes=training.epochs or 1,
+            passes=training.epochs or sys.maxsize,
             progress=self._on_reading,
             notice=self._member.notice,
             reading=self._stream_reading(),
@@ -508,13 +509,13 @@ class WorkerLoop:
         try:
             with nullcontext() if self.overlap is None else self.overlap.guard_reading():
                 self.fetch(task)
-        except EndOfData:
+        except EndOfData as end:
             _log.info("the dataset has no more data at mini-batch %d", batch_index(task.ticket))
             if task.is_share:
                 task.end_with_data()
             elif not task.has_ended:
                 self._member.inbox.allow_reassignment()  # the ticket may return for another data shard
-                self._member.send(Exhausted(assign.iteration, assign.ticket))
+                self._member.send(Exhausted(assign.iteration, assign.ticket, end.ending))
             return False
         except Exception as error:
             self.before_tolerating(error)

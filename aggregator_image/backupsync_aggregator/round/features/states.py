@@ -74,8 +74,12 @@ class DataShardsState:
     It has each data shard's position, the rank that reads it, and what the workers have reported about it.
     """
 
-    def __init__(self, positions: ShardPositions, is_exact: bool | None) -> None:
+    def __init__(self, positions: ShardPositions, is_exact: bool | None, passes: int) -> None:
         self.positions = positions
+        self.passes = passes
+        """In a job without `epochs`, how many passes have begun. All data shards begin the next together."""
+        self.has_next_pass = False
+        """Whether a data shard has ended its current pass, and has examples for another."""
         self.readers = ShardReaders(positions.total)
         self.is_exact = is_exact
         """Whether a data shard continues with exactly the same examples after its saved state is loaded; None
@@ -121,6 +125,8 @@ class StreamsState:
         same stream."""
         self.shards: DataShardsState | None = None
         """The progress and the readers of the stream's data shards. None if the stream is not sharded."""
+        self.cannot_restart = False
+        """Whether the stream, or one of its data shards, had no examples in a later pass."""
         self.has_reported_shard = False
         """Whether a worker has told this aggregator that it reads a data shard."""
         self.catching_up: dict[MemberId, tuple[int, int]] = {}

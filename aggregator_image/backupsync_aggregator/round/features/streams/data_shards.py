@@ -60,7 +60,7 @@ def create(state: State) -> DataShardsState:
         positions = ShardPositions.restored(saved)
     else:
         positions = ShardPositions.estimated(_ranks(state), int(state.finished_at_start))
-    shards = DataShardsState(positions, saved.is_exact)
+    shards = DataShardsState(positions, saved.is_exact, saved.passes)
     state.streams.shards = shards
     for worker in state.roster.workers.values():
         state.release_reserved(worker)
@@ -85,6 +85,20 @@ def obstacle(state: State) -> tuple[str, str] | None:
     if shards.obstacle == "unusable-state" and _ranks(state) < shards.positions.total:
         return None
     return _OBSTACLES[shards.obstacle]
+
+
+def begin_next_pass(state: State) -> bool:
+    """After all data shards have ended their pass, begin the next; return whether there is one."""
+    shards = state.streams.shards
+    if shards is None or not shards.has_next_pass or state.streams.cannot_restart:
+        return False
+    shards.passes += 1
+    shards.has_next_pass = False
+    shards.positions.begin_pass()
+    state.exhausted_seen = False
+    state.needs_check = True
+    state.needs_assignment = True
+    return True
 
 
 # ---- Who reads which

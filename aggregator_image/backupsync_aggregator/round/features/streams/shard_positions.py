@@ -18,7 +18,8 @@ class ShardProgress:
     position: int = 0
     """The number of the data shard's first mini-batch that is neither in an update nor skipped for good."""
     trained: int = 0
-    """How many of the data shard's mini-batches were trained on, without those that were left out."""
+    """How many of the data shard's mini-batches were trained on, without those that were left out. It
+    begins at 0 with each pass of a job without `epochs`."""
     finished: set[int] = field(default_factory=set)
     """The numbers of the mini-batches that are already in an update or skipped for good, although an earlier
     one (`position`) is not."""
@@ -114,6 +115,12 @@ class ShardPositions:
         shard.end = number
         for ticket in [ticket for later, ticket in shard.tickets.items() if later >= number]:
             self._unbind(ticket)
+
+    def begin_pass(self) -> None:
+        """Let every data shard go on beyond its end, with equal counts however long each one is."""
+        for shard in self.shards:
+            shard.end = None
+            shard.trained = 0
 
     def continue_at(self, index: int, number: int) -> None:
         """Move data shard `index` to mini-batch `number`, where its worker has reported that it really is.

@@ -110,6 +110,7 @@ def describe_reads(state: State, worker: WorkerState, assignment: Assignment) ->
         held=held,
         states=states,
         trial=None if states else _trial_state(shards, batches[assignment.ticket]),
+        passes=shards.passes if state.spec.training.epochs is None else None,
     )
 
 

@@ -54,6 +54,8 @@ class SavedStream:
     is_exact: bool | None = None
     """Whether a shard of the streamed dataset continues with exactly the same examples after its saved
     `state_dict` is loaded; None until a worker has tried."""
+    passes: int = 1
+    """In a job without `epochs`, how many passes over the data shards have begun."""
 
 
 class StateHistory:

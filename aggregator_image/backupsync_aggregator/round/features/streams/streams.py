@@ -4,6 +4,7 @@ from itertools import chain
 from typing import Final
 
 from backupsync import reasons
+from backupsync.wire.messages import Ending
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.data.tickets import GivenUp
 from backupsync_aggregator.round.features.states import StreamPosition
@@ -41,7 +42,9 @@ def saved(state: State, given_up: GivenUp) -> SavedStream:
     if shards is None:
         return SavedStream(state.streams.shared.before(_first_unfinished(state)))
     unfinished = {*state.unfinished_tickets(), *chain.from_iterable(given_up)}
-    return SavedStream(None, shards.positions.saved(unfinished), shards.positions.total, shards.is_exact)
+    return SavedStream(
+        None, shards.positions.saved(unfinished), shards.positions.total, shards.is_exact, shards.passes
+    )
 
 
 def position_loss(state: State) -> str:
@@ -80,6 +83,14 @@ def on_commit(state: State, worker: WorkerState, assignment: Assignment) -> None
     if furthest is None or assignment.ticket > furthest.ticket:
         state.streams.furthest_read = StreamPosition(assignment.ticket, worker.member.rank)
         _warn_if_lengths_differ(state)
+
+
+def note_ending(state: State, ending: Ending) -> None:
+    """Note whether the stream, or a data shard, that has ended in a worker can begin again."""
+    if ending == "no-restart":
+        state.streams.cannot_restart = True
+    elif ending == "pass" and state.streams.shards is not None:
+        state.streams.shards.has_next_pass = True
 
 
 def on_exhausted(state: State, worker: WorkerState, assignment: Assignment) -> None:
