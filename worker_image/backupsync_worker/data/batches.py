@@ -43,7 +43,6 @@ from backupsync_worker.data.readers import (
     Task,
     has_own_getitems,
     length_of,
-    wrong_split,
 )
 from backupsync_worker.data.sharded_stream import ShardedStream
 from backupsync_worker.data.short_batch import ShortBatch
@@ -223,7 +222,7 @@ class Batches:
             micro_batch_size=self._micro_batch_size,
             has_own_collate=self._collator.collate is not None,
         )
-        stream, self._read, self.stream, uses_state = open_stream(
+        stream, self._read, self.stream, uses_state, self._wrong_split = open_stream(
             self._dataset,
             create_reader,
             self._ask_reader,
@@ -232,7 +231,6 @@ class Batches:
             reading,
             is_other_dataset=is_other_dataset,
         )
-        self._wrong_split = None if reading == "all" else wrong_split(self._dataset, *own)
         shard = own if self.reads_own_shard else None
         self._source = self._source._replace(stream=stream, shard=shard, uses_state=uses_state)
 

@@ -25,7 +25,7 @@ def node_split(dataset: Any) -> NodeSplit | None:
 
 def has_shuffle_buffer(dataset: Any) -> bool:
     """Whether a Hugging Face stream has a shuffle buffer anywhere in its chain of transformations."""
-    steps = _steps(getattr(dataset, "_ex_iterable", None))
+    steps = _steps_of(dataset)
     return any("Shuffled" in type(step).__name__ and getattr(step, "buffer_size", 1) > 1 for step in steps)
 
 
@@ -36,9 +36,65 @@ def epoch_changes_examples(dataset: Any) -> bool:
     """
     if not callable(getattr(dataset, "set_epoch", None)):
         return False
+    streams = streams_in(dataset)
+    return any(_selects_by_changing_position(step) for stream in streams for step in _steps_of(stream))
+
+
+def streams_in(dataset: Any) -> list[Any]:
+    """Return the Hugging Face streams that a dataset is or holds."""
     parts = reachable({"dataset": dataset}, ends=(type, ModuleType))
-    last_steps = (attributes_of(part.value).get("_ex_iterable") for part in parts)
-    return any(_selects_by_changing_position(step) for last in last_steps for step in _steps(last))
+    return [part.value for part in parts if "_ex_iterable" in attributes_of(part.value)]
+
+
+def shares_shuffle_buffer(whole: list[Any], parts: list[Any]) -> bool:
+    """Whether a data shard picks its examples from a shuffled stream that all data shards read.
+
+    They then complement each other only while all have the same order. `whole` are the streams in the
+    dataset, and `parts` those in the data shard.
+    """
+    file_counts = {_count_files(stream) for stream in whole}
+    return any(
+        has_shuffle_buffer(part)
+        and not _is_split_by_files(part)
+        and (node_split(part) is not None or _count_files(part) in file_counts)
+        for part in parts
+    )
+
+
+def divides_skip_or_take(whole: list[Any], parts: list[Any]) -> bool:
+    """Whether a split by files has divided the count of a `skip` or `take` among the data shards.
+
+    Each then counts in its own files, so together they have other examples than the whole stream. The
+    arguments are those of `shares_shuffle_buffer`.
+    """
+    for part in parts:
+        split = node_split(part)
+        if split is not None and split.world_size > 1 and _is_split_by_files(part) and _counts([part]):
+            return True
+    return bool(_counts(whole) and _counts(parts) - _counts(whole))  # as after the stream's own `shard`
+
+
+def _is_split_by_files(stream: Any) -> bool:
+    split = node_split(stream)
+    if split is None:
+        return False
+    strategy = getattr(stream._distributed, "strategy", "auto")
+    return strategy == "shards" or (strategy == "auto" and _count_files(stream) % split.world_size == 0)
+
+
+def _count_files(stream: Any) -> int:
+    count: int = stream._ex_iterable.num_shards
+    return count
+
+
+def _counts(streams: list[Any]) -> set[int]:
+    """Return the counts of the calls of `skip` and `take` that a split by files would divide."""
+    steps = (step for stream in streams for step in _steps_of(stream))
+    return {step.n for step in steps if getattr(step, "split_when_sharding", False) and step.n}
+
+
+def _steps_of(stream: Any) -> Iterator[Any]:
+    return _steps(getattr(stream, "_ex_iterable", None))
 
 
 def _selects_by_changing_position(step: Any) -> bool:

@@ -266,11 +266,19 @@ def _remedy(dataset: Any) -> str:
 def own_shard(dataset: Any, rank: int, total: int) -> Any:
     """Return this worker's data shard of a stream, or None if every worker reads all of it.
 
-    A stream that `split_dataset_by_node` has split with a world size of 1 counts as not sharded.
+    A stream that `split_dataset_by_node` has split with a world size of 1 counts as not sharded. Raises
+    ProgramError if the method `shard` returns nothing.
     """
     if (split := node_split(dataset)) is not None:
         return dataset if split.world_size > 1 else None
-    return dataset.shard(rank, total) if has_shard_method(dataset) else None
+    if not has_shard_method(dataset):
+        return None
+    if (shard := dataset.shard(rank, total)) is None:
+        raise ProgramError(
+            f"dataset: shard({rank}, {total}) has returned None; return the stream of that data shard, which "
+            "may be self"
+        )
+    return shard
 
 
 def has_shard_method(dataset: Any) -> bool:

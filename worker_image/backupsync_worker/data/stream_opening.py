@@ -4,10 +4,13 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from backupsync import reasons
+from backupsync.reasons import Remark
 from backupsync.wire.messages import DataShard, Mobility
-from backupsync_worker.data.readers import Reading, ShardPosition, has_shard_method, own_shard
+from backupsync_worker.data import hugging_face
+from backupsync_worker.data.readers import Reading, ShardPosition, has_shard_method, own_shard, wrong_split
 from backupsync_worker.data.shard_readers import ShardOpener, ShardReaders
 from backupsync_worker.data.sharded_stream import APPROXIMATE_RESUME, ShardedStream
 from backupsync_worker.data.stream_cache import BatchCache
@@ -15,6 +18,13 @@ from backupsync_worker.data.stream_progress import JobLink, StreamProgress
 from backupsync_worker.data.stream_reader import StreamReader
 from backupsync_worker.data.stream_snapshots import has_state
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
+
+_DIVIDED_COUNT: Final = Remark(
+    reasons.WRONG_DATA,
+    "the stream uses skip() or take(), and is split by files, so each data shard would skip or take a part "
+    "of that count from its own files, and held-out examples would be trained on",
+    'hold out whole files, or pass strategy="examples" to split_dataset_by_node',
+)
 
 
 class OpenStream(NamedTuple):
@@ -27,6 +37,8 @@ class OpenStream(NamedTuple):
     copy of it."""
     progress: StreamProgress | ShardedStream
     uses_state: bool
+    wrong_split: Remark | None = None
+    """What is wrong with the way in which the stream is divided among the workers, if anything."""
 
 
 def open_stream(
@@ -54,6 +66,7 @@ def open_stream(
     if saves_state and has_shard_method(dataset) and not is_other_dataset:
         with suppress(Exception):  # copying can raise anything
             opener = ShardOpener(dataset)
+    whole = hugging_face.streams_in(dataset)  # first, as `shard` may change the dataset
     shard = own_shard(dataset, *((0, 1) if reading == "all" else own))
     KEPT_GENERATORS.collect(shard=shard)
     if shard is None or reading == "all":
@@ -62,6 +75,11 @@ def open_stream(
         progress = StreamProgress(reader.batching, submit, link, uses_state=reader.uses_state)
         return OpenStream(stream, reader, progress, reader.uses_state)
 
+    parts = hugging_face.streams_in(shard)
+    create_reader = partial(create_reader, shares_order=hugging_face.shares_shuffle_buffer(whole, parts))
+    problem = wrong_split(dataset, *own)
+    if hugging_face.divides_skip_or_take(whole, parts):
+        problem = _DIVIDED_COUNT
     mobility = "other-dataset" if is_other_dataset else _mobility(dataset, shard, opener)
     readers = ShardReaders(own, shard, create_reader, opener if mobility == "movable" else None)
     uses_state = readers.reader(own).uses_state
@@ -69,7 +87,7 @@ def open_stream(
         link.notice(*APPROXIMATE_RESUME)
     position = ShardPosition(own.total, unread=reading == "first")
     sharded = ShardedStream(dataset, readers, own, position, mobility, submit, link)
-    return OpenStream(shard, readers, sharded, uses_state)
+    return OpenStream(shard, readers, sharded, uses_state, problem)
 
 
 def _mobility(dataset: Any, shard: Any, opener: ShardOpener | None) -> Mobility:

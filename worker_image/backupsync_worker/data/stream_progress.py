@@ -191,7 +191,10 @@ class StreamProgress:
     def _warn(self, problem: UnusableStateError) -> None:
         remedy = "let state_dict() return only the position, as plain values, tensors or arrays"
         if isinstance(problem, InexactRestoreError):
-            remedy = "correct state_dict() and load_state_dict()"
+            remedy = (
+                "correct state_dict() and load_state_dict(), or give each data shard its own files, as "
+                'split_dataset_by_node does with strategy="shards"'
+            )
         if isinstance(problem, InexactRestoreError) and self._batching.rank is None:
             remedy = (
                 "shard the stream with a method shard(rank, total), because a data shard need not be "

@@ -78,13 +78,16 @@ class StreamReader:
         micro_batch_size: int | None = None,
         has_own_collate: bool = False,
         cache: BatchCache | None = None,
+        shares_order: bool = False,
     ) -> None:
         """Read `dataset` in batches of `batch_size`, which covers all `steps` local optimizer steps.
 
         `passes` is the number of epochs. If `dataset` is one of `shards` data shards, `rank` is its index.
         Their readers may share a `cache`. With `saves_state`, the dataset's `state_dict` is saved and
         restored. With `has_own_collate`, the examples are copied, as the user's `collate` may modify them.
+        `shares_order` means that the data shards pick their examples from one order, which none may leave.
         """
+        self.must_restore_exactly = rank is None or shares_order
         self.micro_batch_size = micro_batch_size or batch_size
         self._has_own_collate = has_own_collate
         unit = batch_size // steps if drop_last else 1
@@ -226,7 +229,7 @@ class StreamReader:
         latest = max(usable, key=lambda snapshot: snapshot.number)
         try:
             cursor, is_exact = restore(
-                self._dataset, latest, self.micro_batch_size, must_be_exact=self.batching.rank is None
+                self._dataset, latest, self.micro_batch_size, must_be_exact=self.must_restore_exactly
             )
         except UnusableStateError as error:
             self._stop_using_state(error)
