@@ -141,6 +141,7 @@ Mobility = Literal[
     "not-copyable",
     "not-repeatable",
     "other-dataset",
+    "samples",
 ]
 """Whether a worker can take over other workers' shards of a streamed dataset (`movable`), or why not.
 

@@ -21,12 +21,12 @@ def before_offers(state: State) -> None:
         evaluation_scheduler.start(state)
 
 
-def allow_start(state: State) -> bool:
+def allow_start(state: State, worker: WorkerState) -> bool:
     """Whether an idle worker may start a mini-batch now, as far as the optional features are concerned.
 
-    It may not if the update is about to complete.
+    It may not if the update is about to complete, or waits for the reader of a data shard instead.
     """
-    return not adaptive_wait.is_too_late_to_start(state)
+    return not adaptive_wait.is_too_late_to_start(state) and data_shards.leaves_room(state, worker)
 
 
 def on_commit(

@@ -4,12 +4,14 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from types import NoneType
+from typing import Any, Final, NamedTuple, Self
 
 from backupsync import reasons
 from backupsync.reasons import Remark
 from backupsync.wire.messages import DataShard, Mobility
 from backupsync_worker.data import hugging_face
+from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.readers import Reading, ShardPosition, has_shard_method, own_shard, wrong_split
 from backupsync_worker.data.shard_readers import ShardOpener, ShardReaders
 from backupsync_worker.data.sharded_stream import APPROXIMATE_RESUME, ShardedStream
@@ -18,6 +20,7 @@ from backupsync_worker.data.stream_progress import JobLink, StreamProgress
 from backupsync_worker.data.stream_reader import StreamReader
 from backupsync_worker.data.stream_snapshots import has_state
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
+from backupsync_worker.tensors.references import GENERATORS, attributes_of
 
 _DIVIDED_COUNT: Final = Remark(
     reasons.WRONG_DATA,
@@ -67,6 +70,7 @@ def open_stream(
         with suppress(Exception):  # copying can raise anything
             opener = ShardOpener(dataset)
     whole = hugging_face.streams_in(dataset)  # first, as `shard` may change the dataset
+    settings = _Settings.of(dataset)
     shard = own_shard(dataset, *((0, 1) if reading == "all" else own))
     KEPT_GENERATORS.collect(shard=shard)
     if shard is None or reading == "all":
@@ -80,7 +84,7 @@ def open_stream(
     problem = wrong_split(dataset, *own)
     if hugging_face.divides_skip_or_take(whole, parts):
         problem = _DIVIDED_COUNT
-    mobility = "other-dataset" if is_other_dataset else _mobility(dataset, shard, opener)
+    mobility = "other-dataset" if is_other_dataset else _mobility(dataset, shard, opener, settings)
     readers = ShardReaders(own, shard, create_reader, opener if mobility == "movable" else None)
     uses_state = readers.reader(own).uses_state
     if reading == "again" and not uses_state:
@@ -90,9 +94,30 @@ def open_stream(
     return OpenStream(shard, readers, sharded, uses_state, problem)
 
 
-def _mobility(dataset: Any, shard: Any, opener: ShardOpener | None) -> Mobility:
+class _Settings(NamedTuple):
+    """What a stream's attributes are, apart from its random generators."""
+
+    attributes: dict[str, Any]
+    digest: bytes
+
+    @classmethod
+    def of(cls, stream: Any) -> Self:
+        items = attributes_of(stream).items()
+        attributes = {name: value for name, value in items if not isinstance(value, (*GENERATORS, NoneType))}
+        return cls(attributes, fingerprint(attributes))
+
+    def are_those_of(self, stream: Any) -> bool:
+        attributes, digest = self.of(stream)
+        return digest == self.digest and all(
+            attributes[name] is value for name, value in self.attributes.items()
+        )
+
+
+def _mobility(dataset: Any, shard: Any, opener: ShardOpener | None, before: _Settings) -> Mobility:
     if shard is dataset:
-        return "not-independent"
+        # If `shard` leaves the stream as it is, only their random numbers tell the data shards apart.
+        samples = hugging_face.node_split(dataset) is None and before.are_those_of(dataset)
+        return "samples" if samples else "not-independent"
     if not has_state(shard):
         return "no-state"
     if opener is None:

@@ -101,9 +101,16 @@ class DataShardsState:
         self.unconfirmed: set[tuple[int, int]] = set()
         """(rank, data shard) for each worker that has taken over a data shard, and has yet to report whether
         it continued with exactly the same examples."""
+        self.behind: list[int] = []
+        """The data shards that cannot move and have fallen behind, so that the current update waits for
+        them."""
+        self.waits = 0
+        """How many of this aggregator's updates have waited for such a data shard."""
         self.waiting_since: float | None = None
-        """Since when the job has waited for a lost worker, because only that worker can read the data that is
-        left; None if it does not wait."""
+        """Since when the job has waited for a lost worker, because only that worker can read the data that it
+        needs; None if it does not wait."""
+        self.missing_reader = 0
+        """The rank of that worker."""
 
 
 class StreamPosition(NamedTuple):

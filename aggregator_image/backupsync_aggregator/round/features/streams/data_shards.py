@@ -1,4 +1,4 @@
-"""Keeps a stream's data shards in step with the round's workers, and warns of those that are neglected.
+"""Keeps a stream's data shards in step with the round's workers, and waits for those that fall behind.
 
 `shard_readers.py` decides who reads which data shard, and `shard_positions.py` tracks how far each has come.
 `shard_tickets.py` hands out their mini-batches, and `shard_reports.py` takes what workers say about them.
@@ -18,11 +18,14 @@ from backupsync_aggregator.round.features.streams.shard_readers import (
     Policy,
     ShardReaders,
     Trained,
+    awaited_shards,
     is_far_behind,
 )
+from backupsync_aggregator.round.features.streams.shard_tickets import has_data
 from backupsync_aggregator.round.job.termination import end
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.trace_lines import warn_once, warning_line
+from backupsync_aggregator.round.workers.worker_state import WorkerState
 
 _NEW_OBJECT: Final = "let shard(rank, total) return a new object with state_dict() and load_state_dict()"
 _OBSTACLES: Final[dict[Mobility, tuple[str, str]]] = {
@@ -42,9 +45,14 @@ _OBSTACLES: Final[dict[Mobility, tuple[str, str]]] = {
         "let shard(rank, total) shuffle a copy, and finish setting up the stream before you pass it",
     ),
     "other-dataset": ("the script has switched its dataset", "train on one stream"),
+    "samples": ("a worker's data shard is the stream itself, so it cannot open another", _NEW_OBJECT),
 }
 """For each reason why workers cannot take over each other's data shards, the cause and the suggested fix as
 users see them."""
+MIN_REPORTED_WAITS: Final = 20
+REPORTED_WAIT_SHARE: Final = 0.25
+"""The job warns once `MIN_REPORTED_WAITS` updates, and this fraction of all, have waited for a data shard
+that cannot move. Among equal workers, chance causes far fewer waits."""
 
 
 def set_up(state: State) -> None:
@@ -126,15 +134,19 @@ def _training_ranks(state: State) -> set[int]:
 
 
 def before_iteration(state: State) -> None:
-    """Let a faster worker take over a data shard that falls behind, or warn that none can."""
+    """Let a faster worker take over a data shard that falls behind, or wait for it if none can."""
     shards = state.streams.shards
     if shards is None:
         return
     check(state)
     trained = _trained(shards)
+    shards.behind = []
+    shards.trial_index = None
+    if obstacle(state) is not None:
+        _await_those_behind(state, shards, trained)
+        return
     policy = _policy(state, shards)
     exchange = shards.readers.due_exchange(trained, policy, state.now) if shards.obstacle is None else None
-    shards.trial_index = None
     if exchange is not None and policy.is_exact is None:
         shards.trial_index = exchange.ahead
     elif exchange is not None:
@@ -143,6 +155,32 @@ def before_iteration(state: State) -> None:
         _warn_if_far_behind(state, shards, shards.readers.slow_shard(trained))
     elif policy.is_exact is None and state.spec.stragglers.mode is StragglerMode.ENFORCE:
         shards.trial_index = next(iter(trained), None)  # by default, a replacement needs an exact state
+
+
+def _await_those_behind(state: State, shards: DataShardsState, trained: Trained) -> None:
+    if shards.obstacle == "samples":  # any worker's examples are as good as another's
+        return
+    shards.behind = awaited_shards(trained)
+    shards.waits += bool(shards.behind)
+    updates = state.iteration - state.origin.iteration
+    if shards.behind and shards.waits >= max(MIN_REPORTED_WAITS, REPORTED_WAIT_SHARE * updates):
+        cause, remedy = obstacle(state) or ("", "")
+        fact = (
+            f"{shards.waits:,} of {updates:,} updates have waited for a slow or missing worker, most "
+            f"recently worker {shards.behind[0]}, so that its data shard is not left behind; no other "
+            f"worker can take it over, because {cause}"
+        )
+        warn_once(state, reasons.DATA_SHARD_BEHIND, fact, remedy)
+
+
+def leaves_room(state: State, worker: WorkerState) -> bool:
+    """Whether a worker's gradient would leave room in the update for those of the data shards that are behind."""
+    shards = state.streams.shards
+    if shards is None or not shards.behind or worker.member.rank in shards.behind:
+        return True
+    computing = {other.member.rank for other in state.computing()}
+    awaited = {rank for rank in shards.behind if rank in computing or has_data(state, rank)}
+    return len(awaited | computing | state.current.accepted_ranks.keys()) < state.quorum.goal
 
 
 def check(state: State) -> None:
@@ -157,9 +195,10 @@ def check(state: State) -> None:
         shards.obstacle = next(filter(None, shards.obstacles.values()), None)
     can_move = obstacle(state) is None
     total = shards.positions.total
-    if _ranks(state) > total or (_ranks(state) < total and not can_move):
-        _divide_again(state, shards, can_move=can_move)
-    if not state.begun:
+    must_divide = _ranks(state) > total or (_ranks(state) < total and not can_move)
+    if must_divide and state.streams.has_reported_shard:  # until then, it is not known whether they can move
+        _follow_scaling(state, shards, can_move=can_move)
+    if not state.begun or state.conclusion is not None:
         return
     readers = shards.readers
     before = list(readers.rank_of)
@@ -176,7 +215,8 @@ def check(state: State) -> None:
     for worker in state.roster.live_workers():
         worker.ends_at = None if worker.member.rank in reading else 0
         state.exhausted_seen = state.exhausted_seen or worker.exhausted
-    _wait_for_reader(state, shards, is_needed=bool(reading) and reading.isdisjoint(live))
+    needed = sorted(reading) if reading.isdisjoint(live) else shards.behind
+    _wait_for_reader(state, shards, next((rank for rank in needed if rank not in live), None))
 
 
 def _trained(shards: DataShardsState) -> Trained:
@@ -187,8 +227,8 @@ def _policy(state: State, shards: DataShardsState) -> Policy:
     return Policy(shards.is_exact, state.spec.training.epochs is not None, state.spec.ticket_size)
 
 
-def _divide_again(state: State, shards: DataShardsState, *, can_move: bool) -> None:
-    """Split the stream into a new number of data shards, one for each rank, after the job was scaled.
+def _follow_scaling(state: State, shards: DataShardsState, *, can_move: bool) -> None:
+    """Divide the stream among a new number of workers, or fail the job if that would break its promise.
 
     `can_move` says whether workers can open another data shard. If not, running workers keep the one that
     they have.
@@ -198,52 +238,56 @@ def _divide_again(state: State, shards: DataShardsState, *, can_move: bool) -> N
     has_begun = any(shard.position or shard.tickets for shard in shards.positions.shards)
     workers_have_old_shards = bool(shards.last_readers) or not state.origin.stream.shards
     workers_keep_shards = workers_have_old_shards and not can_move
-    shards.positions.divide_again(total, keeps_positions=workers_keep_shards)
+    cause, remedy = obstacle(state) or ("each worker needs one", "")
+    fact = f"the job has {total} workers and {format_count(before, 'data shard')}"
+    if shards.obstacle == "samples" or not (has_begun or workers_keep_shards):
+        _divide_again(state, shards, keeps_positions=workers_keep_shards)
+    elif can_move and state.spec.training.epochs is None:
+        _divide_again(state, shards, keeps_positions=False)
+        fact += (
+            ", so the stream is divided again; the new positions are estimates, and the current pass repeats "
+            "some examples and loses others"
+        )
+        remedy = (
+            "if every example matters, start a job with the most workers that it will have, and scale it down"
+        )
+        state.record(warning_line(state, reasons.DATA_CHANGED, fact, remedy))
+    else:
+        message = (
+            f"{fact}, which would have to be divided again, because {cause}; that would repeat some examples "
+            f"and lose others. Resume with {before} workers, including backup workers"
+        )
+        end(state, "Failed", reasons.DATA_CHANGED, message)
+
+
+def _divide_again(state: State, shards: DataShardsState, *, keeps_positions: bool) -> None:
+    total = _ranks(state)
+    shards.positions.divide_again(total, keeps_positions=keeps_positions)
     shards.readers = ShardReaders(total)
     shards.last_readers = {index: index for index in shards.last_readers if index < total}
     shards.trial_index = None
+    shards.behind = []
+    state.needs_check = True
     state.needs_assignment = True
-    if has_begun or workers_keep_shards:
-        _warn_of_division(state, before, total, workers_keep_shards=workers_keep_shards)
-
-
-def _warn_of_division(state: State, before: int, total: int, *, workers_keep_shards: bool) -> None:
-    cause, remedy = obstacle(state) or (
-        "each worker needs one",
-        "if every example matters, start a job with the most workers that it will have, and scale it down",
-    )
-    if workers_keep_shards:
-        result = "the examples of the new workers are trained on twice"
-        if total < before:
-            result = f"the rest of {format_count(before - total, 'data shard')} is not trained on"
-        fact = (
-            f"the job has {total} workers instead of {before}, and {result}; the running workers keep their "
-            f"data shards, because {cause}"
-        )
-    else:
-        fact = (
-            f"the stream is divided again, into {total} data shards instead of {before}, because {cause}; "
-            "their positions are estimates, so the current epoch repeats some examples and loses others"
-        )
-    state.record(warning_line(state, reasons.DATA_CHANGED, fact, remedy))
 
 
 # ---- Data shards that are not trained on
 
 
-def _wait_for_reader(state: State, shards: DataShardsState, *, is_needed: bool) -> None:
-    """Fail the job if it has waited too long for a lost worker that alone can read the remaining data.
+def _wait_for_reader(state: State, shards: DataShardsState, rank: int | None) -> None:
+    """Fail the job if it has waited too long for the lost worker of `rank`, whose data shard it needs.
 
-    `is_needed` means that data remains, and none of it is assigned to a live worker. The limit is
-    `belowQuorum.deadlineSeconds`.
+    The limit is `belowQuorum.deadlineSeconds`.
     """
-    if not is_needed or obstacle(state) is None:
+    if rank is None or obstacle(state) is None:
         shards.waiting_since = None
         return
+    shards.missing_reader = rank
     if shards.waiting_since is None or state.quorum.excused:
         shards.waiting_since = state.now
     deadline_seconds = state.spec.aggregation.below_quorum.deadline_seconds
-    if state.now - shards.waiting_since >= deadline_seconds and not state.current.contributions:
+    is_stuck = rank in shards.behind or not state.current.contributions
+    if state.now - shards.waiting_since >= deadline_seconds and is_stuck:
         waited = f"the job has waited {deadline_seconds:g} s (belowQuorum.deadlineSeconds)"
         end(state, "Failed", reasons.BELOW_QUORUM, f"{waited} {_describe_awaited(state, shards)}")
 
@@ -260,7 +304,7 @@ def describe_wait(state: State) -> str | None:
 
 
 def _describe_awaited(state: State, shards: DataShardsState) -> str:
-    index = shards.positions.unfinished()[0]
+    index = shards.missing_reader
     cause, remedy = obstacle(state) or ("", "")
     return (
         f"for worker {index}, since data shard {index} is unfinished; no other worker can take it over, "
@@ -285,7 +329,8 @@ def _why_unbalanced(state: State, shards: DataShardsState) -> tuple[str, str] | 
 
 def warn_at_end(state: State) -> None:
     """At the end of training, warn if one data shard was trained on much less than the others."""
-    if (shards := state.streams.shards) is not None and (trained := _trained(shards)):
+    shards = state.streams.shards
+    if shards is not None and obstacle(state) is None and (trained := _trained(shards)):
         _warn_if_far_behind(state, shards, min(trained, key=trained.__getitem__))
 
 

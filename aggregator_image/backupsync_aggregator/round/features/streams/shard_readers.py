@@ -27,7 +27,8 @@ WARNING_DEVIATIONS: Final = 2.0
 """One of two conditions for warning that a data shard (one worker's part of a stream) is neglected: its
 number of trained mini-batches must be below the mean by more than this many square roots of the mean.
 `FAR_BEHIND_SHARE` is the other. The value is less than `BEHIND_DEVIATIONS`, at which the data shard may go to
-a faster worker, so that a job that ends before then still gets the warning."""
+a faster worker, so that a job that ends before then still gets the warning. A data shard that cannot move is
+waited for from this lag on, which equal workers rarely reach."""
 INEXACT_LAG_EXAMPLES: Final = 24_000
 """How many examples a data shard must at least be behind the mean of all data shards before it may go to a
 faster worker, if its saved state cannot be restored exactly. Such swaps are then so rare that losing shuffle
@@ -244,6 +245,11 @@ class ShardReaders:
 
     def _is_overdue(self, rank: int, now: float) -> bool:
         return now - self._absent_since.get(rank, now) >= ABSENCE_SECONDS
+
+
+def awaited_shards(trained: Trained) -> list[int]:
+    """Return the data shards for which an update should wait, if they cannot move to a faster worker."""
+    return _behind(trained, WARNING_DEVIATIONS)
 
 
 def is_far_behind(trained: Trained, index: int) -> bool:
