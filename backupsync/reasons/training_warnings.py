@@ -4,24 +4,24 @@ from backupsync.reasons import groups
 
 DATA_CHANGED = groups.TRAINING_WARNINGS.declare(
     "DataChanged",
-    "The dataset's length has changed since the job was stopped, and with it the shuffled order. A job that "
-    "counts `epochs` fails with this reason and keeps its checkpoint, unless it was stopped between two "
-    "epochs and an epoch has as many mini-batches as before. Any other job continues after as many examples, "
-    "so the rest of its epoch repeats some examples and leaves out others. A stream of several epochs that "
-    "resumes with another `loader.dropLast` also gets this warning, and continues. So does a sharded "
-    "stream that is [divided again](../advanced/data-shards.md#scaling) for another number of workers.",
-    remedy="If the job has failed, continue it with `--resume` and the original data, which loses "
-    "nothing, or with `iterations` or `examples`. To use every example of the new data, start a new job with "
-    "`training.initFrom`; `--replace` starts over.",
+    "The data has changed since the job was stopped, or a sharded stream must be "
+    "[divided again](../advanced/data-shards.md#scaling) for another number of workers. A job fails with "
+    "this reason and keeps its checkpoint if [its stream or its kind of data has changed]"
+    "(../advanced/streams.md#if-the-stream-has-changed), or if it counts `epochs` and its dataset has "
+    "another length. [Other changes](../advanced/start-and-resume.md#resume-with-other-batch-sizes-or-data) "
+    "are a warning, which says how the job continues.",
+    remedy="If the job has failed, resume it with the previous data and number of workers, which loses "
+    "nothing. Or set `checkpoint.changedData: Restart` to read the new data from its start.",
     also=[groups.FAILED],
 )
 DATA_DIFFERS = groups.TRAINING_WARNINGS.declare(
     "DataDiffers",
-    "The same mini-batch index selects different examples on each worker, so some are seen twice, and some "
-    "never. Their datasets differ in length or [in their examples or their order](../advanced/"
-    "data-checks.md). The report then has no `coverage`.",
+    "Workers have read different examples as the same mini-batch, and the job [cannot be sure]"
+    "(../advanced/data-checks.md#what-is-only-a-warning) that this is a mistake. If their orders differ, "
+    "some examples are seen twice, and some never. The report has no `coverage`.",
     remedy="Give every worker the same data in the same order: seed every shuffle, sort files by name, and "
-    "use one version of the volume. It is harmless if only a stream's augmentation differs.",
+    "use one version of the volume. It is harmless if a stream samples at random, or only its augmentation "
+    "differs.",
 )
 DATA_LOADING_CHANGED = groups.TRAINING_WARNINGS.declare(
     "DataLoadingChanged",
@@ -33,7 +33,8 @@ DATA_LOADING_CHANGED = groups.TRAINING_WARNINGS.declare(
 GRADIENTS_NOT_FINITE = groups.TRAINING_WARNINGS.declare(
     "GradientsNotFinite",
     "Gradients contained NaN or infinity. They were not applied, so the model did not learn from their "
-    "mini-batches. `nonFiniteLimit` of them in a row end the job.",
+    "mini-batches. `nonFiniteLimit` of them in a row end the job, and they count towards "
+    "`training.maxLeftOut`.",
     remedy="Check for mini-batches with no labels or only padding (their mean loss is 0/0), the learning "
     "rate, and `training.clipNorm`. If all come from one worker, check its machine.",
 )
@@ -77,7 +78,7 @@ BALANCED_GRADIENTS_DROPPED = groups.TRAINING_WARNINGS.declare(
 BATCH_OF_ALL_DATA = groups.TRAINING_WARNINGS.declare(
     "BatchOfAllData",
     "`training.batchSize` is larger than the dataset, so each gradient covers all examples, and the N "
-    "gradients are nearly identical.",
+    "gradients are nearly identical. With several `epochs`, the job fails with `WrongData` instead.",
     remedy="Lower `training.batchSize`.",
 )
 MOST_PASSES_SKIPPED = groups.TRAINING_WARNINGS.declare(
@@ -126,17 +127,18 @@ SHARE_TAKEN_OVER = groups.TRAINING_WARNINGS.declare(
 )
 DATA_SHARD_BEHIND = groups.TRAINING_WARNINGS.declare(
     "DataShardBehind",
-    "A data shard of the stream has been trained on much less than the others, because its worker is slow or "
-    "missing. The message says why no other worker has taken it over.",
+    "A data shard's worker is slow or missing, and the message says why no other has taken it over. If it "
+    "cannot move, updates wait for that worker. If it only may not move for balance, it has been trained on "
+    "much less than the others, and a job with `epochs` trains on its rest last.",
     remedy="[Let the data shards move](../advanced/data-shards.md#what-lets-a-data-shard-move), or replace "
-    "the slow machine. A job with `epochs` still trains on the rest of that data shard, but last.",
+    "the slow machine.",
 )
 STREAM_READ_AGAIN = groups.TRAINING_WARNINGS.declare(
     "StreamReadAgain",
     "The stream has `state_dict()`, but its state is too large, cannot be encoded, or does not restore the "
     "same order. After a stop or a lost worker, the stream is read again from its start.",
     remedy="Keep only the position in the state. If the stream has a shuffle buffer, "
-    "[shard it](../advanced/streams.md#shard-a-stream). [Wrap a library's class]"
+    "[shard it by files](../advanced/streams.md#shard-a-stream). [Wrap a library's class]"
     "(../advanced/streams.md#mosaicml-streaming), such as that of mosaicml-streaming.",
 )
 SLOW_BATCHES_DIFFER = groups.TRAINING_WARNINGS.declare(

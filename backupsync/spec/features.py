@@ -360,6 +360,7 @@ UNUSED_WITH_DDP: Final[Mapping[str, tuple[str, ...]]] = {
         "checkpoint.keep",
         "checkpoint.keepEverySeconds",
         "checkpoint.resumeIteration",
+        "checkpoint.changedData",
     ),
     "the job runs until the script exits or runPolicy.activeDeadlineSeconds has passed": (
         "runPolicy.afterLoopSeconds",

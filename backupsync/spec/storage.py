@@ -87,6 +87,11 @@ class CheckpointSpec(SpecModel):
     position in the data. The later checkpoints are abandoned, and deleted once the job has written a new one.
     Each value applies only once, so a restart or a later resume continues from the latest checkpoint. On a
     cluster it needs `resumeFrom`. `backupsync checkpoints` lists the iterations."""
+    changed_data: Literal["Refuse", "Restart"] | None = None
+    """What a resumed job does if its stream has changed, or it has a stream in place of a dataset or the
+    reverse. Refuse, the default, fails the job and leaves the checkpoint as it is. Restart reads the new data
+    from its start, with the same weights, optimizer and schedule. It also begins the current epoch again if a
+    dataset has another length."""
     every_seconds: float | None = Field(default=None, gt=0)
     """Seconds between checkpoints, counted from the end of the previous one; by default 300, unless
     `everyIterations` is set. The current iteration completes first. If the aggregator fails, at most about

@@ -12,6 +12,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.busy_threads import ThreadLoad
+from backupsync.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES
 
 PROTOCOL: Final = 19
 """The version of the messages between all processes of a job: the aggregator, workers, shards and DDP ranks.
@@ -254,7 +255,10 @@ class Ready(Message, tag="ready", frozen=True):
     """The number of examples in the worker's dataset; None for a stream, and omitted without a dataset."""
     mobility: Mobility | UnsetType = UNSET
     """If the worker reads its own shard of a streamed dataset, whether it can also read other workers' shards
-    (`movable`), or why not."""
+    (`movable`), or why not. `samples` means that all data shards are the same stream."""
+    stream_changed: bool | None = None
+    """Whether the stream surely begins with other examples than in `Welcome.stream_start`; None if the worker
+    has not compared them."""
 
 
 class ParameterOrder(Message, tag="parameter-order", frozen=True):
@@ -292,6 +296,16 @@ class CatchingUp(Message, tag="catching-up", frozen=True):
 
     position: Index
     target: Index
+
+
+class StreamStart(Message, tag="stream-start", frozen=True):
+    """The hashes of a stream's first examples. A worker sends it again as it reads more of them."""
+
+    digests: Annotated[bytes, Meta(max_length=COMPARED_EXAMPLES * DIGEST_BYTES)]
+    """One hash after the other. It is empty if the examples depend on training, or if the script has switched
+    its dataset."""
+    shard: DataShard | None = None
+    """The data shard that begins with these examples; None for a stream that all workers share."""
 
 
 class StreamState(Message, tag="stream-state", frozen=True):
@@ -596,6 +610,9 @@ class Welcome(Message, tag="welcome", frozen=True):
     """Whether the joining worker must send its model's initial parameters, because the job has none yet."""
     gradient: Region | None = None
     """Shared memory to which a worker on the same host may write its gradients, if any."""
+    stream_start: StreamStart | None = None
+    """How the stream, or this rank's data shard, began before the job resumed, if that is yet to be
+    checked."""
 
 
 class WeightsHeader(Message, tag="weights", frozen=True):
@@ -811,6 +828,7 @@ FromWorker = (
     | ParameterOrder
     | Progress
     | CatchingUp
+    | StreamStart
     | StreamState
     | ShardRead
     | ShardRestored

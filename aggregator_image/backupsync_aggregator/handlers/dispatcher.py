@@ -68,6 +68,7 @@ class Dispatcher:
             wire.ParameterOrder: self._on_order,
             wire.Progress: self._on_progress,
             wire.CatchingUp: self._on_catching_up,
+            wire.StreamStart: self._on_stream_start,
             wire.StreamState: self._on_stream_state,
             wire.ShardRead: self._on_shard_read,
             wire.ShardRestored: self._on_shard_restored,
@@ -206,6 +207,9 @@ class Dispatcher:
 
     def _on_catching_up(self, peer: Peer, message: wire.CatchingUp, _: Buffer | None) -> None:
         self._feed(events.CatchingUp(peer.member, message.position, message.target))
+
+    def _on_stream_start(self, peer: Peer, message: wire.StreamStart, _: Buffer | None) -> None:
+        self._feed(events.StreamStarted(peer.member, message.digests, message.shard))
 
     def _on_stream_state(self, peer: Peer, message: wire.StreamState, _: Buffer | None) -> None:
         shard = message.shard or None

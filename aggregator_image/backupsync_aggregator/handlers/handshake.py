@@ -65,6 +65,8 @@ class HandshakeCallbacks(NamedTuple):
     on_schema: Callable[[Schema], None]
     """Called with the names and shapes of the model's tensors, before a worker is asked for their initial
     values."""
+    stream_start: Callable[[int], wire.StreamStart | None]
+    """Returns the first examples with which the worker of a rank should compare its stream, if any."""
 
 
 class Handshake:
@@ -248,9 +250,9 @@ class Handshake:
             self._ask(peer, schema)
         self._peers.admit(peer)
         region = peer.memory.region if peer.memory else None
-        self._sender.send(
-            peer, wire.Welcome(mac, identity.aggregator_attempt, self.iteration, sends_initial, region)
-        )
+        start = self._callbacks.stream_start(hello.rank)
+        welcome = wire.Welcome(mac, identity.aggregator_attempt, self.iteration, sends_initial, region, start)
+        self._sender.send(peer, welcome)
         self._refuser.clear(peer)
 
     def _memory_for(self, schema: Schema) -> SharedMemory | None:

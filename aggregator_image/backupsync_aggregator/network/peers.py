@@ -108,6 +108,7 @@ class Peer:
             ready.batches_per_epoch,
             ready.dataset_length,
             mobility=ready.mobility or None,
+            stream_changed=ready.stream_changed,
         )
 
     def beat(self, progress: int) -> None:

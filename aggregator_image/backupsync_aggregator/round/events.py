@@ -96,7 +96,9 @@ class MemberReady:
     then says nothing about the dataset."""
     mobility: Mobility | None = None
     """For a sharded stream, whether the worker can take over the data shards of others, or why it cannot.
-    None if its version does not report this."""
+    None for any other data."""
+    stream_changed: bool | None = None
+    """Whether the worker's stream begins with other examples than the checkpoint's; None if not compared."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +126,15 @@ class CatchingUp:
     member: MemberId
     position: int
     target: int
+
+
+@dataclass(frozen=True, slots=True)
+class StreamStarted:
+    """A worker has hashed the first examples of a stream, as the message `StreamStart` describes."""
+
+    member: MemberId
+    digests: bytes
+    shard: DataShard | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,6 +314,7 @@ Event = (
     | MemberReady
     | Progress
     | CatchingUp
+    | StreamStarted
     | StreamStateTaken
     | ShardRead
     | ShardRestored

@@ -326,6 +326,7 @@ class Service:
             self._weights.message,
             self._compare_program,
             self._memory.on_schema,
+            self._round.unchecked_start if isinstance(self._round, Round) else lambda _: None,
         )
         self._handshake = Handshake(identity, peers, sender, self._executor, refuser, callbacks)
         script = self._spec.program.target is not None
@@ -650,9 +651,11 @@ class Service:
 
         It differs from the checkpoint's after a resume with another dataset or batch size.
         """
-        if isinstance(self._round, Round):
-            return self._round.batches_per_epoch or self._batches_per_epoch
-        return self._batches_per_epoch
+        if not isinstance(self._round, Round):
+            return self._batches_per_epoch
+        if self._round.batching.streamed:
+            return None
+        return self._round.batches_per_epoch or self._batches_per_epoch
 
     def _saved_batching(self) -> dict[str, Any]:
         """Return the checkpoint's entries that say which examples its mini-batch indices stand for.

@@ -48,6 +48,7 @@ from backupsync.wire.messages import (
     Refused,
     Region,
     Roles,
+    StreamStart,
     Timing,
 )
 from backupsync.wire.quantization import encode_gradient, piece_sizes
@@ -150,6 +151,9 @@ class Membership:
         workers."""
         self._silence = SilenceTimer()
         """How long the worker has waited since the aggregator's last message."""
+        self.saved_start: StreamStart | None = None
+        """How the stream began before the job resumed, until the worker has compared its own with that."""
+        self.stream_changed: bool | None = None
         self._probing = False
         """Whether the worker awaits the answer to a HELLO that tests if the aggregator is alive. It sends no
         heartbeat or periodic READY meanwhile, which would only pile up at an aggregator that is busy."""
@@ -226,6 +230,8 @@ class Membership:
             self._mappings = self._map(joined.welcome.gradient, model.schema)
             self._link = joined.link
             self.began_at = joined.welcome.epoch, joined.welcome.iteration
+            self.saved_start = joined.welcome.stream_start
+            self.stream_changed = None
             self._counted_bytes = (0, 0)
             self.connections += 1
             self._last_ready = 0.0
@@ -351,6 +357,7 @@ class Membership:
                     self._model.frozen_digest,
                     length,
                     mobility or UNSET,
+                    self.stream_changed,
                 )
             )
             self._last_ready = now

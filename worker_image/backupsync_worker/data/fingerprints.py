@@ -1,6 +1,10 @@
-"""Hashes examples and batches, to compare them between reads and between processes."""
+"""Hashes examples and batches, to compare them between reads and between processes.
+
+Checkpoints keep the hashes of a stream's first examples, so an example's hash must never change.
+"""
 
 import hashlib
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -8,9 +12,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from backupsync.wire.stream_start import DIGEST_BYTES
 from backupsync_worker.tensors.references import fields_of
 
-FINGERPRINT_BYTES: Final = 8
 _SAMPLED_ELEMENTS: Final = 251
 """How many evenly spaced elements of an array are hashed, so that the cost does not depend on its size. It is
 a prime, so that they do not all lie in the same column, which may be padding."""
@@ -32,7 +36,7 @@ def fingerprint(value: Any, *, whole: bool = False) -> bytes:
     Unless `whole`, it covers only small samples, and rounds floats, whose last bits depend on the CPU. Arrays
     with more than `_MAX_WHOLE_ELEMENTS` elements are always sampled.
     """
-    digest = hashlib.blake2b(digest_size=FINGERPRINT_BYTES)
+    digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
     try:
         for part in _parts(value, whole, _MAX_DEPTH):
             digest.update(part)
@@ -76,6 +80,8 @@ def _parts(value: Any, whole: bool, depth: int) -> Iterator[bytes | memoryview]:
         yield repr(value).encode()
     elif not depth:
         return
+    elif isinstance(value, deque):
+        yield from _parts(list(value), whole, depth)
     elif isinstance(value, list | tuple):
         yield b"%d" % len(value)
         for item in value if whole else evenly_spaced(value, _SAMPLED_ITEMS):

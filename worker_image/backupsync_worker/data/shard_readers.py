@@ -13,7 +13,7 @@ from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.module_settings import variables_read_by
 from backupsync_worker.data.state_encoding import example_bytes
 from backupsync_worker.data.stream_cache import BatchCache
-from backupsync_worker.data.stream_reader import Exchange, StreamReader
+from backupsync_worker.data.stream_reader import CompareStart, Exchange, StreamReader
 from backupsync_worker.data.stream_restore import copy_of_stream, restore
 from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
 from backupsync_worker.tensors.generator_search import find_generators
@@ -28,7 +28,7 @@ class ShardExchange(NamedTuple):
     """
 
     shard: DataShard
-    exchange: Exchange
+    exchange: Exchange | CompareStart
 
 
 class KeepOnly(NamedTuple):

@@ -17,6 +17,7 @@ from backupsync.wire.messages import (
     Mobility,
     ShardRead,
     ShardRestored,
+    StreamStart,
     StreamState,
 )
 from backupsync_worker.data.fingerprints import fingerprint
@@ -121,6 +122,17 @@ class ShardedStream:
         """
         if self._readers.opener is not None and fingerprint(self._dataset) != self._fingerprint:
             self.give_up_other_shards("not-repeatable")
+
+    def has_changed(self, saved: StreamStart) -> bool | None:
+        """Whether a data shard surely begins with other examples than before; None if it cannot be opened."""
+        shard = saved.shard
+        if (
+            shard is None
+            or self._mobility == "samples"
+            or (shard != self._own and self._readers.opener is None)
+        ):
+            return None
+        return self._progress_of(shard).has_changed(saved)
 
     def continue_from(self, assign: Assign) -> None:
         """Prepare to read the mini-batches that the aggregator has just assigned, from any states it sent."""

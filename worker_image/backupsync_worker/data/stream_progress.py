@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET, DecodeError, UnsetType, msgpack
 
@@ -17,15 +17,16 @@ from backupsync.wire.messages import (
     Ending,
     ShardRead,
     ShardRestored,
+    StreamStart,
     StreamState,
 )
 from backupsync_worker.data import stream_reader
 from backupsync_worker.data.stream_cursor import StreamBatching
-from backupsync_worker.data.stream_reader import Exchange, Report
+from backupsync_worker.data.stream_reader import CompareStart, Exchange, Report
 from backupsync_worker.data.stream_restore import InexactRestoreError
 from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
 
-StreamMessage = CatchingUp | ShardRead | ShardRestored | StreamState
+StreamMessage = CatchingUp | ShardRead | ShardRestored | StreamStart | StreamState
 
 _INEXACT_SHARD: Final = (
     reasons.SHARE_TAKEN_OVER,
@@ -64,7 +65,7 @@ class StreamProgress:
     def __init__(
         self,
         batching: StreamBatching,
-        submit: Callable[[Exchange], "Future[Report]"],
+        submit: Callable[[Exchange | CompareStart], "Future[Any]"],
         link: JobLink,
         *,
         uses_state: bool,
@@ -78,9 +79,17 @@ class StreamProgress:
         has begun."""
         self._report: Future[Report] | None = None
         self._is_catching_up = False
+        self._awaits_start = True
         self.has_unusable_state = False
         """Whether the stream's `state_dict` could not be saved or restored, so that the reader no longer uses
         it."""
+
+    def has_changed(self, saved: StreamStart) -> bool | None:
+        """Whether the stream surely begins with other examples than before; None if that was a data shard."""
+        if (saved.shard is None) != (self._batching.rank is None):
+            return None
+        has_changed: bool = self._submit(CompareStart(saved.digests)).result()
+        return has_changed
 
     def continue_from(self, assign: Assign) -> None:
         """Give the stream's reader the saved state that came with the aggregator's assignment, if any."""
@@ -157,12 +166,12 @@ class StreamProgress:
             self._link.send(CatchingUp(min(report.position, number), number))
 
     def reached(self, ticket: int) -> None:  # noqa: ARG002 -- a sharded stream needs it
-        """After a mini-batch was read, send the aggregator any new saved state of the stream.
+        """After a mini-batch was read, send the aggregator any new saved state or hashes of the stream.
 
         It never blocks. `ticket`, the mini-batch's index, is not used here.
         """
         self._is_catching_up = False
-        if not self._uses_state:
+        if not self._uses_state and not self._awaits_start:
             return
         if self._report is None:
             self._report = self._submit(Exchange())
@@ -178,10 +187,14 @@ class StreamProgress:
 
     def _take(self, report: Report) -> None:
         index = self._batching.rank
+        shard = None if index is None else DataShard(index, self._batching.shards)
+        self._awaits_start = report.is_recording
+        if report.start is not None:
+            self._link.send(StreamStart(report.start, shard))
         if report.snapshot is not None:
             self._link.send(StreamState(report.snapshot.end, report.snapshot.encode(), index is not None))
-        if report.was_exact is not None and index is not None:
-            self._link.send(ShardRestored(DataShard(index, self._batching.shards), report.was_exact))
+        if report.was_exact is not None and shard is not None:
+            self._link.send(ShardRestored(shard, report.was_exact))
         if report.was_exact is False:
             self._link.notice(*_INEXACT_SHARD)
         if report.problem is not None:

@@ -6,19 +6,25 @@ A stream with `state_dict` continues from a snapshot, and any other is read agai
 """
 
 import copy
+import sys
 import time
 from bisect import bisect_right
 from collections import deque
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
+from backupsync.wire.stream_start import DIGEST_BYTES, is_other_start
 from backupsync_worker.data.hugging_face import epoch_changes_examples
 from backupsync_worker.data.stream_cache import BatchCache, StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
 from backupsync_worker.data.stream_restore import begin_next_pass, restore, starts_where_it_stopped
 from backupsync_worker.data.stream_sampler import StreamSampler
 from backupsync_worker.data.stream_snapshots import Snapshot, SnapshotTaker, UnusableStateError, has_state
+from backupsync_worker.data.stream_start import StartRecorder, start_of_copy
 
+ENDLESS: Final = sys.maxsize
+"""The number of passes in a job that does not count epochs."""
 PROGRESS_SECONDS: Final = 1.0
 """How long a stream's reader reads towards a requested mini-batch before it returns without it, so that the
 worker can report progress and ask again."""
@@ -39,6 +45,12 @@ class Exchange(NamedTuple):
     snapshot: Snapshot | None = None
 
 
+class CompareStart(NamedTuple):
+    """Asks a stream's reader whether the stream surely begins with other examples than the hashed ones."""
+
+    digests: bytes
+
+
 class Report(NamedTuple):
     """A stream reader's position (its next mini-batch), and what has happened since its last report."""
 
@@ -53,6 +65,10 @@ class Report(NamedTuple):
     if it was not restored since the last report."""
     cannot_restart: bool = False
     """Whether the stream had no examples in a pass although an earlier one had, which has ended the data."""
+    start: bytes | None = None
+    """The hashes of the stream's first examples, as in the message `StreamStart`, if there are news."""
+    is_recording: bool = False
+    """Whether a later report may have more of them."""
 
 
 class StreamReader:
@@ -112,6 +128,7 @@ class StreamReader:
         self._position = 0
         self._cache = cache or BatchCache()
         self._sampler = StreamSampler()
+        self._start = StartRecorder(dataset, is_compared=rank is None and passes < ENDLESS)
         self._awaited: dict[int, StreamExamples | None] = {}
         """The requested mini-batches that the reader did not reach in time, by number, with their examples
         once they are read. A prefetch may read past them, and they may be too large for the cache."""
@@ -126,7 +143,7 @@ class StreamReader:
         limit. After a restore that lost the stream's shuffle buffer, it is the mini-batch that the reader is
         heading for, since a second restore before that point would lose another buffer."""
 
-    def __call__(self, task: int | Exchange) -> Any:
+    def __call__(self, task: int | Exchange | CompareStart) -> Any:
         """Return the examples of the stream's mini-batch number `task`.
 
         Returns [] past the end of the stream, and None if the mini-batch was not reached in time, so that the
@@ -135,7 +152,11 @@ class StreamReader:
         """
         if isinstance(task, Exchange):
             return self._exchange(task)
+        if isinstance(task, CompareStart):
+            return self._has_other_start(task.digests)
+        self._start.before_reading()
         examples = self._find(task)
+        self._start.after_reading()
         if examples is None:
             self._awaited = dict([*self._awaited.items(), (task, None)][-_AWAITED_BATCHES:])
         if not examples:
@@ -144,13 +165,42 @@ class StreamReader:
         result.samples = tuple(self._sampler.samples)
         return result
 
+    def _has_other_start(self, saved: bytes) -> bool:
+        count = len(saved) // DIGEST_BYTES
+        read_copy = partial(start_of_copy, self._dataset, self.batching, self.micro_batch_size, count)
+        start = self._start
+        if self.uses_state and not start.digests:  # a restore needs the stream unread
+            own = read_copy()
+        else:
+            self._record_start(count)
+            own = start.digests
+            saved = saved if start.is_complete else saved[: len(own)]
+        if own is None or start.is_fed or not is_other_start(saved, own):
+            return False
+        again = read_copy()  # a stream that draws from the system's entropy differs every time
+        return again is not None and not is_other_start(own[: len(saved)], again)
+
+    def _record_start(self, count: int) -> None:
+        """Read on until `count` examples are hashed, unless the reader has left the stream's start behind."""
+        for number in range(self._start.next_number, count):
+            if self._start.is_complete or self._start.count >= count or self._position > number:
+                return
+            while self._find(number) is None:
+                pass
+
     def _exchange(self, exchange: Exchange) -> Report:
         if exchange.snapshot is not None and exchange.snapshot.epoch < self._passes:
             self._given = exchange.snapshot
             if self._has_missed(exchange.snapshot):
                 self._cursor = None
         report = Report(
-            self._position, self._unreported, self._problem, self._was_exact, self._cannot_restart
+            self._position,
+            self._unreported,
+            self._problem,
+            self._was_exact,
+            self._cannot_restart,
+            self._start.take_news(),
+            is_recording=not self._start.is_complete and self._position <= self._start.next_number,
         )
         self._unreported = None
         self._problem = None
@@ -259,6 +309,8 @@ class StreamReader:
             self._stop_using_state(error)
             self._cursor = None
             return StreamExamples()
+        if epoch == 0 and cursor.dataset is self._dataset:
+            self._start.add(cursor.number - bool(examples), examples)
         if examples:
             return examples
         if is_pass_empty and epoch > 0:

@@ -1,7 +1,6 @@
 """The worker's loop between gradients: waits for work, loads parameters and data, evaluates, and finishes."""
 
 import logging
-import sys
 import time
 import traceback
 from collections.abc import Callable, Sequence
@@ -24,11 +23,13 @@ from backupsync.wire.messages import (
     Abandoned,
     Assign,
     DataFingerprint,
+    DataShard,
     Evaluate,
     Evaluated,
     Exhausted,
     Finished,
     Leave,
+    StreamStart,
     unreadable_reason,
 )
 from backupsync.wire.schema import Schema
@@ -41,6 +42,7 @@ from backupsync_worker.data.length_groups import Lengths, LengthsOf, digest_of, 
 from backupsync_worker.data.readers import UNREADABLE_INDEX, Reading
 from backupsync_worker.data.short_batch import UNRELATED_TO_SIZE, ShortBatch
 from backupsync_worker.data.stream_progress import StreamMessage
+from backupsync_worker.data.stream_reader import ENDLESS
 from backupsync_worker.runtime.debugging import DEBUGGING
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS
 from backupsync_worker.runtime.program_digests import PROGRAM_FILES
@@ -145,6 +147,10 @@ class WorkerLoop:
         """With `groupByLength`, the program's function that returns the lengths of a dataset's examples."""
         self._dataset: Any = None
         self._batches: Batches | None = None
+        self._has_switched = False
+        """Whether the script has passed another dataset than its first."""
+        self._stream_starts: dict[DataShard | None, StreamStart] = {}
+        self._starts_connection = 0
         self._data_checks = DataChecks(self._send_fingerprint, member.notice)
         self._frozen_key: tuple[int, bytes] | None = None
         """When the model's frozen parameters were loaded: the number of the connection to the aggregator, and
@@ -215,7 +221,7 @@ class WorkerLoop:
             micro_batches=training.accumulate,
             rank=self._launch.rank,
             total=max(self._spec.aggregation.total, self._launch.rank + 1),
-            passes=training.epochs or sys.maxsize,
+            passes=training.epochs or ENDLESS,
             progress=self._on_reading,
             notice=self._member.notice,
             reading=self._stream_reading(),
@@ -228,6 +234,9 @@ class WorkerLoop:
             is_other_dataset=self._dataset is not None,
             lengths=lengths,
         )
+        if self._dataset is not None:
+            self._has_switched = True
+            self._report_stream(StreamStart(b""))
         self._dataset = dataset
 
     def _read_lengths(self, dataset: Any) -> Lengths | None:
@@ -258,7 +267,31 @@ class WorkerLoop:
     def _on_reading(self) -> None:
         self._member.enter("data")
 
+    def _compare_stream(self) -> bool:
+        """After a resume, compare the stream's first examples with the checkpoint's; return True if it has.
+
+        The next READY message has the result.
+        """
+        saved = self._member.saved_start
+        if saved is None or self._batches is None or self._batches.stream is None or self._has_switched:
+            return False
+        self._member.saved_start = None
+        self._batches.begin(job_has_trained=True, may_have_changed=self._spec.program.entrypoint is None)
+        with fork_rng(), shared_loader_seed():
+            self._member.stream_changed = self._batches.stream.has_changed(saved)
+        return True
+
+    def _repeat_stream_starts(self) -> None:
+        """Send the hashes of the stream's first examples again if the worker has a new connection."""
+        if self._starts_connection != self._member.connections:
+            self._starts_connection = self._member.connections
+            for start in list(self._stream_starts.values()):
+                self._report_stream(start)
+
     def _report_stream(self, message: StreamMessage) -> None:
+        if isinstance(message, StreamStart):
+            message = StreamStart(b"") if self._has_switched else message
+            self._stream_starts[message.shard] = message
         if self._local_rank.process == 0:
             with suppress(ConnectionLost):  # the next check notices that
                 self._member.send(message)
@@ -283,6 +316,10 @@ class WorkerLoop:
         self._member.enter("data")
         is_script = self._spec.program.entrypoint is None
         self._batches.begin(job_has_trained=task.assign.iteration > 0, may_have_changed=is_script)
+        if self._compare_stream():  # the script has only now passed it
+            with suppress(ConnectionLost):  # the next check notices that
+                self._member.ready(at_once=True)
+        self._repeat_stream_starts()
         if task.is_first_batch:
             self._note_unapplied(self._batches, task.assign.ticket)
             if self._batches.stream is not None:
@@ -376,6 +413,7 @@ class WorkerLoop:
         self._member.check_stop()
         if self._finish_request is not None:
             self._finish_request.send_if_due()
+        self._compare_stream()
         self._member.ready()
         self._member.poll()
         inbox = self._member.inbox

@@ -12,7 +12,7 @@ from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.round.features.redistribution.global_batch import ProgramLimits
 from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions
 from backupsync_aggregator.round.features.streams.shard_readers import ShardReaders
-from backupsync_aggregator.round.features.streams.stream_states import SavedStream, StateHistory
+from backupsync_aggregator.round.features.streams.stream_states import SavedStream, StateHistory, StreamStarts
 from backupsync_aggregator.round.workers.worker_state import Assignment
 
 
@@ -132,6 +132,7 @@ class StreamsState:
         same stream."""
         self.shards: DataShardsState | None = None
         """The progress and the readers of the stream's data shards. None if the stream is not sharded."""
+        self.starts = StreamStarts(saved.starts)
         self.cannot_restart = False
         """Whether the stream, or one of its data shards, had no examples in a later pass."""
         self.has_reported_shard = False

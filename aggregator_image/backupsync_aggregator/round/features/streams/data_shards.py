@@ -174,7 +174,7 @@ def _await_those_behind(state: State, shards: DataShardsState, trained: Trained)
 
 
 def leaves_room(state: State, worker: WorkerState) -> bool:
-    """Whether a worker's gradient would leave room in the update for those of the data shards that are behind."""
+    """Whether a worker's gradient would leave room in the update for the data shards that are behind."""
     shards = state.streams.shards
     if shards is None or not shards.behind or worker.member.rank in shards.behind:
         return True
@@ -242,6 +242,10 @@ def _follow_scaling(state: State, shards: DataShardsState, *, can_move: bool) ->
     fact = f"the job has {total} workers and {format_count(before, 'data shard')}"
     if shards.obstacle == "samples" or not (has_begun or workers_keep_shards):
         _divide_again(state, shards, keeps_positions=workers_keep_shards)
+    elif state.spec.checkpoint.changed_data == "Restart" and not workers_keep_shards:
+        restart(state)
+        fact += ", so the stream is divided again, and read from its start"
+        state.record(warning_line(state, reasons.DATA_CHANGED, fact, "no action is needed"))
     elif can_move and state.spec.training.epochs is None:
         _divide_again(state, shards, keeps_positions=False)
         fact += (
@@ -255,9 +259,21 @@ def _follow_scaling(state: State, shards: DataShardsState, *, can_move: bool) ->
     else:
         message = (
             f"{fact}, which would have to be divided again, because {cause}; that would repeat some examples "
-            f"and lose others. Resume with {before} workers, including backup workers"
+            f"and lose others. Resume with {before} workers, including backup workers, or set "
+            "spec.checkpoint.changedData to Restart to read the stream from its start"
         )
         end(state, "Failed", reasons.DATA_CHANGED, message)
+
+
+def restart(state: State) -> None:
+    """Divide the stream into one data shard for each rank, and read all of them from their start."""
+    shards = state.streams.shards
+    assert shards is not None
+    shards.positions = ShardPositions.estimated(_ranks(state), 0)
+    shards.passes = 1
+    shards.has_next_pass = False
+    shards.is_exact = None
+    _divide_again(state, shards, keeps_positions=False)
 
 
 def _divide_again(state: State, shards: DataShardsState, *, keeps_positions: bool) -> None:
@@ -267,6 +283,7 @@ def _divide_again(state: State, shards: DataShardsState, *, keeps_positions: boo
     shards.last_readers = {index: index for index in shards.last_readers if index < total}
     shards.trial_index = None
     shards.behind = []
+    state.streams.starts.forget()
     state.needs_check = True
     state.needs_assignment = True
 

@@ -1,6 +1,5 @@
 """Takes what workers report about their data shards: their states, their ends and whether they can move."""
 
-from backupsync import reasons
 from backupsync.trace import INEXACT_HANDOVER_EVENT
 from backupsync.wire.messages import Commit, DataShard, DataShardBatch
 from backupsync_aggregator.round import events
@@ -22,12 +21,7 @@ def on_ready(state: State, worker: WorkerState, event: events.MemberReady) -> No
 
     If so, also note whether this worker can take over the data shard of another.
     """
-    if event.is_implied:
-        return
     if event.mobility is None:
-        is_other_data = state.dataset_reported and not state.streams.has_reported_shard
-        if is_other_data and state.streams.shards is not None:
-            _forget_data_shards(state)
         return
     state.needs_check = state.needs_check or not state.streams.has_reported_shard
     state.streams.has_reported_shard = True
@@ -38,21 +32,6 @@ def on_ready(state: State, worker: WorkerState, event: events.MemberReady) -> No
         _warn_if_estimated(state, shards)
         data_shards.check(state)
         state.needs_check = True
-
-
-def _forget_data_shards(state: State) -> None:
-    """Stop tracking data shards (parts of a stream), as a resumed job's dataset no longer has `shard()`.
-
-    If the job has already read data, warn that examples will be repeated or lost.
-    """
-    state.streams.shards = None
-    if state.finished_at_start:
-        fact = (
-            "the checkpoint is that of a sharded stream, but the dataset has no shard() method now, so the "
-            "current epoch repeats some examples and loses others"
-        )
-        remedy = "if every example matters, start a new job, for example with training.initFrom"
-        warn_once(state, reasons.DATA_CHANGED, fact, remedy)
 
 
 def _warn_if_estimated(state: State, shards: DataShardsState) -> None:

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from backupsync import reasons
+from backupsync.wire.stream_start import DIGEST_BYTES, SAVED_EXAMPLES, is_other_start
 
 ESTIMATED_POSITIONS: Final = reasons.Remark(
     reasons.SHARE_TAKEN_OVER,
@@ -11,6 +12,8 @@ ESTIMATED_POSITIONS: Final = reasons.Remark(
     "and some examples are repeated or skipped",
     "no action is needed; later checkpoints say it",
 )
+SHARED: Final = -1
+"""Stands for a stream that all workers share, where the index of a data shard is expected."""
 MAX_WAITING_STATES: Final = 8
 """The most `state_dict`s of a stream that are kept although they lie beyond an unfinished mini-batch, and so
 cannot be used yet. Later ones are ignored."""
@@ -56,6 +59,41 @@ class SavedStream:
     `state_dict` is loaded; None until a worker has tried."""
     passes: int = 1
     """In a job without `epochs`, how many passes over the data shards have begun."""
+    starts: dict[int, bytes] | None = field(default_factory=dict)
+    """The hashes of the first examples, by the index of the data shard or under `SHARED`. None if the stream
+    does not begin with the same examples each time."""
+
+
+class StreamStarts:
+    """The fingerprint of a stream: the hashes of its first examples, or of each data shard's."""
+
+    def __init__(self, saved: dict[int, bytes] | None) -> None:
+        self.digests = None if saved is None else dict(saved)
+        """As in `SavedStream.starts`."""
+        self.unchecked = dict(saved or {})
+        """Those of the checkpoint that no worker has compared with its own stream yet."""
+        self.latest: dict[int, bytes] = {}
+        """All hashes of a shared stream from the two ranks that have reported last."""
+        self.is_comparable = True
+        """False if the workers' streams may differ on purpose: training feeds them, or a script switches."""
+
+    def add(self, key: int, digests: bytes) -> None:
+        """Record a worker's hashes. If they contradict another's, the stream has no fingerprint."""
+        self.is_comparable = self.is_comparable and bool(digests)
+        if self.digests is None:
+            return
+        new = digests[: SAVED_EXAMPLES * DIGEST_BYTES]
+        shorter, longer = sorted((self.digests.get(key, b""), new), key=len)
+        if not digests or is_other_start(shorter, longer):
+            self.digests = None
+        else:
+            self.digests[key] = longer
+
+    def forget(self) -> None:
+        """Forget the fingerprint, because the data has changed."""
+        self.digests = {} if self.is_comparable else None
+        self.unchecked = {}
+        self.latest = {}
 
 
 class StateHistory:

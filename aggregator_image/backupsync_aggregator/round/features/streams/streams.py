@@ -1,20 +1,27 @@
 """Handles what workers report about a stream: its states, its end, and that they are catching up with it."""
 
+from copy import copy
 from itertools import chain
 from typing import Final
 
 from backupsync import reasons
-from backupsync.wire.messages import Ending
+from backupsync.wire.messages import DataShard, Ending, StreamStart
+from backupsync.wire.stream_start import is_other_order
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.data.tickets import GivenUp
-from backupsync_aggregator.round.features.states import StreamPosition
+from backupsync_aggregator.round.features.states import StreamPosition, StreamsState
 from backupsync_aggregator.round.features.streams import shard_reports
-from backupsync_aggregator.round.features.streams.stream_states import SavedState, SavedStream
+from backupsync_aggregator.round.features.streams.stream_states import SHARED, SavedState, SavedStream
+from backupsync_aggregator.round.job.termination import on_wrong_data
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.trace_lines import warn_once
 from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
 
 _NO_STATE: Final = "the stream has no saved state"
+_ORDER_REMEDY: Final = (
+    "give every shuffle and filter a fixed seed, and sort lists of files; or give each worker its own part "
+    "with a method shard(rank, total), which may return self if the stream samples at random"
+)
 
 
 def on_state(state: State, event: events.StreamStateTaken) -> None:
@@ -25,6 +32,52 @@ def on_state(state: State, event: events.StreamStateTaken) -> None:
         shard_reports.on_state(state, event)
     else:
         state.streams.shared.add(SavedState(event.first, event.data), _first_unfinished(state))
+
+
+def on_start(state: State, event: events.StreamStarted) -> None:
+    """Record the hashes of a stream's first examples, and fail if workers read different orders."""
+    starts = state.streams.starts
+    shards = state.streams.shards
+    if event.shard is not None:
+        if shards is not None and event.shard.total == shards.positions.total:
+            starts.add(event.shard.index, event.digests)
+        return
+    starts.add(SHARED, event.digests)
+    rank = event.member.rank
+    starts.latest.pop(rank, None)
+    starts.latest = dict([*starts.latest.items(), (rank, event.digests)][-2:])
+    # Without `epochs`, workers that each draw files at random cannot be told from this, and are correct.
+    needs_one_order = state.spec.training.epochs is not None and starts.is_comparable
+    if needs_one_order and len(starts.latest) > 1 and is_other_order(*starts.latest.values()):
+        first, second = sorted(starts.latest)
+        fact = (
+            f"workers {first} and {second} read the stream's examples in different orders, so an epoch would "
+            "repeat some and leave out others"
+        )
+        on_wrong_data(state, events.WrongData(fact, _ORDER_REMEDY))
+
+
+def unchecked_start(state: State, rank: int) -> StreamStart | None:
+    """Return the checkpoint's hashes of the stream, or of the data shard `rank`, unless they were checked."""
+    unchecked = state.streams.starts.unchecked
+    total = state.origin.stream.total
+    if SHARED in unchecked:
+        return StreamStart(unchecked[SHARED])
+    return StreamStart(unchecked[rank], DataShard(rank, total)) if total and rank in unchecked else None
+
+
+def note_checked(state: State, event: events.MemberReady) -> bool:
+    """Note that a worker has compared its stream with the checkpoint's; return whether it has changed."""
+    if event.stream_changed is None:
+        return False
+    key = SHARED if event.mobility is None else event.member.rank
+    was_unchecked = state.streams.starts.unchecked.pop(key, None) is not None
+    return was_unchecked and event.stream_changed
+
+
+def forget_stream(state: State) -> None:
+    """Forget all that the checkpoint says about a stream, because the job has other data now."""
+    state.streams = StreamsState(SavedStream())
 
 
 def _first_unfinished(state: State) -> int:
@@ -39,11 +92,13 @@ def saved(state: State, given_up: GivenUp) -> SavedStream:
     `given_up` has the mini-batches that were left out since the last update, which a resumed job tries again.
     """
     shards = state.streams.shards
+    starts = copy(state.streams.starts.digests)
     if shards is None:
-        return SavedStream(state.streams.shared.before(_first_unfinished(state)))
+        return SavedStream(state.streams.shared.before(_first_unfinished(state)), starts=starts)
     unfinished = {*state.unfinished_tickets(), *chain.from_iterable(given_up)}
+    positions = shards.positions
     return SavedStream(
-        None, shards.positions.saved(unfinished), shards.positions.total, shards.is_exact, shards.passes
+        None, positions.saved(unfinished), positions.total, shards.is_exact, shards.passes, starts
     )
 
 
@@ -76,13 +131,13 @@ def start_for(state: State, worker: WorkerState, assignment: Assignment) -> byte
 
 
 def on_commit(state: State, worker: WorkerState, assignment: Assignment) -> None:
-    """Note that a worker could read its mini-batch of a shared stream, and warn if another could not."""
+    """Note that a worker could read its mini-batch of a shared stream, and whether another could not."""
     if not _is_shared(state) or assignment.unusual_share is not None:
         return
     furthest = state.streams.furthest_read
     if furthest is None or assignment.ticket > furthest.ticket:
         state.streams.furthest_read = StreamPosition(assignment.ticket, worker.member.rank)
-        _warn_if_lengths_differ(state)
+        _compare_lengths(state)
 
 
 def note_ending(state: State, ending: Ending) -> None:
@@ -94,13 +149,13 @@ def note_ending(state: State, ending: Ending) -> None:
 
 
 def on_exhausted(state: State, worker: WorkerState, assignment: Assignment) -> None:
-    """Note that a shared stream has ended before a worker's mini-batch, and warn if another read further."""
+    """Note that a shared stream has ended before a worker's mini-batch, and whether another read further."""
     if not _is_shared(state):
         return
     earliest = state.streams.earliest_end
     if earliest is None or assignment.ticket < earliest.ticket:
         state.streams.earliest_end = StreamPosition(assignment.ticket, worker.member.rank)
-        _warn_if_lengths_differ(state)
+        _compare_lengths(state)
 
 
 def _is_shared(state: State) -> bool:
@@ -109,20 +164,24 @@ def _is_shared(state: State) -> bool:
     return state.batching.streamed and streams.shards is None and not streams.has_reported_shard
 
 
-def _warn_if_lengths_differ(state: State) -> None:
+def _compare_lengths(state: State) -> None:
     read = state.streams.furthest_read
     end = state.streams.earliest_end
     if read is None or end is None or read.ticket < end.ticket:
         return
     fact = (
         f"the stream has ended before mini-batch {end.ticket} in worker {end.rank}, but worker {read.rank} "
-        f"has read mini-batch {read.ticket}, so updates may have fewer gradients, and examples may be missed"
+        f"has read mini-batch {read.ticket}, so examples may be missed"
     )
     remedy = (
-        "give every worker the same files, and let a failed read raise an error instead of ending the "
-        "stream; no action is needed if the stream's length is random on purpose"
+        "give every worker the same files, and let a failed read raise an error instead of ending the stream"
     )
-    warn_once(state, reasons.DATA_DIFFERS, fact, remedy)
+    if state.streams.starts.digests:  # it begins alike in all workers, so it is not random
+        state.wrong_data = events.WrongData(fact, remedy)
+        state.needs_check = True
+    else:
+        remedy += "; no action is needed if the stream's length is random on purpose"
+        warn_once(state, reasons.DATA_DIFFERS, fact, remedy)
 
 
 def on_catching_up(state: State, event: events.CatchingUp) -> None:

@@ -1,0 +1,104 @@
+"""Hashes the first examples of a stream, to compare it between workers and after a resume."""
+
+import time
+from types import ModuleType
+from typing import Any, Final
+
+import torch
+
+from backupsync.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES, SAVED_EXAMPLES
+from backupsync_worker.data.fingerprints import fingerprint
+from backupsync_worker.data.module_settings import variables_read_by
+from backupsync_worker.data.stream_cache import StreamExamples
+from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
+from backupsync_worker.data.stream_restore import copy_of_stream
+from backupsync_worker.tensors.references import reachable
+
+MAX_HASH_SECONDS: Final = 0.5
+"""The time that a reader spends on hashing beyond the first `SAVED_EXAMPLES`, once in its life."""
+
+
+class StartRecorder:
+    """Hashes the examples that a reader reads anyway at the start of a stream's first pass.
+
+    It notices if training feeds the stream, whose examples then say nothing about the data.
+    """
+
+    def __init__(self, stream: Any, *, is_compared: bool) -> None:
+        """`is_compared` asks for the further hashes by which workers compare a shared stream's order."""
+        self.digests = b""
+        self.is_complete = False
+        self.is_fed = False
+        self._stream = stream
+        self._limit = COMPARED_EXAMPLES if is_compared else SAVED_EXAMPLES
+        self.next_number = 0
+        self._hash_seconds = 0.0
+        self._reported_bytes = 0
+        self._after_read: bytes | None = None
+        """The hash of the stream's attributes and variables when the reader last returned."""
+
+    @property
+    def count(self) -> int:
+        """The number of examples that were hashed."""
+        return len(self.digests) // DIGEST_BYTES
+
+    def add(self, number: int, examples: StreamExamples) -> None:
+        """Hash mini-batch `number`, if it is the next one. No examples mean that the pass has ended."""
+        if self.is_complete or number != self.next_number:
+            return
+        if not number and _holds_trained_model(self._stream):
+            self._give_up()
+            return
+        began = time.monotonic()
+        self.digests += b"".join(map(fingerprint, examples[: self._limit - self.count]))
+        self._hash_seconds += time.monotonic() - began
+        self.next_number += 1
+        is_slow = self.count >= SAVED_EXAMPLES and self._hash_seconds > MAX_HASH_SECONDS
+        self.is_complete = not examples or is_slow or self.count >= self._limit
+
+    def before_reading(self) -> None:
+        """Check that nothing has changed the stream since `after_reading`."""
+        if self._after_read is not None and self._after_read != self._hash_stream():
+            self._give_up()
+
+    def after_reading(self) -> None:
+        """Note the stream's attributes before the reader returns, and training goes on."""
+        is_watched = not self.is_complete and 0 < self.count < SAVED_EXAMPLES
+        self._after_read = self._hash_stream() if is_watched else None
+
+    def _hash_stream(self) -> bytes:
+        return b"".join(map(fingerprint, (self._stream, *variables_read_by(self._stream))))
+
+    def _give_up(self) -> None:
+        self.digests = b""
+        self.is_complete = True
+        self.is_fed = True
+        self._reported_bytes = -1
+
+    def take_news(self) -> bytes | None:
+        """Return all hashes if they are due: beyond `SAVED_EXAMPLES`, only once doubled or complete."""
+        size = len(self.digests)
+        is_due = self.is_complete or size >= 2 * self._reported_bytes or self.count <= SAVED_EXAMPLES
+        if size == self._reported_bytes or not is_due:
+            return None
+        self._reported_bytes = size
+        return self.digests
+
+
+def start_of_copy(stream: Any, batching: StreamBatching, micro_batch_size: int, count: int) -> bytes | None:
+    """Return the hashes of at least `count` first examples of a copy of the stream; None if that fails."""
+    digests = b""
+    try:
+        cursor = Cursor(copy_of_stream(stream), batching, 0, 0, micro_batch_size)
+        while len(digests) < count * DIGEST_BYTES and (examples := cursor.read()):
+            digests += b"".join(map(fingerprint, examples))
+    except Exception:  # the read that is trained on reports it
+        return None
+    return digests
+
+
+def _holds_trained_model(stream: Any) -> bool:
+    roots = {"stream": stream, "variables": variables_read_by(stream)}
+    values = (part.value for part in reachable(roots, ends=(type, ModuleType, torch.nn.Module)))
+    modules = (value for value in values if isinstance(value, torch.nn.Module))
+    return any(parameter.requires_grad for module in modules for parameter in module.parameters())
