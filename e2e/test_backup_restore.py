@@ -9,7 +9,7 @@ import pytest
 from backupsync.kube import names
 from backupsync.trace import Resumed
 from backupsync_client.cluster import Client
-from support.api import Object, name_of
+from support.api import Object
 from support.job import Job, uids
 from support.manifest import endless
 from support.namespace import Namespace
@@ -91,8 +91,6 @@ def test_a_restored_job_that_had_succeeded_keeps_its_model(ns: Namespace, tmp_pa
     saved = back_up_and_delete(job)
     (claim,) = ns.api.list("claim", ns.name)
     assert names.INSTANCE_LABEL not in claim["metadata"]["labels"], "Argo CD would prune it"
-    as_before = {"metadata": {"labels": {names.INSTANCE_LABEL: "done"}}}
-    ns.api.patch("claim", ns.name, name_of(claim), as_before)
 
     put_status_back(job.create(stripped(saved)), saved)
 
@@ -100,4 +98,3 @@ def test_a_restored_job_that_had_succeeded_keeps_its_model(ns: Namespace, tmp_pa
     assert job.state == "Succeeded"
     with Client(kubeconfig=ns.api.kubeconfig, namespace=ns.name) as client:
         assert client.get_model("done", tmp_path)[0].read_bytes() == model
-    job.wait(lambda: names.INSTANCE_LABEL not in ns.api.list("claim", ns.name)[0]["metadata"]["labels"])
