@@ -20,6 +20,7 @@ MODULES = {
     "webdataset": "webdataset",
     "webdataset with shuffle": "webdataset",
     "unseeded webdataset": "webdataset",
+    "resampled webdataset": "webdataset",
     "litdata": "litdata",
     "mosaic": "streaming",
     "bare mosaic": "streaming",
@@ -86,6 +87,11 @@ def open_stream(library: str, folder: Path):
                 return WebDataset(urls, shardshuffle=100).shuffle(1000).map(number_of)
             files = WebDataset(urls, shardshuffle=100, detshuffle=True, seed=1)
             return files.shuffle(1000, seed=1).map(number_of)
+        case "resampled webdataset":
+            from webdataset import WebDataset
+
+            files = WebDataset(urls, resampled=True, shardshuffle=False)
+            return files.shuffle(100).map(number_of).with_epoch(LENGTH)
         case "litdata":
             from litdata import StreamingDataset
 

@@ -111,8 +111,24 @@ def test_a_mosaic_file_that_cannot_be_downloaded_fails_the_job(job):
     assert f"of {LENGTH} examples" in failed_with(job)[1]
 
 
-def test_webdataset_without_seeds_gets_a_warning_and_no_coverage(job):
-    write(job, "unseeded webdataset", 0)
+@pytest.mark.parametrize("loaders", [0, 1])
+def test_webdataset_without_seeds_has_each_example_once_and_a_new_order_in_each_epoch(job, loaders):
+    write(job, "unseeded webdataset", loaders)
+    (job.directory / "slow").touch()
+    job.start().wait_for_iteration(65)
+    job.stop()
+    (job.directory / "slow").unlink()
+    assert job.run(resume=True) == 0, job.explain()
+    trained = trained_in_order(job)
+    assert sorted(trained[:LENGTH]) == sorted(trained[LENGTH:]) == list(range(LENGTH))
+    assert trained[:LENGTH] != trained[LENGTH:]
+    assert warnings(job) == {}
+
+
+def test_a_resampled_webdataset_has_the_same_samples_in_all_workers_and_new_ones_in_each_epoch(job):
+    write(job, "resampled webdataset", 0)
     assert job.run() == 0, job.explain()
-    assert set(warnings(job)) == {"DataDiffers"}, warnings(job)
-    assert job.report["coverage"] is None
+    trained = trained_in_order(job)
+    assert len(trained) == 2 * LENGTH
+    assert sorted(trained[:LENGTH]) != sorted(trained[LENGTH:])
+    assert warnings(job) == {}

@@ -12,6 +12,7 @@ from backupsync.runtime.signatures import signature_of
 from backupsync_worker.data.example_copies import isolate
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_seeds import StreamSeeds
+from backupsync_worker.data.webdataset_seeds import WebDatasetSeeds
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import seed_everything, seed_kept_generators
 
@@ -55,6 +56,7 @@ class Cursor:
         used to check that the next epoch does not begin at the restored position too. None if the stream was
         not restored, or once that check has run."""
         self.seeds = StreamSeeds()
+        self._webdataset = WebDatasetSeeds(batching.seed, epoch, batching.rank)
         self._iterator: Iterator[Any] | None = None
         self._stream = ("stream",) if batching.rank is None else ("stream", batching.rank)
 
@@ -77,7 +79,7 @@ class Cursor:
 
     def read(self) -> StreamExamples:
         """Read one mini-batch. At the end of an epoch, return no examples and move to the next epoch."""
-        with self.seeds.reading(partial(self._seed, self.number)):
+        with self.seeds.reading(partial(self._seed, self.number)), self._webdataset.reading():
             if self._iterator is None:
                 self._set_epoch()
                 self._iterator = self._begin_pass()
@@ -93,7 +95,8 @@ class Cursor:
         calls that seed a global generator have no effect.
         """
         self.number = number
-        with self.seeds.reading(partial(self._seed, seeded_as), ignores_seeds=ignores_seeds):
+        seed = partial(self._seed, seeded_as)
+        with self.seeds.reading(seed, ignores_seeds=ignores_seeds), self._webdataset.reading():
             self._set_epoch()
             self.dataset.load_state_dict(state)
             self._iterator = self._begin_pass()
@@ -147,6 +150,7 @@ class Cursor:
             self.read_seconds = 0.0
             self._iterator = None
             self.seeds.states = {}
+            self._webdataset = WebDatasetSeeds(self.batching.seed, self.epoch, self.batching.rank)
         return examples
 
 

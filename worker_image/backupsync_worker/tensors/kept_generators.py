@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from types import FrameType
 from typing import Any, Final, Self
 from weakref import WeakValueDictionary
 
@@ -57,6 +58,8 @@ class KeptGenerators:
         by name."""
         self._enabled = False
         self._patches = ExitStack()
+        self.library_seed: Callable[[FrameType], int | None] | None = None
+        """If set, it may choose the seed of a `random.Random` that the code of a frame creates."""
         self.digest = b""
         """The bytes from which the seed is derived when the program next calls `random.Random()` without
         one."""
@@ -278,17 +281,19 @@ class KeptGenerators:
         the system's entropy, since it may be used to make unique names.
         """
         vars(generator)[_PYTHON_UNSEEDED] = a is None or isinstance(a, Entropy)
-        if a is None and _is_created_by_program():
+        creator = _creator_of_generator()
+        if creator is not None and a is None and not is_library(creator.f_globals):
             self.digest = hashlib.sha256(self.digest).digest()
             a = self.digest
+        elif creator is not None and self.library_seed is not None:
+            a = self.library_seed(creator) or a
         seed(generator, a, version)
 
 
-def _is_created_by_program() -> bool:
-    """Whether the current `Random.seed` call comes from a `random.Random()` in the program, not a library."""
+def _creator_of_generator() -> FrameType | None:
+    """Return the frame whose `random.Random()` has made the current call of `Random.seed`, if one has."""
     constructor = sys._getframe(3)
-    caller = constructor.f_back
-    return constructor.f_globals is vars(random) and caller is not None and not is_library(caller.f_globals)
+    return constructor.f_back if constructor.f_globals is vars(random) else None
 
 
 def _reduce_python_generator(reduce: Callable[..., Any], generator: random.Random) -> Any:
