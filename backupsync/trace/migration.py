@@ -3,12 +3,16 @@
 from collections.abc import Iterable
 from typing import Final
 
-from backupsync.trace.records import Gradient, Header, Pace, Resumed
+from backupsync.trace.records import Gradient, Header, Noticed, Pace, Resumed
 
 DATA_LOADING: Final = "data_loading"
-DATA_LOADING_VERSION: Final = 2
+DATA_LOADING_VERSION: Final = 3
 """The version of the rules that give a mini-batch its examples and random numbers. A trace or a checkpoint
 that records none under the key `DATA_LOADING` has version 1."""
+FIRST_DATA_LOADING_WITH_TODAYS_EXAMPLES: Final = 2
+"""Version 3 changed only the numbers of generators with their own seed, and orders that came from a clock."""
+_SAME_AUGMENTATION: Final[str] = "SameAugmentation"
+"""The reason with which version 2 warned that several workers had a generator with the same seed."""
 _FIRST_PROTOCOL_WITH_TODAYS_INT8: Final = 6
 
 
@@ -17,14 +21,22 @@ def recorded_pace(line: Header | Resumed) -> Pace:
     return line.pace or Pace(by_examples=True)
 
 
-def changed_computation(header: Header, gradients: Iterable[Gradient]) -> str | None:
+def changed_computation(header: Header, gradients: Iterable[Gradient], noted: Iterable[object]) -> str | None:
     """Say what the version that wrote a trace did differently, so that a replay can diverge; else None."""
     wire = header.manifest.get("spec", {}).get("aggregation", {}).get("wire", {})
-    protocols = (gradient.protocol or 0 for gradient in gradients if gradient.outcome == "accepted")
+    accepted = [gradient for gradient in gradients if gradient.outcome == "accepted"]
+    protocols = (gradient.protocol or 0 for gradient in accepted)
     if wire.get("compression") == "Int8" and any(
         protocol < _FIRST_PROTOCOL_WITH_TODAYS_INT8 for protocol in protocols
     ):
         return "rounded Int8 gradients differently"
-    if header.versions.get(DATA_LOADING) != str(DATA_LOADING_VERSION):
+    version = header.versions.get(DATA_LOADING, "1")
+    if version == str(DATA_LOADING_VERSION):
+        return None
+    if version != str(FIRST_DATA_LOADING_WITH_TODAYS_EXAMPLES):
         return "read some datasets, and rounded some updates, differently"
+    has_warned = any(isinstance(line, Noticed) and line.reason == _SAME_AUGMENTATION for line in noted)
+    could_not_warn = len({gradient.rank for gradient in accepted}) == 1
+    if has_warned or could_not_warn:
+        return "drew other numbers from any generator that the program has seeded and keeps"
     return None

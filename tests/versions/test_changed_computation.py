@@ -55,15 +55,24 @@ def replay_of(job, monkeypatch):
         ("seeded-stream/trace.jsonl", 10, "read some datasets"),
         ("linear-int8/trace.jsonl", 8, "Int8"),
         ("f588b6e8/redistributed/writes.jsonl", 4, None),
-        ("f588b6e8/traces/trace-2.jsonl", 8, None),
+        ("f588b6e8/traces/trace-2.jsonl", 8, "any generator"),
     ],
 )
 def test_a_trace_gives_its_report_and_says_what_was_computed_differently(trace, iterations, cause):
     report = from_trace(read_trace(DATA / trace))
     assert (report.outcome, report.iterations) == ("Succeeded", iterations)
     history = History.read(read_trace(DATA / trace))
-    found = changed_computation(history.header, history.gradients)
+    found = changed_computation(history.header, history.gradients, history.noted)
     assert found is None if cause is None else cause in found
+
+
+def test_a_trace_of_f588b6e8_blames_a_seeded_generator_only_if_it_may_have_had_one():
+    history = History.read(read_trace(REDISTRIBUTED / "plain.jsonl"))
+    warning = Noticed(at=0.0, iteration=0, reason="SameAugmentation", fact="", remedy="")
+    of_one_worker = [gradient for gradient in history.gradients if gradient.rank == 0]
+    assert changed_computation(history.header, history.gradients, []) is None
+    assert "generator" in changed_computation(history.header, history.gradients, [warning])
+    assert "generator" in changed_computation(history.header, of_one_worker, [])
 
 
 def test_traces_that_cannot_be_replayed_are_plotted(tmp_path):

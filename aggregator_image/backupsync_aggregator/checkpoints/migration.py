@@ -22,7 +22,7 @@ from backupsync.run_warnings import RunCounters
 from backupsync.spec import JobSpec
 from backupsync.spec.resume import FixedSettings
 from backupsync.trace import Header
-from backupsync.trace.migration import DATA_LOADING, DATA_LOADING_VERSION
+from backupsync.trace.migration import DATA_LOADING, FIRST_DATA_LOADING_WITH_TODAYS_EXAMPLES
 from backupsync.wire.frames import Buffer, Rejected
 from backupsync.wire.messages import RefusalCode
 from backupsync.wire.schema import Schema
@@ -130,9 +130,9 @@ def migrate_progress(
         progress["stream"] = {"shards": msgspec.to_builtins(shards, str_keys=True), "total": len(shards)}
         if is_estimated:
             warnings.append(ESTIMATED_POSITIONS)
-    # A dataset with a length has the same examples under both versions of data loading.
+    # A dataset with a length has the same examples under all versions of data loading.
     may_be_in_stream = stored.get("batches_per_epoch") is None and _finished_batches(stored) > 0
-    if may_be_in_stream and stored.get(DATA_LOADING) != DATA_LOADING_VERSION:
+    if may_be_in_stream and stored.get(DATA_LOADING, 1) < FIRST_DATA_LOADING_WITH_TODAYS_EXAMPLES:
         warnings.append(_OTHER_EXAMPLES)
     return MigratedProgress(progress, warnings)
 

@@ -132,7 +132,7 @@ def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -
 
 def _refuse_if_computed_differently(trace: Path, history: History, ended: Ended | None) -> None:
     """Raise ReplayError if a replay has diverged, and the version that wrote the trace can explain that."""
-    cause = changed_computation(history.header, history.gradients)
+    cause = changed_computation(history.header, history.gradients, history.noted)
     if cause is None or ended is None:
         return
     recorded_digest = history.ended.parameter_digest if history.ended else None
