@@ -207,12 +207,6 @@ SAME_MINI_BATCHES = groups.PROGRAM_WARNINGS.declare(
     "`session.rank`. Return data that must be read in order as an `IterableDataset`. Copy stored data "
     "before you change it.",
 )
-SAME_AUGMENTATION = groups.PROGRAM_WARNINGS.declare(
-    "SameAugmentation",
-    "The dataset, `collate` or `loss` draws from a generator that has the same seed in every worker, so the "
-    "workers repeat each other's random numbers.",
-    remedy="[Remove the seed](random-numbers.md#a-generator-with-a-seed-of-its-own).",
-)
 DATA_SET_UNSEEN = groups.PROGRAM_WARNINGS.declare(
     "DataSetUnseen",
     "Loader processes do not see the dataset as the worker has it. They have read other examples than the "

@@ -38,17 +38,13 @@ READS_CHANGE_DATASET: Final = (
 )
 """The fact and the remedy."""
 _STREAM_REMEDY: Final = (
-    "give every shuffle a fixed seed, as in WebDataset's shuffle(1000, seed=1); sort lists of files; retry a "
+    "give every shuffle a fixed seed; sort lists of files; retry a "
     "failed read instead of skipping it; or give each worker its own part with a method shard(rank, total). "
     "No action is needed if only the augmentation differs, or if the stream samples at random on purpose"
 )
 _DATASET_REMEDY: Final = (
     "build the same dataset in every worker: sort lists of files, and give a random split its own seed, "
     "since a worker that fills a cache draws more random numbers than one that loads it"
-)
-_GENERATOR_REMEDY: Final = (
-    "remove the seed, and the job gives each mini-batch its own numbers from training.seed; if a library "
-    "needs one, draw it from a global generator at each use"
 )
 
 
@@ -67,7 +63,6 @@ class DataComparison:
         self._examples: dict[int, tuple[bytes, str]] = {}
         self._different_examples: dict[str, set[int]] = {}
         self._changing: dict[bytes, str] = {}
-        self._generators: dict[bytes, str] = {}
 
     def add(self, sender: str, message: DataFingerprint) -> Remark | None:
         """Record a hash of a worker's data, and return the problem that it reveals, if any.
@@ -83,8 +78,6 @@ class DataComparison:
                 return self._add_of_example(sender, message) if self._has_one_dataset else None
             case "changing":
                 return self._add_of_changing(sender, message)
-            case "generator":
-                return self._add_of_generator(sender, message)
             case "other-dataset":
                 self._has_one_dataset = False
                 return None
@@ -132,16 +125,6 @@ class DataComparison:
         if _first(self._changing, message.digest, sender) == sender:
             return None
         return Remark(reasons.WRONG_DATA, *READS_CHANGE_DATASET)
-
-    def _add_of_generator(self, sender: str, message: DataFingerprint) -> Remark | None:
-        first_sender = _first(self._generators, message.digest, sender)
-        if first_sender == sender:
-            return None
-        fact = (
-            f"the generator {message.name} has a seed of its own, so {first_sender} and {sender} repeat each "
-            "other's random numbers, such as those of augmentation"
-        )
-        return Remark(reasons.SAME_AUGMENTATION, fact, _GENERATOR_REMEDY)
 
 
 def _first(known: dict[_Key, _Value], key: _Key, value: _Value) -> _Value:

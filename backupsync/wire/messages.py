@@ -347,15 +347,14 @@ class ShardRead(Message, tag="shard-read", frozen=True):
 class DataFingerprint(Message, tag="data-fingerprint", frozen=True):
     """A hash of what the worker has read, to be compared with those of the others."""
 
-    kind: Literal["stream", "shard", "batch", "example", "changing", "generator", "other-dataset"]
+    kind: Literal["stream", "shard", "batch", "example", "changing", "other-dataset"]
     """What was hashed.
 
     `stream`: mini-batch `number` of a streamed dataset that all workers share. `shard`: mini-batch `number`
     of the worker's own shard of such a dataset; this hash is compared only among that worker's processes.
     `batch`: a mini-batch that the worker trains on. `example`: example `number` of the few that every worker
     reads twice as a check. `changing`: both of those reads, if they had nothing in common, or many reads of
-    one example that keeps changing. `generator`: the first state of a random generator that has its own seed,
-    and is used in every step; or a hash of that seed, if the first step has created the generator.
+    one example that keeps changing.
     `other-dataset`: nothing; the script has switched its dataset, so numbers no longer identify mini-batches.
     """
     digest: Annotated[bytes, Meta(max_length=32)] = b""
@@ -363,8 +362,7 @@ class DataFingerprint(Message, tag="data-fingerprint", frozen=True):
     epoch: Index = 0
     """If `kind` is `batch`, the training epoch that the hashed mini-batch belongs to."""
     name: Short = ""
-    """If `kind` is `generator`, where the program keeps that random generator. If it is `changing`, the
-    example that changes between reads."""
+    """If `kind` is `changing`, the example that changes between reads."""
 
 
 class Chunk(Message, tag="chunk", frozen=True):

@@ -20,7 +20,7 @@ BATCH = 16
 STORED = Path(__file__).parents[1] / "versions" / "data" / "seeded-stream"
 """Commit 388f4247 wrote this checkpoint after 10 iterations of the case "shuffle buffer", and this trace."""
 ABOUT_DATA = {
-    *("DataDiffers", "SameMiniBatches", "SameAugmentation", "DataSetUnseen", "ShareTakenOver"),
+    *("DataDiffers", "SameMiniBatches", "DataSetUnseen", "ShareTakenOver"),
     *("MiniBatchesSkipped", "DataEndedEarly", "ScheduleDiffers", "DataLoadingChanged"),
 }
 COSINE = {"name": "CosineAnnealingLR"}
@@ -106,8 +106,6 @@ def test_two_epochs_have_the_examples_of_a_dataloader_and_no_warning(job, case, 
         ("forgets when pickled", {"loaders": 1}, "DataSetUnseen"),
         ("replay buffer", {"loaders": 1}, "DataSetUnseen"),
         ("ignores its rank", {}, "SameMiniBatches"),
-        ("seeded augmentation", {}, "SameAugmentation"),
-        ("seeded augmentation", {"loaders": 2}, "SameAugmentation"),
         ("library setting", {"loaders": 1}, "DataSetUnseen"),
     ],
 )

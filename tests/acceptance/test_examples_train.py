@@ -20,7 +20,7 @@ from backupsync_client.cli.app import app
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 ENDS = {"iterations", "examples", "epochs"}
-ABOUT_DATA = {"DataDiffers", "SameMiniBatches", "SameAugmentation", "DataSetUnseen", "DataEndedEarly"}
+ABOUT_DATA = {"DataDiffers", "SameMiniBatches", "DataSetUnseen", "DataEndedEarly"}
 
 
 class Trained(NamedTuple):

@@ -11,6 +11,7 @@ from backupsync_worker.data.batches import Batches
 from backupsync_worker.tensors.device import to_device
 from backupsync_worker.tensors.device_selection import resolve_device
 from backupsync_worker.tensors.flat_model import FlatModel
+from backupsync_worker.tensors.generator_states import move_generator
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 
@@ -108,6 +109,17 @@ def test_dropout_on_the_device_is_seeded_and_preserved():
         seed_everything(2, "b")
         nn.functional.dropout(ones)
     assert torch.equal(nn.functional.dropout(ones), second)
+
+
+def test_a_moved_generator_draws_other_numbers_and_keeps_its_seed():
+    generator = torch.Generator("cuda").manual_seed(5)
+
+    def draw(digest):
+        move_generator(generator, digest * 32)
+        return torch.rand(8, device="cuda", generator=generator).tolist()
+
+    assert draw(b"a") == draw(b"a") != draw(b"b")
+    assert generator.initial_seed() == 5
 
 
 def test_pinned_batches_arrive_intact():

@@ -57,7 +57,7 @@ def trained_in_order(job) -> list[int]:
 
 def warnings(job) -> dict[str, str]:
     """The message of each warning about the data, by its reason."""
-    of_data = {"DataDiffers", "SameMiniBatches", "SameAugmentation", "DataSetUnseen", "StreamReadAgain"}
+    of_data = {"DataDiffers", "SameMiniBatches", "DataSetUnseen", "StreamReadAgain"}
     return {line.reason: line.fact for line in job.lines(Noticed) if line.reason in of_data}
 
 

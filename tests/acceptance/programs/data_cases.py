@@ -232,7 +232,6 @@ DATASETS = {
     "forgets when pickled": ForgetsWhenPickled,
     "only one worker fills a cache": split_after_cache,
     "replay buffer": Fed,
-    "seeded augmentation": lambda: Augmented(np.random.default_rng(137)),
     "augmentation from entropy": lambda: Augmented(Entropy()),
     "stream": Stream,
     "own iterator": OwnIterator,

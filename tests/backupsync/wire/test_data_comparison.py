@@ -64,15 +64,6 @@ def test_only_frequent_repeats_within_one_epoch_are_a_warning(batches, expected)
     assert warns(batches) is expected
 
 
-def test_a_generator_is_a_warning_only_if_another_worker_has_the_same():
-    comparison = DataComparison()
-    for sender, digest in [("worker 0", b"a"), ("worker 0", b"a"), ("worker 1", b"b")]:
-        assert comparison.add(sender, DataFingerprint("generator", digest, name="dataset.rng")) is None
-    remark = comparison.add("worker 2", DataFingerprint("generator", b"a", name="dataset.rng"))
-    assert remark.reason == "SameAugmentation"
-    assert mentions(remark.fact, "dataset.rng")
-
-
 def test_two_different_examples_show_that_workers_have_different_datasets():
     comparison = DataComparison()
     for number in range(3):

@@ -1,6 +1,5 @@
 """What a worker hashes for the checks of its data, and how often."""
 
-import random
 from itertools import pairwise
 
 import numpy as np
@@ -10,7 +9,6 @@ import torch
 from backupsync_worker.data import data_checks, stream_sampler
 from backupsync_worker.data.data_checks import DataChecks
 from backupsync_worker.data.fingerprints import fingerprint
-from backupsync_worker.data.seeded_generators import GeneratorWatch
 from backupsync_worker.data.stream_sampler import StreamSampler
 
 
@@ -111,34 +109,3 @@ def test_data_with_only_one_example_is_not_compared_but_single_examples_are():
 def test_a_fingerprint_follows_values_and_not_addresses(create, whole):
     first, same, other = (fingerprint(create(n), whole=whole) for n in (1, 1, 2))
     assert first == same != other
-
-
-GENERATORS = {
-    "python": (lambda: random.Random(5), random.Random.random, random.Random.seed),
-    "RandomState": (lambda: np.random.RandomState(5), lambda rng: rng.rand(5000), np.random.RandomState.seed),
-    "torch": (
-        lambda: torch.Generator().manual_seed(5),
-        lambda rng: torch.rand(1, generator=rng),
-        torch.Generator.manual_seed,
-    ),
-}
-
-
-@pytest.mark.parametrize("kind", GENERATORS)
-@pytest.mark.parametrize(
-    ("seeds", "expected"),
-    [([None, None], ["rng"]), ([1, 2], []), ([5, 5], []), ([], [])],
-    ids=["goes on", "seeded for each example", "seeded for fixed noise", "unused"],
-)
-def test_only_a_generator_that_goes_on_from_step_to_step_is_reported(kind, seeds, expected):
-    create, draw, set_seed = GENERATORS[kind]
-    generator = create()
-    watch = GeneratorWatch({"rng": generator})
-    found = []
-    for step in range(2):
-        for seed in seeds[step : step + 1]:
-            if seed is not None:
-                set_seed(generator, seed)
-            draw(generator)
-        found += watch.look()
-    assert [message.name for message in found] == expected

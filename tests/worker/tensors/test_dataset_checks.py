@@ -86,22 +86,19 @@ LOADER_PROCESSES = [0, pytest.param(1, marks=pytest.mark.integration)]
 
 
 @pytest.mark.parametrize("loader_processes", LOADER_PROCESSES)
+@pytest.mark.parametrize("seed", [42, "drawn", None])
 @pytest.mark.parametrize("kind", ["python", "numpy", "legacy", "torch"])
-def test_a_generator_that_the_first_read_creates_gives_a_warning_if_its_seed_is_fixed(kind, loader_processes):
-    _, warnings = train_epoch(lambda: LazyGenerator(kind, 42), loader_processes=loader_processes)
-    (fact,) = [fact for reason, fact, _ in warnings if reason == "SameAugmentation"]
-    assert mentions(fact, "dataset.generator")
-    _, warnings = train_epoch(lambda: LazyGenerator(kind, "drawn"), loader_processes=loader_processes)
+def test_a_generator_that_the_first_read_creates_follows_the_ticket(kind, seed, loader_processes):
+    values, warnings = train_epoch(lambda: LazyGenerator(kind, seed), loader_processes=loader_processes)
     assert warnings == []
-
-
-@pytest.mark.parametrize("kind", ["python", "numpy", "legacy"])
-def test_a_generator_that_the_first_read_creates_without_a_seed_gives_no_warning(kind):
-    _, warnings = train_epoch(lambda: LazyGenerator(kind, None))
-    assert warnings == []
+    drawn = list(filter(None, values.values()))
+    assert len(set(drawn)) == len(drawn)
+    assert train_epoch(lambda: LazyGenerator(kind, seed), workers=1)[0] == values
 
 
 @pytest.mark.parametrize("loader_processes", LOADER_PROCESSES)
-def test_a_seeded_generator_that_collate_creates_gives_a_warning(loader_processes):
-    _, warnings = train_epoch(Rows, create_collate=LazyMasking, loader_processes=loader_processes)
-    assert reasons_of(warnings) == {"SameAugmentation"}
+def test_a_seeded_generator_that_collate_creates_follows_the_ticket(loader_processes):
+    values, warnings = train_epoch(Rows, create_collate=LazyMasking, loader_processes=loader_processes)
+    assert warnings == []
+    assert len(set(values.values())) == len(values)
+    assert train_epoch(Rows, create_collate=LazyMasking, workers=1)[0] == values

@@ -1,13 +1,11 @@
-"""A generator without a seed starts equal in all workers, and then follows the mini-batch."""
+"""A generator that a program keeps starts equal in all workers, and then follows the mini-batch."""
 
 import copy
 import pickle
 import random
-import re
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
-from textwrap import dedent
 from types import SimpleNamespace
 
 import numpy as np
@@ -21,7 +19,7 @@ from backupsync_worker.data.readers import MapReader, Task
 from backupsync_worker.tensors.generator_search import find_generators
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.references import MAX_OBJECTS, reachable
-from backupsync_worker.tensors.seeding import fork_rng, seed_everything
+from backupsync_worker.tensors.seeding import fork_rng, seed_everything, seed_step
 
 UNSEEDED = {
     "default_rng": np.random.default_rng,
@@ -37,6 +35,8 @@ UNSEEDED = {
 SEEDED = {
     "default_rng": lambda: np.random.default_rng(2**127),
     "RandomState": lambda: np.random.RandomState(1),
+    "Philox": lambda: np.random.Generator(np.random.Philox(1)),
+    "SeedSequence": lambda: np.random.SeedSequence(1),
     "Random": lambda: random.Random(1),
     "copied Random": lambda: copy.deepcopy(random.Random(1)),
     "torch": lambda: torch.Generator().manual_seed(1),
@@ -130,9 +130,196 @@ class TestWithoutSeed:
 
 
 @pytest.mark.parametrize("kind", SEEDED)
-def test_a_generator_with_a_seed_is_left_alone(kind):
-    plain = SEEDED[kind]()
-    assert read(lambda: Noise(SEEDED[kind]()), [3, 1]) == [draw(plain) for _ in range(6)]
+class TestWithSeed:
+    def test_draws_depend_on_the_ticket_and_not_on_the_worker(self, kind):
+        assert_follows_the_ticket(lambda: Noise(SEEDED[kind]()))
+
+    def test_a_loader_process_draws_what_the_worker_draws(self, kind):
+        reader = MapReader(Noise(SEEDED[kind]()), 0)
+        KEPT_GENERATORS.collect(dataset=reader.dataset)
+        expected = reader(Task(5, 0, (0, 1)))
+        draw(reader.dataset.generator)  # as an evaluation may
+        unpacked, _ = _unpack(_pack(reader, None).payload)
+        assert unpacked(Task(5, 0, (0, 1))) == expected
+
+    def test_the_loss_follows_the_ticket_although_data_is_read_between_its_draws(self, kind):
+        def draws(tickets, *, reads):
+            start_worker()
+            dataset = Noise(SEEDED[kind]())
+            batches = Batches(dataset, 3, 0)
+            for ticket in tickets:
+                seed_step(0, "compute", ticket)
+                yield draw(dataset.generator)
+                if reads:
+                    batches.get(ticket)
+                yield draw(dataset.generator)
+
+        values = list(draws([0, 1, 2], reads=False))
+        assert len(set(values)) == 6
+        assert list(draws([2], reads=True)) == values[4:]
+
+    def test_one_that_the_first_loss_creates_follows_the_ticket_from_the_second(self, kind):
+        def last_draw(tickets):
+            start_worker()
+            program = Noise(None)
+            KEPT_GENERATORS.collect(program=program, dataset=[])
+            for ticket in tickets:
+                seed_step(0, "compute", ticket)
+                program.generator = program.generator or SEEDED[kind]()
+                values = [draw(program.generator) for _ in range(ticket + 1)]
+            return values[0]
+
+        assert last_draw([0, 4]) == last_draw([1, 2, 4]) != last_draw([1, 3])
+
+    def test_a_split_that_the_first_read_makes_is_that_of_a_plain_loop(self, kind):
+        class LazySplit(Noise):
+            split = None
+
+            def __getitem__(self, index):
+                self.split = self.split or draw(self.generator)
+                return np.array([self.split, draw(self.generator)])
+
+        values = [read(lambda: LazySplit(SEEDED[kind]()), [ticket]) for ticket in (0, 1)]
+        assert {*values[0][::2], *values[1][::2]} == {draw(SEEDED[kind]())}
+        assert len({*values[0][1::2], *values[1][1::2]}) == 6
+
+    def test_two_with_one_seed_stay_in_step(self, kind):
+        class Paired(Noise):
+            def __getitem__(self, index):
+                return np.array([draw(generator) for generator in self.generator])
+
+        values = read(lambda: Paired([SEEDED[kind](), SEEDED[kind]()]), [0, 1])
+        assert values[::2] == values[1::2]
+
+    def test_an_evaluation_continues_from_the_seed(self, kind):
+        generator = SEEDED[kind]()
+        plain = SEEDED[kind]()
+        KEPT_GENERATORS.collect(program=generator, dataset=[])
+        for ticket in range(2):
+            seed_step(0, "compute", ticket)
+            draw(generator)
+            with fork_rng():
+                seed_everything(0, "evaluate", ticket)
+                assert draw(generator) == draw(plain)
+
+    def test_a_stream_has_the_order_of_a_plain_loop_although_the_loss_shares_its_generator(self, kind):
+        generator = SEEDED[kind]()
+
+        class Stream(IterableDataset):
+            def __iter__(self):
+                return (draw(generator) for _ in range(12))
+
+        batches = Batches(Stream(), 3, 0)
+        values = []
+        for ticket in range(4):
+            seed_step(0, "compute", ticket)
+            draw(generator)
+            values += batches.get(ticket)[0].data.tolist()
+        plain = SEEDED[kind]()
+        assert values == [draw(plain) for _ in range(12)]
+
+    def test_data_shards_agree_on_it_unless_it_is_named_for_augmentation(self, kind):
+        class Augmented(Shards):
+            def __init__(self):
+                self.transformer_rng = SEEDED[kind]()
+                self.transform = Noise(SEEDED[kind]())
+
+            def __getitem__(self, index):
+                return np.array([draw(self.transformer_rng), self.transform[index]])
+
+        first, second = (read(Augmented, [0, 1], total=2, rank=rank, reading="first") for rank in range(2))
+        assert first[::2] == second[::2]
+        assert len({*first[1::2], *second[1::2]}) == 11
+
+
+def test_the_numbers_follow_from_the_generators_own_seed():
+    assert read(lambda: Noise(random.Random(1)), [0]) != read(lambda: Noise(random.Random(2)), [0])
+
+
+@pytest.mark.parametrize(
+    ("create", "use"),
+    [
+        (SEEDED["torch"], lambda generator: generator.manual_seed(generator.initial_seed())),
+        (SEEDED["Random"], lambda generator: generator.seed(3) or generator),
+        (SEEDED["default_rng"], lambda generator: np.random.default_rng(generator.bit_generator.seed_seq)),
+    ],
+)
+def test_one_that_starts_over_before_each_use_gives_fixed_noise(create, use):
+    class Fixed(Noise):
+        def __getitem__(self, index):
+            return draw(use(self.generator))
+
+    expected = draw(use(create()))
+    dataset = Fixed(create())
+    batches = Batches(dataset, 3, 0)
+    for ticket in range(2):
+        seed_step(0, "compute", ticket)
+        assert {*batches.get(ticket)[0].data.tolist(), dataset[0]} == {expected}
+
+
+def test_what_a_seeded_generator_spawns_follows_the_ticket():
+    class Spawning(Noise):
+        def __getitem__(self, index):
+            return draw(self.generator.spawn(1)[0])
+
+    assert_follows_the_ticket(lambda: Spawning(np.random.default_rng(1)))
+
+
+def test_a_generator_that_replaces_another_for_a_new_epoch_follows_the_ticket():
+    dataset = Noise(np.random.default_rng(0))
+    batches = Batches(dataset, 3, 0)
+    values = set()
+    for ticket in range(4):
+        dataset.generator = np.random.default_rng(1)
+        values.update(batches.get(ticket)[0].data.tolist())
+    assert len(values) == 12
+
+
+def test_a_script_that_reads_its_own_data_keeps_its_generator_but_not_that_of_its_model():
+    model = Noise(random.Random(1))
+    script = Noise(random.Random(2))
+    KEPT_GENERATORS.collect(model=model, script=script)
+    seed_step(0, "compute", 0)
+    assert draw(model.generator) != draw(random.Random(1))
+    assert draw(script.generator) == draw(random.Random(2))
+
+
+def test_a_script_that_names_its_dataset_in_its_first_step_follows_the_ticket_from_then_on():
+    script = Noise(random.Random(2))
+    KEPT_GENERATORS.collect(script=script)
+    seed_step(0, "compute", 0)
+    Batches([0], 1, 0)
+    first = draw(script.generator)
+    seed_step(0, "compute", 0)
+    assert draw(script.generator) == first
+
+
+def test_a_step_leaves_a_generator_alone_from_which_a_thread_of_the_stream_may_draw():
+    generator = random.Random(1)
+    with ThreadPoolExecutor(1) as threads:
+
+        class Prefetching(IterableDataset):
+            def __iter__(self):
+                return (threads.submit(generator.random).result() for _ in range(12))
+
+        Batches(Prefetching(), 3, 0).get(0)
+    state = generator.getstate()
+    seed_step(0, "compute", 1)
+    assert generator.getstate() == state
+
+
+def test_a_collate_that_creates_its_generator_changes_its_examples_only_once():
+    class Collate:
+        generator = None
+
+        def __call__(self, examples):
+            self.generator = self.generator or random.Random(1)
+            return torch.tensor([example.pop("x") + self.generator.random() for example in examples])
+
+    def values(tickets):
+        return read(lambda: [{"x": 0.0} for _ in range(12)], tickets, collate=Collate())
+
+    assert values([0]) + values([1]) == values([0, 1])
 
 
 def test_a_seed_that_a_stream_sets_lasts_for_the_pass():
@@ -175,14 +362,6 @@ def test_transforms_that_get_their_seeds_as_in_monai_follow_the_ticket():
 def test_a_pickled_global_generator_follows_the_ticket():
     payload = _pack(MapReader(Noise(np.random.mtrand._rand), 0), None).payload
     assert _unpack(payload)[0](Task(0, 0, (0,))) != _unpack(payload)[0](Task(1, 0, (0,)))
-
-
-def test_the_recipe_for_a_required_seed_follows_the_ticket():
-    page = Path(__file__).parents[3] / "docs/reference/random-numbers.md"
-    [recipe] = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
-    members = {"x": np.zeros((12, 4))}
-    exec(dedent(recipe), globals(), members)
-    assert_follows_the_ticket(partial(type("Recipe", (Noise,), members), None))
 
 
 def test_temporary_files_keep_different_names():

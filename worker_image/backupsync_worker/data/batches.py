@@ -379,8 +379,6 @@ class Batches:
             key, next_key = self.stream.take(ticket, next_ticket, first)
         self._latest = key
         number = _number_of(key)
-        if self._checks is not None:
-            self._checks.before_read(number)
         try:
             with fork_rng():
                 collated = self._wait_for(key, next_key)

@@ -10,11 +10,12 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from backupsync.errors import ProgramError
+from backupsync_worker.data.example_copies import copy_example
 from backupsync_worker.data.readers import Fetched
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_sampler import StreamSample
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
-from backupsync_worker.tensors.seeding import seed_everything
+from backupsync_worker.tensors.seeding import seeded_collate
 
 Collate = Callable[[list[Any]], Any]
 
@@ -70,9 +71,9 @@ class Collator:
 
         Nothing is seeded for torch's default one, which draws no random numbers.
         """
-        if self.collate is not None:  # default_collate uses no random numbers
-            seed_everything(self.seed, "collate", ticket, *self.local_rank.stream)
-        return self.collate or _default
+        if self.collate is None:
+            return _default
+        return seeded_collate(self, copy_example, self.seed, "collate", ticket, *self.local_rank.stream)
 
     def own_parts(self, examples: list[Any]) -> list[tuple[list[Any], int, int]]:
         """Split the examples of a mini-batch into micro-batches, and return this process's.

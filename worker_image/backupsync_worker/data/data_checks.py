@@ -17,11 +17,8 @@ from backupsync_worker.data.dataset_checks import LoaderCheck, fingerprints_of_c
 from backupsync_worker.data.fingerprints import fingerprint, has_different_examples
 from backupsync_worker.data.loader_pool import LoaderPool
 from backupsync_worker.data.readers import MapReader, ReadTwice
-from backupsync_worker.data.seeded_generators import GeneratorWatch
 from backupsync_worker.data.stream_sampler import TIME_PER_HASH, StreamSample
 from backupsync_worker.runtime.local_rank import LocalRank
-from backupsync_worker.tensors.generator_search import find_generators
-from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 
 FIRST_BATCHES: Final = MIN_REPEATS + 1
 """How many of its first batches a worker hashes to detect a dataset that keeps yielding the same batch. That
@@ -33,10 +30,6 @@ hashes `LATER_BATCHES` consecutive batches."""
 _NUMBERS: Final = 2**62
 """The exclusive limit for a batch's number in a message to the aggregator; larger numbers wrap around. With
 `minBatchSize`, a mini-batch's number also encodes its size, and may be nearly this large."""
-_AUGMENTATION_NAMES: Final = ("transform", "augment")
-"""The words in a random generator's name which suggest that it is used for augmentation. In a data shard,
-only such generators are checked for having the same seed in every worker. The others may shuffle, for which
-the same seed is right."""
 
 
 class DataSource(NamedTuple):
@@ -54,7 +47,7 @@ class DataSource(NamedTuple):
 
 
 class DataChecks:
-    """Checks one worker process's data for mistakes, such as repeated batches or equal random seeds.
+    """Checks one worker process's data for mistakes, such as repeated batches.
 
     `send` passes a hash to the aggregator, which compares it with those of other workers. `notice` warns the
     user.
@@ -78,11 +71,6 @@ class DataChecks:
         self._hashed_batches = 0
         self._next_batches_at = 0.0
         self._last_batch: bytes | None = None
-        self._watch: GeneratorWatch | None = None
-        self._later_watch: GeneratorWatch | None = None
-        """Watches the seeded random generators that did not exist until the first training step created
-        them."""
-        self._watched_number: int | None = None
         self._loader_check = LoaderCheck(send, self._warn_once)
         self._warned: set[str] = set()
 
@@ -94,28 +82,6 @@ class DataChecks:
         self._last_serial = 0
         self._own_reads = DataComparison()
         self._loader_check = LoaderCheck(self._send, self._warn_once)
-
-    def before_read(self, number: int) -> None:
-        """Before mini-batch `number` is read, tell the aggregator of seeded generators that keep advancing.
-
-        With equal seeds, such random generators of the program give every worker the same random numbers.
-        Only the first few steps are checked.
-        """
-        assert self._source is not None
-        if self._watch is None:
-            self._watch = GeneratorWatch(_generators_to_watch(self._source, KEPT_GENERATORS.seeded))
-        elif number != self._watched_number:
-            self._send_all(self._watch.look())
-            self._look_at_later_generators(self._source)
-        self._watched_number = number
-
-    def _look_at_later_generators(self, source: DataSource) -> None:
-        if self._later_watch is not None:
-            self._send_all(self._later_watch.look())
-            return
-        # The shard that was searched last may be that of another worker.
-        created = KEPT_GENERATORS.created_later({**KEPT_GENERATORS.roots, "shard": source.stream})
-        self._later_watch = GeneratorWatch(_generators_to_watch(source, created), are_in_use=True)
 
     def after_read(self, number: int, epoch: int, part: Collated, shard: DataShard | None = None) -> None:
         """Run the checks that are due on `part`, the first micro-batch of a mini-batch that was just read.
@@ -198,22 +164,3 @@ class DataChecks:
         if reason not in self._warned:
             self._warned.add(reason)
             self._notice(reason, fact, remedy)
-
-
-def _generators_to_watch(source: DataSource, seeded: dict[str, Any]) -> dict[str, Any]:
-    """Return the seeded generators to check for giving every worker the same random numbers.
-
-    A stream's own generators are left out: if all workers read all of a stream, each draw is used for only
-    one example. The exception is a data shard's generator whose name suggests augmentation.
-    """
-    if source.stream is None or not seeded:
-        return seeded
-    of_stream = {id(found.generator) for found in find_generators({"": source.stream})}
-    watched = {}
-    for name, generator in seeded.items():
-        augments_shard = source.shard is not None and any(
-            word in name.lower() for word in _AUGMENTATION_NAMES
-        )
-        if id(generator) not in of_stream or augments_shard:
-            watched[name] = generator
-    return watched

@@ -7,20 +7,15 @@ from itertools import islice
 from types import ModuleType
 from typing import Any, Final
 
-from msgspec import structs
-
 from backupsync import reasons
 from backupsync.reasons import Notice
 from backupsync.wire.data_comparison import MIN_DIFFERENT_EXAMPLES, READS_CHANGE_DATASET
 from backupsync.wire.messages import DataFingerprint
 from backupsync_worker.data.dataset_copy import chooses_what_to_pickle, read_copy
-from backupsync_worker.data.example_copies import copy_example
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.loader_pool import LoaderPool
 from backupsync_worker.data.pickling import pickle_digest
 from backupsync_worker.data.readers import MapReader, ReadTwice, TwoReads
-from backupsync_worker.data.seeded_generators import LOOKS, GeneratorWatch
-from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.references import reachable
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
@@ -135,7 +130,7 @@ class LoaderCheck:
         only if reading has not changed the examples here.
         """
         few = task._replace(indices=task.indices[:_LOADER_EXAMPLES])
-        with suppress(Exception), pool.copies() as (copy, collator):  # it may be readable only there
+        with suppress(Exception), pool.copies() as (copy, _):  # it may be readable only there
             assert isinstance(copy, MapReader)
             own = copy(few)
             messages = _fingerprints_of(copy, task.indices)
@@ -143,11 +138,8 @@ class LoaderCheck:
                 self._send(message)
             if not compares_workers:
                 self._compare_with_second_copy(pool, task, messages)
-            generators = _advancing_generators(copy, collator, few)
-            for message in generators:
-                self._send(message)
             is_stable = own.first == own.second and any(message.kind == "example" for message in messages)
-            if is_stable and not generators:  # such a generator has gone further in the loader process
+            if is_stable:
                 self._reads = own, pool.submit(few)
         if self._reads is not None and _has_own_getstate(reader.dataset):
             _, answer = self._reads
@@ -202,35 +194,6 @@ class LoaderCheck:
             with suppress(Exception):
                 if _digest_of(stream) != digest:
                     self._notice(*_STREAM_CHANGED)
-
-
-def _advancing_generators(reader: MapReader, collator: Any, task: ReadTwice) -> list[DataFingerprint]:
-    """Return hashes of the seeded random generators that advance whenever examples are read and collated.
-
-    To find them, it reads and collates the examples of `task` several times. They include generators that the
-    dataset or `collate` creates at its first use.
-    """
-
-    def read_and_collate() -> None:
-        with fork_rng():
-            examples = reader.read_together(task.ticket, task.indices)
-            with suppress(Exception):  # it may need a full batch
-                collator.collate(copy_example(examples))
-
-    watch = GeneratorWatch(KEPT_GENERATORS.seeded)
-    read_and_collate()
-    found = watch.look()
-    created = KEPT_GENERATORS.created_later({"": (reader, collator)})
-    later_watch = GeneratorWatch(created, are_in_use=True)
-    for _ in range(LOOKS if created or KEPT_GENERATORS.seeded else 0):
-        read_and_collate()
-        found += watch.look()
-        found += later_watch.look()
-    # A name begins with the place of the reader or the collator in the pickle.
-    return [
-        structs.replace(message, name=message.name.removeprefix(".0.").removeprefix(".1."))
-        for message in found
-    ]
 
 
 def _differ(own: TwoReads, of_loader: TwoReads) -> bool:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from typing import Any, Final, Literal, NamedTuple
 
@@ -17,8 +18,9 @@ from backupsync_worker.data.dataset_copy import read_copy
 from backupsync_worker.data.example_copies import isolate
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.hugging_face import node_split
-from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, generator_state
-from backupsync_worker.tensors.seeding import fork_rng, seed_everything
+from backupsync_worker.tensors.generator_states import generator_state
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
+from backupsync_worker.tensors.seeding import fork_rng, seed_everything, seeded_read
 
 BLOCK: Final = 8
 """The number of examples in a block, which is a slice of a mini-batch that is read with one random seed and
@@ -123,17 +125,20 @@ class MapReader:
         if isinstance(task, ReadTwice):
             return TwoReads(self._fingerprints(task), self._fingerprints(task))
         if isinstance(task, MicroBatchTask):
-            seed_everything(self.seed, "data", task.ticket, task.start)
-            results = [self.get_items(task.indices)]
+            read = partial(self.get_items, task.indices)
+            results = [seeded_read(self, read, self.seed, "data", task.ticket, task.start)]
             if not task.is_only_one:
                 isolate(results)
             return Fetched(results[0], task.examples, task.share)
         if not task.needed:
             return [None] * len(task.indices)
-        seed_everything(self.seed, "data", task.ticket, task.block)
+        read = partial(self._read_block, task.indices)
+        return seeded_read(self, read, self.seed, "data", task.ticket, task.block)
+
+    def _read_block(self, indices: Sequence[int]) -> list[Any]:
         if getattr(self.dataset, "__getitems__", None) is None:
-            return [_read_named(index, self.dataset.__getitem__, index) for index in task.indices]
-        return list(self.get_items(task.indices))
+            return [_read_named(index, self.dataset.__getitem__, index) for index in indices]
+        return list(self.get_items(indices))
 
     def get_items(self, indices: Sequence[int]) -> Any:
         """Call the dataset's `__getitems__`, and return its result, as a list if it is an iterator.
@@ -162,7 +167,7 @@ class MapReader:
 
         The read is seeded as for the mini-batch with index `ticket`.
         """
-        with fork_rng(), KEPT_GENERATORS.forking_seeded():
+        with fork_rng():
             return self.read_together(ticket, indices)
 
     def _fingerprints(self, task: ReadTwice) -> tuple[bytes, ...]:
@@ -209,7 +214,8 @@ class _Trial(NamedTuple):
 
 
 def _random_state_fingerprint() -> bytes:
-    return fingerprint([generator_state(generator) for generator in KEPT_GENERATORS.reseeded()], whole=True)
+    generators = (*KEPT_GENERATORS.reseeded(), *KEPT_GENERATORS.seeded.values())
+    return fingerprint(list(map(generator_state, generators)), whole=True)
 
 
 def has_own_getitems(dataset: Any) -> bool:

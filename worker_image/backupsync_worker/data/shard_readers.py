@@ -17,7 +17,8 @@ from backupsync_worker.data.stream_reader import CompareStart, Exchange, StreamR
 from backupsync_worker.data.stream_restore import copy_of_stream, restore
 from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
 from backupsync_worker.tensors.generator_search import find_generators
-from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, global_generators
+from backupsync_worker.tensors.generator_states import global_generators
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 

@@ -1,10 +1,13 @@
 """Reads a stream's mini-batches in order, with the same random numbers in every process."""
 
+import random
+import re
+import threading
 import time
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from itertools import chain, islice
-from typing import Any
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -13,8 +16,14 @@ from backupsync_worker.data.example_copies import isolate
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_seeds import StreamSeeds
 from backupsync_worker.data.webdataset_seeds import WebDatasetSeeds
+from backupsync_worker.tensors.generator_search import find_generators
+from backupsync_worker.tensors.generator_states import move_generator, state_digest
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
-from backupsync_worker.tensors.seeding import seed_everything, seed_kept_generators
+from backupsync_worker.tensors.seeding import seed_everything, seed_kept_generators, stream_seed
+
+_AUGMENTATION_PATH: Final = re.compile(r"(?<![a-z])(transforms?|augment(s|ers?|ations?)?)(?![a-z])")
+"""The words in a generator's attribute path which say that a data shard augments with it. Any other seeded
+generator may divide the data, for which it must be the same in all data shards."""
 
 
 class StreamBatching(Struct, frozen=True):
@@ -58,6 +67,8 @@ class Cursor:
         self.seeds = StreamSeeds()
         self._webdataset = WebDatasetSeeds(batching.seed, epoch, batching.rank)
         self._iterator: Iterator[Any] | None = None
+        self._augmenting: list[tuple[Any, str]] = []
+        """A data shard's seeded generators for augmentation, each with the key of its numbers."""
         self._stream = ("stream",) if batching.rank is None else ("stream", batching.rank)
 
     @property
@@ -82,8 +93,9 @@ class Cursor:
         with self.seeds.reading(partial(self._seed, self.number)), self._webdataset.reading():
             if self._iterator is None:
                 self._set_epoch()
-                self._iterator = self._begin_pass()
-            examples = self._take()
+                examples = self._begin_and_take()
+            else:
+                examples = self._take()
         return self._advance(examples)
 
     def read_from(
@@ -99,12 +111,25 @@ class Cursor:
         with self.seeds.reading(seed, ignores_seeds=ignores_seeds), self._webdataset.reading():
             self._set_epoch()
             self.dataset.load_state_dict(state)
-            self._iterator = self._begin_pass()
-            examples = self._take()
+            examples = self._begin_and_take()
         return self._advance(examples)
 
     def _seed(self, number: int) -> None:
         seed_everything(self.batching.seed, *self._stream, number)
+        self._seed_augmentation(number)
+
+    def _seed_augmentation(self, number: int) -> None:
+        for generator, key in self._augmenting:
+            move_generator(generator, stream_seed(self.batching.seed, *self._stream, number, key).to_bytes(8))
+
+    def _begin_and_take(self) -> StreamExamples:
+        threads = set(threading.enumerate())
+        self._iterator = self._begin_pass()
+        examples = self._take()
+        if not threads.issuperset(threading.enumerate()):  # they read ahead while a step is computed
+            found = find_generators({"": self.dataset})
+            KEPT_GENERATORS.seeded.leave_to_stream(generator for _, generator, _ in found)
+        return examples
 
     def _set_epoch(self) -> None:
         """Call the dataset's `set_epoch` and, if it is divided among workers, seed its own random generators.
@@ -125,6 +150,8 @@ class Cursor:
         first = list(islice(iterator, 1))
         KEPT_GENERATORS.forget_seeded()
         seed_kept_generators(self.batching.seed, *self._stream, self.number)
+        self._augmenting = _augmenting_generators(self.dataset)
+        self._seed_augmentation(self.number)
         return chain(first, iterator)
 
     def _take(self) -> StreamExamples:
@@ -152,6 +179,19 @@ class Cursor:
             self.seeds.states = {}
             self._webdataset = WebDatasetSeeds(self.batching.seed, self.epoch, self.batching.rank)
         return examples
+
+
+def _augmenting_generators(shard: Any) -> list[tuple[Any, str]]:
+    """Return a data shard's seeded generators for augmentation, with keys that are equal if they are."""
+    reseeded = set(map(id, KEPT_GENERATORS.reseeded()))
+    first_paths: dict[bytes, str] = {}
+    return [
+        (generator, first_paths.setdefault(state_digest(generator), path))
+        for path, generator, _ in find_generators({"": shard})
+        if _AUGMENTATION_PATH.search(path.lower())
+        and id(generator) not in reseeded
+        and not isinstance(generator, random.SystemRandom)
+    ]
 
 
 def _one_pass(iterator: Iterator[Any]) -> Iterator[Any]:

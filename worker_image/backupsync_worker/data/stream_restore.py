@@ -21,7 +21,8 @@ from backupsync_worker.data.state_encoding import decode_state, encode_state, ex
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor
 from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError, has_state
-from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, global_generators
+from backupsync_worker.tensors.generator_states import global_generators
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 
 _SHARED_BYTES: Final = 16 << 20
 """The size from which a copy of a streaming dataset shares an array with the original. So large an array is

@@ -17,7 +17,7 @@ from backupsync_worker.tensors.device import autocast_dtype
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.gradient_push import GradientSummary, OnChunk
 from backupsync_worker.tensors.loss_scaling import allow_repeated_backward, free_graph
-from backupsync_worker.tensors.seeding import seed_everything
+from backupsync_worker.tensors.seeding import seed_step
 
 
 class Abandon(Exception):  # noqa: N818 -- a decision, not a fault
@@ -94,7 +94,7 @@ class Accumulation:
 
     def seed_for(self, ticket: int) -> None:
         """Seed the random generators for computing the mini-batch with index `ticket`."""
-        seed_everything(self._seed, "compute", ticket, *self._stream)
+        seed_step(self._seed, "compute", ticket, *self._stream)
 
     def add(self, loss: Tensor, examples: int, weight: float, last: bool) -> None:
         """Run backward on `loss`, the mean over a micro-batch of `examples`, times `weight`.

@@ -4,8 +4,8 @@ Most kinds of generator can be neither patched nor weakly referenced, so they ca
 created. A generator's path, such as `dataset.transform.rng`, identifies it in every process.
 """
 
-from collections.abc import Iterator, Mapping
-from types import ModuleType
+from collections.abc import Iterable, Iterator, Mapping
+from types import MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -25,9 +25,29 @@ class FoundGenerator(NamedTuple):
 
 def find_generators(roots: Mapping[str, Any]) -> Iterator[FoundGenerator]:
     """Yield each random generator that `roots` refer to, directly or not, without running their code."""
-    for reference in reachable(roots):
-        if issubclass(type(reference.value), GENERATORS):
+    return generators_among(reachable(roots))
+
+
+def generators_among(references: Iterable[Reference]) -> Iterator[FoundGenerator]:
+    """Yield the random generators that a search has found."""
+    for reference in references:
+        if is_generator(reference.value):
             yield FoundGenerator(reference.path, reference.value, _seed_source(reference))
+
+
+def is_generator(value: Any) -> bool:
+    """Whether `value` is a random generator. Unlike `isinstance`, this does not load a lazy proxy."""
+    return issubclass(type(value), GENERATORS)
+
+
+def generators_held_by(owners: Iterable[Any]) -> list[Any]:
+    """Return the random generators in the attributes of `owners`, at any depth.
+
+    The variables of their classes and modules are left out, and so are the objects of bound methods.
+    """
+    roots = {str(index): owner for index, owner in enumerate(owners)}
+    references = reachable(roots, ends=(type, ModuleType, MethodType))
+    return [reference.value for reference in references if is_generator(reference.value)]
 
 
 def _seed_source(reference: Reference) -> Any:

@@ -1,7 +1,7 @@
 """Seeds the generators that a program has created without a seed and keeps, along with the global ones.
 
 They start equal in all workers, so that a random split is the same everywhere. Left alone, they would go on
-to give every worker the same augmentations. A generator with a seed of its own is never touched.
+to give every worker the same augmentations. Those with a seed of their own are in `seeded_generators`.
 """
 
 import hashlib
@@ -9,17 +9,19 @@ import random
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
 from types import FrameType
 from typing import Any, Final, Self
 from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
+from torch.utils.data import IterableDataset
 
 from backupsync.runtime.patches import Patch, around
-from backupsync_worker.tensors.generator_search import find_generators
-from backupsync_worker.tensors.references import is_library
+from backupsync_worker.tensors.generator_search import find_generators, generators_among, generators_held_by
+from backupsync_worker.tensors.generator_states import global_generators, save_generator
+from backupsync_worker.tensors.references import Reference, is_library, reachable
+from backupsync_worker.tensors.seeded_generators import SEARCHED_AFTER_CALLS, SeededGenerators
 
 _TORCH_UNSEEDED: Final = torch.Generator().initial_seed() >> 32
 """The upper 32 bits of a new `torch.Generator`'s default seed. The seeds that BackupSync assigns keep these
@@ -27,6 +29,8 @@ bits, which tells them from a seed that the program has chosen."""
 _PYTHON_UNSEEDED: Final = "_backupsync_unseeded"
 """The name of the attribute that is set on a `random.Random` to record whether the program has left it
 without a seed of its own."""
+_SEEDED: Final = "seeded "
+"""Precedes the key of a seeded generator in the result of `names_in`, which tells it from a name."""
 
 
 class Entropy(int):
@@ -50,13 +54,16 @@ class KeptGenerators:
 
     def __init__(self) -> None:
         self._generators: dict[str, Any] = {}
-        self.seeded: dict[str, Any] = {}
-        """The random generators that the program has seeded itself, by attribute path. BackupSync does not
-        reseed them."""
+        self.seeded = SeededGenerators()
+        """All other generators of the program: those that it has seeded, or created during training."""
         self.roots: WeakValueDictionary[str, Any] = WeakValueDictionary()
         """The objects that `collect` has searched for random generators, such as the program and its dataset,
         by name."""
         self._enabled = False
+        self._has_dataset = False
+        self._model_generator_ids: set[int] = set()
+        self._steps = 0
+        self._step_digest = b""
         self._patches = ExitStack()
         self.library_seed: Callable[[FrameType], int | None] | None = None
         """If set, it may choose the seed of a `random.Random` that the code of a frame creates."""
@@ -103,29 +110,29 @@ class KeptGenerators:
         for name, root in roots.items():
             with suppress(TypeError):  # such as None or a list
                 self.roots[name] = root
-        known = set(map(id, (*self._generators.values(), *self.seeded.values())))
-        for path, generator, source in find_generators(roots):
-            is_new = id(generator) not in known and not _is_global(generator)
-            if is_new and (_is_unseeded(generator) or _is_unseeded(source)):
-                self._generators[path] = generator
-            elif is_new and not isinstance(generator, random.SystemRandom):
-                self.seeded[path] = generator
-
-    def created_later(self, roots: dict[str, Any]) -> dict[str, Any]:
-        """Return the random generators in `roots` that `collect` has not registered, by attribute path.
-
-        `roots` has the objects to search, by name. Global generators, `SystemRandom` and `SeedSequence` are
-        left out. The result is empty before `enable`.
-        """
-        if not self._enabled:
-            return {}
+        is_first_dataset = "dataset" in roots and not self._has_dataset
+        self._has_dataset |= is_first_dataset
+        references = list(reachable(roots))
         known = set(map(id, (*self.reseeded(), *self.seeded.values())))
-        return {
-            path: generator
-            for path, generator, _ in find_generators(roots)
-            if id(generator) not in known
-            and not isinstance(generator, random.SystemRandom | np.random.SeedSequence)
-        }
+        for path, generator, source in generators_among(references):
+            if id(generator) not in known and (_is_unseeded(generator) or _is_unseeded(source)):
+                self._generators[path] = generator
+        self._add_seeded(references, are_unused=True)
+        # A script may name its dataset only in its first step. A stream has yet to divide its data then.
+        if is_first_dataset and self._steps and not isinstance(roots["dataset"], IterableDataset):
+            self.seeded.move(self._step_digest)
+
+    def collect_later(self, roots: dict[str, Any]) -> bool:
+        """Register the generators that training has created in `roots`, and return whether there are any.
+
+        They all count as seeded, because only some processes know them.
+        """
+        return self._enabled and self._add_seeded(list(reachable(roots)), are_unused=False)
+
+    def _add_seeded(self, references: list[Reference], *, are_unused: bool) -> bool:
+        if not self._has_dataset:
+            self._model_generator_ids = set(map(id, generators_held_by([self.roots.get("model")])))
+        return self.seeded.add(references, self.reseeded(), are_unused=are_unused)
 
     def disable(self) -> None:
         """Stop tracking the program's random generators, forget them, and unpatch `random.Random`."""
@@ -133,7 +140,10 @@ class KeptGenerators:
         self._enabled = False
         self._patches.close()
         self._generators = {}
-        self.seeded = {}
+        self._has_dataset = False
+        self._steps = 0
+        self.seeded.move_back()
+        self.seeded = SeededGenerators()
 
     def reseeded(self) -> list[Any]:
         """Return the random generators that the job seeds: the global ones, and the program's unseeded ones.
@@ -147,7 +157,7 @@ class KeptGenerators:
         self._generators = {name: kept for name, kept in self._generators.items() if _is_unseeded(kept)}
 
     def names_in(self, value: Any) -> dict[str, str] | None:
-        """Map the attribute path of each unseeded or global random generator in `value` to a name.
+        """Map the attribute path of each random generator in `value` to a name.
 
         The name is the generator's key in this registry, or for a global one its path, and its seed is
         derived from it. A data loader process that gets a copy of `value` passes the result to `adopt`, so
@@ -157,6 +167,7 @@ class KeptGenerators:
         if not self._enabled:
             return None
         names = {id(generator): name for name, generator in self._generators.items()}
+        names |= {identity: _SEEDED + key.hex() for identity, key in self.seeded.keys_by_id().items()}
         # Pickling turns a global generator, such as that of a SciPy distribution, into a separate one.
         return {
             path: names.get(id(generator), path)
@@ -200,20 +211,22 @@ class KeptGenerators:
         """Make the job seed the random generators in `value` instead of those registered so far.
 
         `value` is an unpickled copy of the worker's data, as in a loader process. `names`, from `names_in`,
-        gives the unseeded generators the names that they have in the worker, and so the same seeds. If it is
+        gives the generators the names that they have in the worker, and so the same seeds. If it is
         None, nothing changes.
         """
         if names is not None:
             self.enable()
             self._generators = {}
-            self.seeded = {}
-            for path, generator, _ in find_generators({"": value}):
-                if _is_global(generator) or isinstance(generator, random.SystemRandom):
-                    continue
-                if path in names:
-                    self._generators[names[path]] = generator
-                else:
-                    self.seeded[path] = generator
+            self.seeded = SeededGenerators()
+            references = list(reachable({"": value}))
+            keys = {}
+            for path, generator, _ in generators_among(references):
+                name = names.get(path, "")
+                if name.startswith(_SEEDED):
+                    keys[id(generator)] = bytes.fromhex(name.removeprefix(_SEEDED))
+                elif name and not _is_global(generator):
+                    self._generators[name] = generator
+            self.seeded.add(references, self.reseeded(), are_unused=True, keys=keys)
 
     @contextmanager
     def adopting(self, value: Any, names: dict[str, str] | None) -> Iterator[None]:
@@ -247,8 +260,23 @@ class KeptGenerators:
         Each gets its own seed, derived by hashing the bytes `digest`. So does any `random.Random()` that the
         program creates later.
         """
+        self.seeded.move_back()
         self.digest = digest
         self.seed_existing(digest)
+
+    def move_seeded_for_step(self, digest: bytes) -> None:
+        """Give the seeded generators the numbers of one mini-batch's computation, until the next `seed`.
+
+        A script that reads its own data may divide it with a generator, so only its model's are moved.
+        """
+        if self._steps in SEARCHED_AFTER_CALLS:
+            self.collect_later(dict(self.roots))
+        self._steps += 1
+        self._step_digest = digest
+        if self._has_dataset:
+            self.seeded.move(digest)
+        else:
+            self.seeded.move(digest, self._model_generator_ids)
 
     def seed_existing(self, digest: bytes) -> None:
         """Seed the random generators that the program has already created without a seed.
@@ -260,12 +288,14 @@ class KeptGenerators:
             _seed(generator, Entropy.from_bytes(own_digest[:16]))
 
     def save(self) -> Callable[[], None]:
-        """Return a function that restores the program's unseeded random generators to their current state."""
+        """Return a function that restores the current state of the generators that the job has seeded."""
         digest = self.digest
+        restore_seeded = self.seeded.save()
         restorers = {name: save_generator(generator) for name, generator in list(self._generators.items())}
 
         def restore() -> None:
             self.digest = digest
+            restore_seeded()
             for name, restore_one in restorers.items():
                 if name in self._generators:
                     restore_one()
@@ -306,11 +336,6 @@ def _reduce_python_generator(reduce: Callable[..., Any], generator: random.Rando
     return reduce(generator)
 
 
-def global_generators() -> tuple[Any, ...]:
-    """Return the generators behind the random functions of torch, NumPy and Python."""
-    return torch.default_generator, np.random.mtrand._rand, vars(random)["_inst"]
-
-
 def _is_global(generator: Any) -> bool:
     return generator in global_generators()
 
@@ -343,36 +368,6 @@ def _seed(generator: Any, seed: Entropy) -> None:
             np.random.RandomState.__init__(generator, generator._bit_generator)  # drops a cached normal
         case _:
             type(generator).__init__(generator, seed)  # a new state alone would not change what it spawns
-
-
-def generator_state(generator: Any) -> Any:
-    """Return a generator's state as plain values, arrays or a tensor."""
-    match generator:
-        case random.Random():
-            return np.array(generator.getstate()[1])
-        case torch.Generator():
-            return generator.get_state()
-        case np.random.Generator():
-            return generator.bit_generator.state
-        case np.random.RandomState():
-            return generator.get_state(legacy=False)
-    return generator.state
-
-
-def save_generator(generator: Any) -> Callable[[], object]:
-    """Return a function that restores a generator to its current state."""
-    match generator:
-        case random.Random():
-            return partial(generator.setstate, generator.getstate())
-        case torch.Generator():
-            return partial(generator.set_state, generator.get_state())
-        case np.random.Generator():
-            return save_generator(generator.bit_generator)
-        case np.random.RandomState():
-            return partial(generator.set_state, generator.get_state(legacy=False))
-        case np.random.BitGenerator():
-            return partial(setattr, generator, "state", generator.state)
-    return partial(type(generator).__init__, generator, **generator.state)
 
 
 KEPT_GENERATORS: Final = KeptGenerators()

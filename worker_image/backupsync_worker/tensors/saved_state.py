@@ -28,7 +28,8 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from backupsync_worker.runtime.stacks import read_stacks, user_line
-from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, save_generator
+from backupsync_worker.tensors.generator_states import save_generator
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.lazy_parameters import storage_of
 from backupsync_worker.tensors.references import (
     GENERATORS,

@@ -7,11 +7,12 @@ on another's validation data. If the program keeps such a generator, it is seede
 
 import functools
 import hashlib
+import itertools
 import json
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -21,6 +22,7 @@ from backupsync.runtime.patches import Patch
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, Entropy
 
 Stream = str | int
+_Result = TypeVar("_Result")
 
 _to_json = functools.lru_cache(typed=True)(json.dumps)
 _scratch: list[np.random.MT19937] = []
@@ -51,6 +53,64 @@ def seed_everything(seed: int, *stream: Stream) -> None:
         torch.default_generator.manual_seed(_torch_seed(digest))
 
 
+def seed_step(seed: int, *stream: Stream) -> None:
+    """Seed all generators for computing a mini-batch, including those with a seed of their own."""
+    seed_everything(seed, *stream)
+    KEPT_GENERATORS.move_seeded_for_step(_digest(seed, stream))
+
+
+def seeded_read(reader: Any, read: Callable[[], _Result], seed: int, *stream: Stream) -> _Result:
+    """Return `read()`, which reads examples of `reader.dataset`, with all generators seeded.
+
+    A generator with its own seed is left alone until `reader` first draws from it, because that read may
+    split the data. The examples are then read again, as they are after a read that has created a generator.
+    """
+    seeded = KEPT_GENERATORS.seeded
+    use = seeded.use_by(reader)
+    is_search_due = use.count_call()
+    while True:
+        seed_everything(seed, *stream)
+        with seeded.moved_if_used(_digest(seed, stream), use):
+            result = read()
+        has_created = is_search_due and KEPT_GENERATORS.collect_later({"": reader.dataset})
+        is_search_due = False
+        if not (has_created or use.has_grown):
+            return result
+
+
+def seeded_collate(
+    collator: Any, copy: Callable[[Any], Any], seed: int, *stream: Stream
+) -> Callable[[Any], Any]:
+    """Seed all generators, and return a function that calls `collator.collate` for each micro-batch.
+
+    A call that has created a generator is repeated. It may have changed its examples, so `copy` keeps them.
+    """
+    seed_everything(seed, *stream)
+    seeded = KEPT_GENERATORS.seeded
+    numbers = itertools.count()
+
+    def collate_once(examples: Any, digest: bytes) -> Any:
+        seeded.move(digest)
+        try:
+            return collator.collate(examples)
+        finally:
+            seeded.move_back()
+
+    def collate(examples: Any) -> Any:
+        digest = _digest(seed, (*stream, next(numbers)))
+        if not seeded.use_by(collator).count_call():
+            return collate_once(examples, digest)
+        originals = copy(examples)
+        restore = save_rng_state()
+        batch = collate_once(examples, digest)
+        if not KEPT_GENERATORS.collect_later({"": collator.collate}):
+            return batch
+        restore()
+        return collate_once(originals, digest)
+
+    return collate
+
+
 def seed_kept_generators(seed: int, *stream: Stream) -> None:
     """Seed the generators that the program has created without a seed, but not the global ones.
 
@@ -79,12 +139,16 @@ def _draw_entropy(bits: int) -> Entropy:
 
 @contextmanager
 def fork_rng() -> Iterator[None]:
-    """Restore the global generators and the program's unseeded ones on exit, like torch's `fork_rng`."""
+    """Restore the global generators and the program's unseeded ones on exit, like torch's `fork_rng`.
+
+    In the block, a generator with a seed of its own continues from that seed, even in the middle of a step.
+    """
     python = random.getstate()
     numpy = numpy_generator()
     cpu = torch.get_rng_state()
     cuda = torch.cuda.get_rng_state_all() if _cuda_in_use() else []
     restore_kept = KEPT_GENERATORS.save()
+    KEPT_GENERATORS.seeded.move_back()
     # Swapping NumPy's generator is ten times faster than saving and restoring its state.
     scratch = _scratch.pop() if _scratch else np.random.MT19937(0)
     set_numpy_generator(scratch)

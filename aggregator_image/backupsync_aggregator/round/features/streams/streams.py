@@ -19,8 +19,9 @@ from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerS
 
 _NO_STATE: Final = "the stream has no saved state"
 _ORDER_REMEDY: Final = (
-    "give every shuffle and filter a fixed seed, and sort lists of files; or give each worker its own part "
-    "with a method shard(rank, total), which may return self if the stream samples at random"
+    "give every shuffle a fixed seed, sort lists of files, and filter a Hugging Face stream at random only "
+    "after its shuffle(); or give each worker its own part with a method shard(rank, total), which may "
+    "return self if the stream samples at random"
 )
 
 
