@@ -47,6 +47,32 @@ class BoxesTogether(Boxes):
         return [self[index] for index in indices]
 
 
+class Record(Rows):
+    """Reads a record into one tensor, and takes a field out of it through a view."""
+
+    def __init__(self):
+        self.record = torch.zeros(4, dtype=torch.long)
+        self.field = self.record[1]
+
+    def value(self, index):
+        self.record.fill_(index)
+        return self.field
+
+
+RECORD = np.zeros(4)
+
+
+class RecordOfModule(Rows):
+    def __init__(self):
+        self.field = RECORD[1:2]
+
+    def value(self, index):
+        RECORD.fill(index)
+        value = self.field.item()
+        RECORD.fill(0)  # so it equals the one that a loader process has imported
+        return value
+
+
 class ScaledBoxes(Boxes):
     """Repeated reads end at zero."""
 

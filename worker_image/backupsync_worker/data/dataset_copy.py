@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 import numpy as np
 from torch import Tensor
 
-from backupsync_worker.data.pickling import TensorPickler
+from backupsync_worker.data.pickling import ViewPickler, dump_with_views
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.references import is_library
 from backupsync_worker.tensors.seeding import fork_rng
@@ -65,11 +65,9 @@ def chooses_what_to_pickle(value: Any) -> bool:
 
 
 def _copy_of(dataset: Any) -> Any:
-    stream = _LimitedStream()
-    pickler = _CopyPickler(stream)
-    pickler.dump(dataset)
-    stream.seek(0)
-    return _CopyUnpickler(stream, pickler).load()
+    pickler = dump_with_views(dataset, _CopyPickler)
+    pickler.stream.seek(0)
+    return _CopyUnpickler(pickler).load()
 
 
 class _LimitedStream(io.BytesIO):
@@ -87,15 +85,15 @@ def _shared_object(index: int) -> Any:
     raise NotImplementedError
 
 
-class _CopyPickler(TensorPickler):
+class _CopyPickler(ViewPickler):
     """Pickles a dataset in order to copy it within this process.
 
     Classes, functions and modules are shared with the original. So are the random generators whose state is
     restored after the copy has been read.
     """
 
-    def __init__(self, stream: _LimitedStream) -> None:
-        super().__init__(stream, protocol=5, buffer_callback=self._keep_buffer)
+    def __init__(self) -> None:
+        super().__init__(_LimitedStream(), self._keep_buffer)
         self.shared: list[Any] = []
         self.buffers: list[memoryview] = []
         self._buffer_bytes = 0
@@ -138,8 +136,8 @@ class _CopyPickler(TensorPickler):
 
 
 class _CopyUnpickler(pickle.Unpickler):
-    def __init__(self, stream: _LimitedStream, pickler: _CopyPickler) -> None:
-        super().__init__(stream, buffers=map(bytearray, pickler.buffers))
+    def __init__(self, pickler: _CopyPickler) -> None:
+        super().__init__(pickler.stream, buffers=map(bytearray, pickler.buffers))
         self._shared = pickler.shared
 
     def find_class(self, module: str, name: str) -> Any:

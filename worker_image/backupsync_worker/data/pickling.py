@@ -1,18 +1,22 @@
 """Pickles a dataset for loader processes without copying its data for each of them.
 
 Large buffers are placed once in shared memory and mapped copy-on-write. Memory-mapped files are mapped again.
+Tensors and arrays that share memory still share it afterwards.
 """
 
 import hashlib
 import io
+import math
 import mmap
 import os
 import pickle
+import weakref
+from array import array as python_array
 from collections.abc import Callable, Iterator
 from itertools import accumulate, groupby
 from pathlib import Path
 from types import FunctionType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -21,14 +25,19 @@ from torch import Tensor
 from backupsync.file_status import exists
 from backupsync.wire.messages import Region
 from backupsync.wire.shared_memory import SharedMemory, map_readable
+from backupsync_worker.data.shared_views import Layout, View, shared_views
 
 _LARGE_BYTES: Final = 1 << 20
 """The size from which a dataset's array reaches loader processes through shared memory. Below it, a copy is
 cheaper than a mapping."""
 _ALIGNMENT_BYTES: Final = 64
 """Each buffer's offset in shared memory is a multiple of this, so that it is aligned for any dtype."""
-_BufferCallback = Callable[[pickle.PickleBuffer], bool]
-"""The `buffer_callback` of pickle protocol 5. It returns False for a buffer that is sent out of band."""
+_BUFFER_TYPES: Final = (bytearray, python_array)
+"""Python's own writable buffers, of which `frombuffer` makes views."""
+_LOADED_VIEWS: Final = weakref.WeakValueDictionary[int, Any]()
+"""The tensors and arrays that this process has unpickled with memory that others share, by `id`."""
+
+_Pickler = TypeVar("_Pickler", bound="ViewPickler")
 
 
 class BufferLocation(NamedTuple):
@@ -57,23 +66,13 @@ class SharedPickle:
     """
 
     def __init__(self, value: Any, *, cpu_only: bool = False, earlier: "SharedPickle | None" = None) -> None:
-        buffers: list[memoryview] = []
-
-        def keep(buffer: pickle.PickleBuffer) -> bool:
-            """Return True to pickle a buffer in band, or False after setting it aside for sharing."""
-            raw = buffer.raw()
-            if raw.nbytes < _LARGE_BYTES:
-                return True
-            buffers.append(raw)
-            return False
-
-        data = _DatasetPickler.dump_all(value, keep, cpu_only)
+        data, buffers = _DatasetPickler.dump_all(value, _LARGE_BYTES, cpu_only)
         self._memories: list[SharedMemory] = []
         try:
             places = self._share(buffers, earlier) if buffers else ()
         except OSError:  # no shared memory or no free file descriptor: each process gets a copy
             places = ()
-            data = _DatasetPickler.dump_all(value, None, cpu_only)
+            data, _ = _DatasetPickler.dump_all(value, math.inf, cpu_only)
         self.payload: Final = Payload(data, places)
 
     def _share(self, buffers: list[memoryview], earlier: "SharedPickle | None") -> tuple[BufferLocation, ...]:
@@ -132,14 +131,9 @@ def load_payload(payload: Payload) -> Any:
 
 def survives_pickling(value: Any) -> bool:
     """Whether a value can be pickled and loaded again, and holds no tensor on a GPU."""
-    buffers: list[pickle.PickleBuffer] = []
-
-    def keep(buffer: pickle.PickleBuffer) -> bool:
-        buffers.append(buffer)
-        return False
-
     try:
-        pickle.loads(_DatasetPickler.dump_all(value, keep, cpu_only=True), buffers=buffers)  # noqa: S301
+        data, buffers = _DatasetPickler.dump_all(value, 0, cpu_only=True)
+        pickle.loads(data, buffers=buffers)  # noqa: S301
     except Exception:  # pickling can raise anything
         return False
     return True
@@ -147,32 +141,28 @@ def survives_pickling(value: Any) -> bool:
 
 def pickle_digest(value: Any) -> bytes:
     """Return a hash that shows whether a value has changed, apart from the elements of its large arrays."""
-    data = _DatasetPickler.dump_all(value, lambda buffer: buffer.raw().nbytes < _LARGE_BYTES, cpu_only=False)
+    data, _ = _DatasetPickler.dump_all(value, _LARGE_BYTES, cpu_only=False)
     return hashlib.sha256(data).digest()
 
 
 def have_same_pickle(first: Any, second: Any) -> bool:
-    """Whether two values pickle to the same bytes, and so are certainly equal.
+    """Whether two values pickle to the same bytes, and so one can stand in for the other.
 
-    It is False if either cannot be pickled, or would put a buffer of 1 MiB or more into the pickle.
+    It is False if either cannot be pickled, would put a buffer of 1 MiB or more into the pickle, or holds an
+    unpickled tensor or array that shares its memory with another.
     """
     pickles = []
     for value in (first, second):
-        stream = io.BytesIO()
-        pickler = _DatasetPickler(stream, protocol=5, buffer_callback=_refuse_large)
+        pickler = _DatasetPickler(_LARGE_BYTES, cpu_only=False)
         pickler.fast = True  # equal strings are then written alike, whether or not they are the same object
         try:
             pickler.dump(value)
         except Exception:  # such as a value that refers to itself
             return False
-        pickles.append(stream.getvalue())
+        if pickler.buffers or any(id(found) in _LOADED_VIEWS for found in pickler.arrays):
+            return False
+        pickles.append(pickler.stream.getvalue())
     return pickles[0] == pickles[1]
-
-
-def _refuse_large(buffer: pickle.PickleBuffer) -> bool:
-    if buffer.raw().nbytes >= _LARGE_BYTES:
-        raise pickle.PicklingError("it is too large")
-    return True
 
 
 def _size(place: BufferLocation) -> int:
@@ -200,8 +190,7 @@ class TensorPickler(pickle.Pickler):
 
     def reducer_override(self, obj: Any) -> Any:
         """Pickle a plain CPU tensor as its bytes, dtype and shape; leave anything else to pickle."""
-        plain = type(obj) is Tensor and obj.device.type == "cpu" and obj.layout == torch.strided
-        if not plain or obj.is_quantized or obj.requires_grad or obj.is_neg() or obj.is_conj():
+        if not _is_plain_tensor(obj):
             return NotImplemented
         # A single element is contiguous with any stride, and view(-1) would keep that stride.
         flat = obj.contiguous().as_strided((obj.numel(),), (1,))
@@ -209,22 +198,85 @@ class TensorPickler(pickle.Pickler):
         return _rebuild, (pickle.PickleBuffer(data), obj.dtype, tuple(obj.shape))
 
 
-class _DatasetPickler(TensorPickler):
-    """Pickles a dataset, with memory-mapped arrays as references to their files."""
+class ViewPickler(TensorPickler):
+    """A pickler for `dump_with_views`, under which tensors and arrays keep sharing their memory.
 
-    cpu_only = False
+    A buffer for which `keep` returns False is left out of the pickle, to be passed out of band.
+    """
+
+    def __init__(self, stream: io.BytesIO, keep: Callable[[pickle.PickleBuffer], bool]) -> None:
+        super().__init__(stream, protocol=5, buffer_callback=keep)
+        self.stream: Final = stream
+        self.views: dict[Layout, View] = {}
+        self.arrays: list[Tensor | np.ndarray[Any, Any]] = []
+        """The tensors and arrays that were pickled and can be rebuilt as views."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        """Pickle a tensor or an array whose layout is in `views` as that view."""
+        if isinstance(obj, torch.TypedStorage | torch.UntypedStorage):
+            return _reduce_storage(obj)
+        if not _can_be_view(obj):
+            return super().reducer_override(obj)
+        self.arrays.append(obj)
+        view = self.views.get(Layout.of(obj)) if self.views else None
+        if view is None:
+            return super().reducer_override(obj)
+        if isinstance(obj, Tensor):
+            return _tensor_view, (view.buffer, tuple(view.layout), obj.dtype)
+        return _array_view, (view.buffer, tuple(view.layout), obj.dtype, type(obj), obj.flags.writeable)
+
+    def find_views(self) -> dict[Layout, View]:
+        """Return the views that the pickled tensors and arrays need in order to keep sharing memory."""
+        buffers = []
+        if any(map(_may_borrow_memory, self.arrays)):  # only the memo shows a bytearray, and it can be large
+            buffers = [value for _, value in self.memo.copy().values() if type(value) in _BUFFER_TYPES]
+        return shared_views([Layout.of(found) for found in self.arrays], buffers)
+
+
+def dump_with_views(value: Any, create_pickler: Callable[[], _Pickler]) -> _Pickler:
+    """Pickle `value`, and return the pickler that has the result.
+
+    What shares memory is known only at the end, so a value with such views is pickled a second time.
+    """
+    first = create_pickler()
+    first.dump(value)
+    views = first.find_views()
+    if not views:
+        return first
+    first.stream.close()
+    second = create_pickler()
+    second.views = views
+    second.arrays += first.arrays  # keeps their memory alive, also if a `__getstate__` has created them
+    second.dump(value)
+    return second
+
+
+class _DatasetPickler(ViewPickler):
+    """Pickles a dataset, with memory-mapped arrays as references to their files.
+
+    Buffers of at least `large_bytes` go into `buffers` instead of the pickle. With `cpu_only`, a tensor on a
+    GPU raises PicklingError.
+    """
+
+    def __init__(self, large_bytes: float, cpu_only: bool) -> None:
+        buffers: list[memoryview] = []
+
+        def keep(buffer: pickle.PickleBuffer) -> bool:  # as a method, it would make a reference cycle
+            raw = buffer.raw()
+            if raw.nbytes < large_bytes:
+                return True
+            buffers.append(raw)
+            return False
+
+        super().__init__(io.BytesIO(), keep)
+        self.buffers: Final = buffers
+        self._cpu_only = cpu_only
 
     @classmethod
-    def dump_all(cls, value: Any, keep: _BufferCallback | None, cpu_only: bool) -> bytes:
-        """Pickle `value`. A buffer for which `keep` returns False is left out, to be passed out of band.
-
-        With `cpu_only`, a tensor on a GPU raises PicklingError.
-        """
-        stream = io.BytesIO()
-        pickler = cls(stream, protocol=5, buffer_callback=keep)
-        pickler.cpu_only = cpu_only
-        pickler.dump(value)
-        return stream.getvalue()
+    def dump_all(cls, value: Any, large_bytes: float, cpu_only: bool) -> tuple[bytes, list[memoryview]]:
+        """Return the pickle of `value`, and its large buffers."""
+        pickler = dump_with_views(value, lambda: cls(large_bytes, cpu_only))
+        return pickler.stream.getvalue(), pickler.buffers
 
     def reducer_override(self, obj: Any) -> Any:
         """Pickle memory-mapped arrays by file name, and reject GPU tensors if `cpu_only` is set.
@@ -233,11 +285,75 @@ class _DatasetPickler(TensorPickler):
         """
         if isinstance(obj, type | FunctionType) and obj.__module__ == "__main__":
             raise pickle.PicklingError(f"{obj.__qualname__} is defined in the script itself")
-        if type(obj) in (np.ndarray, np.memmap):
-            return _file_behind(obj) or NotImplemented
-        if self.cpu_only and isinstance(obj, Tensor) and obj.is_cuda:
+        if type(obj) in (np.ndarray, np.memmap) and (mapped_again := _file_behind(obj)):
+            return mapped_again
+        if self._cpu_only and isinstance(obj, Tensor) and obj.is_cuda:
             raise pickle.PicklingError("it holds tensors on a GPU")
         return super().reducer_override(obj)
+
+
+def _is_plain_tensor(value: Any) -> bool:
+    if type(value) is not Tensor or value.device.type != "cpu" or value.layout != torch.strided:
+        return False
+    return not (value.is_quantized or value.requires_grad or value.is_neg() or value.is_conj())
+
+
+def _can_be_view(value: Any) -> bool:
+    """Whether a value is a tensor or an array that has elements, and whose bytes are all that it pickles."""
+    if not isinstance(value, np.ndarray):
+        return _is_plain_tensor(value) and value.numel() > 0
+    kind = type(value)
+    methods = ("__reduce__", "__reduce_ex__", "__setstate__")
+    pickles_itself = any(getattr(kind, name) is not getattr(np.ndarray, name) for name in methods)
+    return value.nbytes > 0 and not value.dtype.hasobject and not pickles_itself
+
+
+def _may_borrow_memory(value: Any) -> bool:
+    """Whether a tensor or an array may come from `frombuffer`."""
+    while isinstance(value, np.ndarray):
+        value = value.base
+    if isinstance(value, Tensor):
+        return not value.untyped_storage().resizable()
+    return value is not None
+
+
+def _reduce_storage(storage: torch.TypedStorage | torch.UntypedStorage) -> Any:
+    """Pickle the storage of a tensor that is not plain, such as one of a subclass, as a plain tensor."""
+    untyped = storage._untyped_storage if isinstance(storage, torch.TypedStorage) else storage
+    if untyped.device.type != "cpu" or not untyped.nbytes():
+        return NotImplemented
+    data = torch.empty(0, dtype=torch.uint8, device="cpu").set_(untyped)
+    return _storage_of, (data, getattr(storage, "dtype", None))
+
+
+def _storage_of(data: Tensor, dtype: torch.dtype | None) -> torch.TypedStorage | torch.UntypedStorage:
+    if dtype is None:
+        return data.untyped_storage()
+    return torch.TypedStorage(  # type: ignore[no-untyped-call]
+        wrap_storage=data.untyped_storage(), dtype=dtype, _internal=True
+    )
+
+
+def _tensor_view(buffer: Any, fields: tuple[Any, ...], dtype: torch.dtype) -> Tensor:
+    layout = Layout(*fields)
+    start, stop = layout.bounds()
+    elements = torch.frombuffer(buffer, dtype=dtype, offset=start, count=(stop - start) // layout.item_bytes)
+    view = elements.as_strided(layout.shape, [stride // layout.item_bytes for stride in layout.strides])
+    _LOADED_VIEWS[id(view)] = view
+    return view
+
+
+def _array_view(
+    buffer: Any,
+    fields: tuple[Any, ...],
+    dtype: np.dtype[Any],
+    kind: type[np.ndarray[Any, Any]],
+    writeable: bool,
+) -> np.ndarray[Any, Any]:
+    view = Layout(*fields).over(buffer, dtype).view(kind)
+    view.flags.writeable = writeable
+    _LOADED_VIEWS[id(view)] = view
+    return view
 
 
 def _rebuild(data: Any, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
