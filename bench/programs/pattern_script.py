@@ -37,7 +37,7 @@ LENGTH: Final = 128
 """A mini-batch of `BATCH` sequences of this length takes one step."""
 EXAMPLES: Final = 65_536
 CHAT_EXAMPLES: Final = 100 * 8 * BATCH
-"""100 steps on eight machines: one pool of the manual's sampler, and two full windows of `groupByLength`."""
+"""100 steps on eight machines, which are one pool of the manual's sampler."""
 LOG_LENGTH: Final = (-1.05, 0.51)
 """Mean and deviation of log(length / LENGTH). The longest of a mini-batch then has about 0 and 0.25."""
 START: Final = "start"

@@ -56,16 +56,16 @@ def grouped_spec(aggregation=None, **training):
 @pytest.mark.parametrize(
     ("spec", "window"),
     [
-        (grouped_spec(epochs=1), 50 * 8 * 4),
-        (grouped_spec({"localSteps": 2}, epochs=1), 50 * 8 * 4 * 2),
-        (grouped_spec(iterations=10_000), 50 * 8 * 4),
-        (grouped_spec(iterations=40), 10 * 7 * 4),
+        (grouped_spec(epochs=1), 8 * 8 * 4),
+        (grouped_spec({"localSteps": 2}, epochs=1), 8 * 8 * 4 * 2),
+        (grouped_spec(iterations=10_000), 8 * 8 * 4),
+        (grouped_spec(iterations=20), 5 * 7 * 4),
         (grouped_spec({"mode": "Async", "backupWorkers": 0}, iterations=40), 10 * 4),
-        (grouped_spec(examples=1000), 248),
+        (grouped_spec(examples=500), 124),
         (grouped_spec(examples=1), 4),
     ],
 )
-def test_a_window_has_fifty_steps_or_a_quarter_of_a_short_job(spec, window):
+def test_a_window_has_eight_steps_or_a_quarter_of_a_short_job(spec, window):
     assert choose_grouping(spec, {}, None) == (window, 4)
 
 
@@ -76,6 +76,15 @@ def test_a_job_keeps_its_windows_with_other_workers_and_another_batch_size():
     changed = grouped_spec({"workers": 2}, epochs=1, batchSize=6)
     assert choose_grouping(changed, {}, None) != grouping
     assert choose_grouping(changed, progress, None) == choose_grouping(changed, {}, header) == grouping
+
+
+def test_a_checkpoint_and_a_trace_keep_a_window_that_no_new_job_would_get():
+    stored = (50 * 8 * 4, 4)
+    spec = grouped_spec(epochs=1)
+    header = Header(job="j", uid="u", manifest={}, started=0, initial_digest="", threads=1, grouping=stored)
+    resumed_grouping = choose_grouping(spec, {"grouping": list(stored)}, None)
+    assert resumed_grouping == choose_grouping(spec, {}, header) == stored
+    assert JobOrder({}, resumed_grouping).saved()["grouping"] == list(stored)
 
 
 def test_a_job_without_the_field_has_no_windows():

@@ -3,10 +3,14 @@
 from itertools import accumulate, islice
 from statistics import fmean, median
 
+import numpy as np
 import pytest
 
+from backupsync.batch_ranges import LengthGrouping
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import Evaluation, Gradient, Iteration, Loss, Waiting
+from backupsync_aggregator.handlers.job_order import choose_grouping
+from backupsync_worker.data.order import EpochOrder
 
 
 @pytest.fixture
@@ -30,6 +34,23 @@ def test_a_shuffled_batch_takes_one_step_and_the_manuals_sampler_saves_its_paddi
     dataset = script.Sequences(uneven=False, chats=True)
     epoch = islice(script.rank_batches(dataset, rank=0, ranks=8, grouped=grouped), 100)
     assert fmean(script.cost(inputs) for inputs, _ in epoch) == pytest.approx(steps, rel=0.05)
+
+
+def test_the_published_padded_lengths_are_those_of_the_jobs_order(bench, lengths, script, tmp_path):
+    tokens = np.array(script.Sequences(uneven=False, chats=True).lengths, float)
+    side = lengths.ROUNDS[0][lengths.NO_BACKUP]
+    manifest = bench("harness.pattern_sides").manifest(side, lengths.WORK, tmp_path)
+    chosen = choose_grouping(BackupSyncJob.model_validate(manifest).spec, {}, None)
+    step = 8 * script.BATCH
+
+    def padded(grouping):
+        order = EpochOrder(len(tokens), seed=0)
+        if grouping is not None:
+            order.group_by(tokens, grouping)
+        return tokens[order.indices(0, 0, len(tokens))].reshape(-1, step).max(axis=1).sum()
+
+    groupings = [chosen, LengthGrouping(50 * step, script.BATCH)]
+    assert [round(padded(grouping) / padded(None), 2) for grouping in groupings] == [0.36, 0.28]
 
 
 def test_only_the_grouped_sides_group_and_all_jobs_have_the_templates_settings(bench, lengths, tmp_path):
