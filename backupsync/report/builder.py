@@ -158,7 +158,9 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
     coverage = min(1.0, applied / handed_out) if handed_out else 0.0
     coverage_by_pass = [count / batches_per_epoch for count in sums.passes] if batches_per_epoch else []
     doubts = (reasons.DATA_DIFFERS, *(_INEXACT_DATA_SHARDS if sums.data_shard_examples else ()))
-    has_same_data = not any(reason in accumulator.account.noticed for reason in doubts)
+    has_doubts = any(reason in accumulator.account.noticed for reason in doubts)
+    has_failed_on_data = ended is not None and ended.reason == reasons.WRONG_DATA
+    knows_coverage = not (has_doubts or has_failed_on_data or accumulator.account.has_own_data)
     required, backups = _initial_size(aggregation)
     final_size = sums.sizes[-1][1:] if sums.sizes else (required, backups)
     return Report(
@@ -187,9 +189,9 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
             for rank, totals in sorted(sums.ranks.items())
         ],
         dropped_ratio=sums.batches.get("dropped", BatchTotals()).count / decided if decided else 0.0,
-        coverage=coverage if has_same_data else None,
+        coverage=coverage if knows_coverage else None,
         passes=applied / batches_per_epoch if batches_per_epoch else None,
-        coverage_by_pass=coverage_by_pass if has_same_data else [],
+        coverage_by_pass=coverage_by_pass if knows_coverage else [],
         gradients=dict(sorted(sums.fates.items(), key=lambda item: -item[1])),
         staleness=_staleness(sums) if mode == "Async" else None,
         arrivals=[] if mode == "Async" else _arrivals(sums.arrivals, [times for _, times in statistics]),

@@ -228,8 +228,9 @@ class Report(Struct, frozen=True, kw_only=True):
     """Dropped gradients as a fraction of all gradients with an outcome."""
     coverage: float | None
     """Fraction of the assigned mini-batches that were applied at least once; in a DDP job, of the backward
-    passes that were not skipped. It is None if workers have read different data, or if data shards may have
-    lost examples, since counting mini-batches then does not show which examples were trained on."""
+    passes that were not skipped. It is None if a script has read its data without `session.batch()`, if
+    workers have read different or wrong data, or if data shards may have lost examples, since counting
+    mini-batches then does not show which examples were trained on."""
     passes: float | None
     """The number of epochs that the applied mini-batches add up to; None if the dataset has no length."""
     coverage_by_pass: list[float] = []

@@ -84,8 +84,6 @@ class RunContext(Struct, frozen=True, kw_only=True):
     saves_every_seconds: float | None = None
     synchronous: bool = True
     ddp: bool = False
-    is_script: bool = False
-    adaptive_wait: bool = False
     could_wait: bool = False
     """Whether the job allows `adaptiveWait`, and has left it unset."""
     allows_shards: bool = True
@@ -107,7 +105,6 @@ class RunContext(Struct, frozen=True, kw_only=True):
         # Only an old trace leaves the field unset, and its job may then have discarded mini-batches.
         requeues = dropped_batches == DroppedBatches.REQUEUE if dropped_batches else adaptive_wait
         return cls(
-            adaptive_wait=adaptive_wait,
             could_wait=bool(suggestions.adaptive_wait(spec)),
             allows_shards=suggestions.allows_shards(spec),
             needs_mirrors=suggestions.needs_mirrors(spec),
@@ -115,7 +112,6 @@ class RunContext(Struct, frozen=True, kw_only=True):
             workers=aggregation.get("workers", 1),
             evaluates_every=training.get("evaluation", {}).get("everyIterations", 0),
             requeues=requeues,
-            is_script=not spec.get("program", {}).get("entrypoint"),
             steps=aggregation.get("localSteps") or 1,
             saves_every=spec.get("checkpoint", {}).get("everyIterations") or 0,
             saves_every_seconds=spec.get("checkpoint", {}).get("everySeconds"),
@@ -277,15 +273,14 @@ def dropped_batches_differ(counters: RunCounters, context: RunContext) -> Iterat
     """Warn if dropped mini-batches differ in loss from applied ones, which biases training."""
     differences = counters.dropped_losses
     loss = abs(counters.loss or 0.0)
-    may_have_own_loader = context.is_script and context.length is None  # which cannot repeat a mini-batch
-    if context.requeues and (context.adaptive_wait or not may_have_own_loader):
+    if context.requeues and not counters.has_own_data:
         return  # they were all trained on later
     min_difference = max(_MIN_STANDARD_ERRORS * differences.error, _MIN_LOSS_FRACTION * loss)
     if differences.count < _MIN_GRADIENTS or abs(differences.mean) <= min_difference:
         return
     remedy = "set aggregation.droppedBatches: Requeue to retry them, or backupWorkers: 0 to drop none"
     if context.requeues:
-        remedy = "pass the dataset to attach(), or set backupWorkers: 0 to drop none"
+        remedy = "read the data with session.batch(), or set backupWorkers: 0 to drop none"
     if context.ddp:
         remedy = "give the workers similar mini-batches, or run without backup workers"
     yield Remark(

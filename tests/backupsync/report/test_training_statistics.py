@@ -4,6 +4,7 @@ from message_facts import mentions
 from sample_runs.trace_lines import gradient, header, update
 
 from backupsync.report import from_trace
+from backupsync.report.trace_accumulator import Accumulator
 from backupsync.trace import Evaluation, LeftOut, Resumed
 
 
@@ -12,6 +13,14 @@ def test_coverage_is_reported_per_epoch():
     lines += [gradient(0, 1, 5, "dropped", reason="late"), gradient(1, 1, 7, "dropped", reason="ended")]
     assert from_trace([header(batches_per_epoch=4), *lines]).coverage_by_pass == [1.0, 0.5]
     assert from_trace([header(), *lines]).coverage_by_pass == []
+
+
+def test_a_script_that_reads_its_own_data_has_no_coverage_even_in_a_summarized_trace():
+    lines = [header(batches_per_epoch=4), gradient(0, 0, 0, own_data=True)]
+    summary = Accumulator.of(lines).sums().line(at=1.0)
+    for trace in (lines, [lines[0], summary, gradient(1, 0, 1)]):
+        report = from_trace(trace)
+        assert (report.coverage, report.coverage_by_pass) == (None, [])
 
 
 def test_gradients_are_counted_by_outcome():

@@ -237,21 +237,15 @@ def test_a_new_aggregator_continues_the_counts(run):
 
 
 @pytest.mark.parametrize(
-    ("program", "length", "dropped", "warns"),
-    [
-        ({"entrypoint": "a:B"}, 100, "Requeue", False),
-        ({"entrypoint": "a:B"}, None, "Requeue", False),
-        ({"entrypoint": "a:B"}, 100, "Discard", True),
-        ({"script": "a.py"}, 100, "Requeue", False),
-        ({"script": "a.py"}, None, "Requeue", True),
-    ],
+    ("own_data", "dropped", "warns"),
+    [(False, "Requeue", False), (False, "Discard", True), (True, "Requeue", True)],
 )
-def test_dropping_is_no_bias_if_the_mini_batches_are_trained_on_later(program, length, dropped, warns):
+def test_dropping_is_no_bias_if_the_mini_batches_are_trained_on_later(own_data, dropped, warns):
     run = Run()
     for _ in range(200):
         run.gradient(0, loss=1.0)
-        run.gradient(2, "dropped", "late", loss=1.5)
+        run.gradient(2, "dropped", "late", loss=1.5, own_data=own_data)
         run.update()
-    manifest = {"spec": {"program": program, "aggregation": {"droppedBatches": dropped}}}
-    found = warnings_for(run.counters, RunContext.of(manifest, length=length, over=True))
+    manifest = {"spec": {"aggregation": {"droppedBatches": dropped}}}
+    found = warnings_for(run.counters, RunContext.of(manifest, length=100, over=True))
     assert ("SlowBatchesDiffer" in {remark.reason for remark in found}) is warns
