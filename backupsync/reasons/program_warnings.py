@@ -199,13 +199,12 @@ FROZEN_IN_ONE_WORKER = groups.PROGRAM_WARNINGS.declare(
 )
 SAME_MINI_BATCHES = groups.PROGRAM_WARNINGS.declare(
     "SameMiniBatches",
-    "Workers train on the same mini-batches: a `DataLoader` of the program does not shuffle or has a seeded "
-    "generator, or their gradients have the same loss and norm. Or the dataset keeps giving [identical "
-    "mini-batches](../advanced/data-checks.md) within one epoch, for example because it ignores its index. "
-    "Or reading an example changes it, as when `__getitem__` writes to the stored data in place.",
-    remedy="Use `session.batch(dataset)`, `shuffle=True` without a generator, or a seed that includes "
-    "`session.rank`. Return data that must be read in order as an `IterableDataset`. Copy stored data "
-    "before you change it.",
+    "Workers seem to train on the same mini-batches, but the job cannot be sure: a `DataLoader` of the "
+    "program does not shuffle, or gives them the same labels or indices, or their gradients have the same "
+    "loss and norm. Or the dataset keeps giving [identical mini-batches](../advanced/data-checks.md) within "
+    "one epoch, for example because it ignores its index.",
+    remedy="Use `session.batch(dataset)`, or [divide the data by rank](../advanced/coming-from-ddp.md#keep-"
+    "your-own-dataloader). Return data that must be read in order as an `IterableDataset`.",
 )
 DATA_SET_UNSEEN = groups.PROGRAM_WARNINGS.declare(
     "DataSetUnseen",
@@ -218,8 +217,9 @@ DATA_SET_UNSEEN = groups.PROGRAM_WARNINGS.declare(
 BATCH_SIZE_DIFFERS = groups.PROGRAM_WARNINGS.declare(
     "BatchSizeDiffers",
     "The program trains on its own `DataLoader`, whose batch size times `accumulate` differs from "
-    "`training.batchSize`. Epochs, the schedule and examples are counted with the manifest's value: with "
-    "batches twice as large, `epochs: 3` trains six epochs.",
+    "`training.batchSize`. Epochs, the schedule and examples are counted with the manifest's value. A job "
+    "with `epochs` or `examples` fails with `WrongData` instead, unless the program may train on only a part "
+    "of what it reads.",
     remedy="Set `training.batchSize` as the message suggests.",
 )
 SKIPPING_UNSAFE = groups.PROGRAM_WARNINGS.declare(

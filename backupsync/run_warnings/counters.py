@@ -116,6 +116,8 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     regrouped_batches: float = 0.0
     """A correction that is added to the number of accepted mini-batches, so that those from before a change
     of `batchSize` count in units of the current size."""
+    has_own_data: bool = False
+    """Whether a script has read data itself, which the job can neither count nor requeue."""
     scaled: int = 0
     """Accepted gradients that were clipped."""
     scales: float = 0.0
@@ -348,6 +350,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             return
         outcomes = self.ranks.setdefault(line.rank, RankOutcomes())
         outcomes.batch_size = line.batch_size or None
+        self.has_own_data |= line.own_data is True
         self.steps.add_gradient(line)
         outcomes.passes += line.passes or 0
         outcomes.skipped += line.skipped or 0

@@ -136,6 +136,8 @@ class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
     data_shards: tuple[tuple[int, int, int], ...] | UnsetType = UNSET
     """For a sharded stream, where each of the gradient's mini-batches was read: the index of a data shard,
     the number of data shards, and the number of the mini-batch in that data shard."""
+    own_data: bool | UnsetType = UNSET
+    """Whether the script has read the gradient's data itself, and not with `session.batch()`."""
     scale: float = 1.0
     """Factor by which norm clipping scaled the gradient; 1 if it was not clipped."""
     loss: float | None = None

@@ -365,6 +365,43 @@ class DataFingerprint(Message, tag="data-fingerprint", frozen=True):
     """If `kind` is `changing`, the example that changes between reads."""
 
 
+MAX_OWN_EXAMPLES: Final = 200_000
+"""How many examples of their own loaders a job's processes report together. Independent shuffles of a billion
+examples then share about ten."""
+MAX_HASHED_FIELDS: Final = 8
+"""How many fields of a mini-batch, such as images and labels, are hashed one by one."""
+FIELD_HASH_FORMAT: Final = "<II"
+"""The `struct` format of the hashes of one field of an example: that of its shape, and that of its values."""
+
+
+class OwnBatches(Message, tag="own-batches", frozen=True):
+    """A hash of the first mini-batches of a script's own loader, or of one of their fields."""
+
+    process: Index
+    digest: Digest
+    is_proof: bool
+    """Whether another process with the same hash surely trains on the same mini-batches."""
+
+
+class OwnExamples(Message, tag="own-examples", frozen=True):
+    """The examples of a mini-batch in the first pass over a script's own loader."""
+
+    process: Index
+    began_at: Index
+    """The iteration of the process's first step; 0 if the script does not know its rank."""
+    sampler_epoch: int | None
+    dataset_length: Index
+    dataset_digest: Annotated[bytes, Meta(max_length=32)]
+    """A hash of how the dataset is built; empty if it cannot be pickled."""
+    padding: Index
+    """The processes' samplers repeat fewer examples than this to get equal lengths."""
+    indices: tuple[Index, ...]
+    hashes: tuple[Annotated[bytes, Meta(max_length=8 * MAX_HASHED_FIELDS)], ...]
+    """For each example, the hashes of its fields in `FIELD_HASH_FORMAT`."""
+    is_complete: bool
+    """Whether `hashes` cover all fields of the mini-batch."""
+
+
 class Chunk(Message, tag="chunk", frozen=True):
     """Part of a worker's gradient.
 
@@ -446,6 +483,8 @@ class Commit(Message, tag="commit", frozen=True):
     example_size: Annotated[float, Meta(gt=0, le=2**62)] | UnsetType = UNSET
     """The size of one example with its padding: the mini-batch's tensor elements per example, or with
     `groupByLength` its greatest length."""
+    own_data: bool = False
+    """Whether the script has read the data itself, so that the ticket does not say which examples it had."""
 
 
 class Buffers(Message, tag="buffers", frozen=True):
@@ -552,13 +591,8 @@ class Note(Message, tag="note", frozen=True):
     reason: Short
     fact: Detail
     remedy: Detail
-    process: Index = 0
-    """The index of the process that sends the warning, in a worker that has several."""
     until_joined: bool = False
     """Whether the warning is withdrawn as soon as any worker has joined the job."""
-    fingerprint: Annotated[bytes, Meta(max_length=32)] = b""
-    """A hash of something that should differ between processes, such as their inputs. If it is set, the
-    warning applies only when another rank or process sends the same hash."""
 
 
 class Heartbeat(Message, tag="heartbeat", frozen=True):
@@ -831,6 +865,8 @@ FromWorker = (
     | ShardRead
     | ShardRestored
     | DataFingerprint
+    | OwnBatches
+    | OwnExamples
     | Chunk
     | Buffers
     | Commit

@@ -74,13 +74,18 @@ def test_a_script_ends_with_the_final_parameters_in_every_process(jobs, aggregat
     assert [torch.load(job.directory / f"end-{n}.pt")[0].tolist() for n in range(3)] == [seen] * 3
 
 
-@pytest.mark.parametrize("shuffle", [True, False])
-def test_a_custom_loader_differs_between_processes_or_is_reported(jobs, shuffle):
-    job = counting(jobs("own"), {}, {"iterations": 10}, script=True, shuffle=shuffle)
+def test_a_custom_loader_differs_between_processes(jobs):
+    job = counting(jobs("own"), {}, {"iterations": 10}, script=True, shuffle=True)
     assert sum(trained(job)["seen"]) == pytest.approx(10)
     drawn = {tuple(torch.load(job.directory / f"end-{n}.pt")[1].tolist()) for n in range(3)}
-    message = [remark["reason"] for remark in job.report["remarks"]]
-    assert (len(drawn), message) == ((3, []) if shuffle else (1, ["SameMiniBatches"]))
+    assert (len(drawn), job.report["remarks"]) == (3, [])
+
+
+def test_a_custom_loader_that_is_the_same_in_all_processes_fails_the_job(jobs):
+    job = counting(jobs("own"), {}, {"iterations": 10}, script=True, shuffle=False)
+    assert job.run() == 1
+    assert job.report["reason"] == "WrongData"
+    assert "of worker 0 the same mini-batches" in job.report["message"]
 
 
 @pytest.mark.parametrize(("aggregation", "both"), [({}, 6), (STEPS, 2)])

@@ -7,11 +7,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSa
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import parse_manifest
 from backupsync.wire.messages import Noticed, Ready
-from backupsync_worker.checks.dataloader_seeding_and_checks import (
-    DataLoaderCheck,
-    ObservedIterator,
-    source_of,
-)
+from backupsync_worker.checks.dataloader_seeding_and_checks import DataLoaderCheck, observe
 
 from .line_training import TRAINING
 
@@ -62,14 +58,17 @@ def warnings():
             f"spec: {{program: {{script: a.py}}, aggregation: {{workers: 2}}, training: {training}}}"
         )
         message = {}
-        own = DataLoaderCheck(job.spec, lambda reason, fact, remedy: message.update({reason: (fact, remedy)}))
+
+        def notice(reason, fact, remedy):
+            message[reason] = (fact, remedy)
+
+        own = DataLoaderCheck(job.spec, 0, notice, lambda _: None, lambda _: b"")
 
         def begin(loader):
-            source = source_of(loader)
-            return ObservedIterator(iter(loader), lambda: own.drew(source))
+            return observe(loader, job.spec, lambda: own)
 
         for number in range(passes):
-            own.pushed(handed_out=bool(one_pass(begin, number)))
+            own.pushed(number, torch.zeros(()), handed_out=bool(one_pass(begin, number)))
         return message
 
     return run

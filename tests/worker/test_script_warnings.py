@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from backupsync_worker.checks import ignored_training_code, missing_join
-from backupsync_worker.checks.dataloader_seeding_and_checks import BatchFingerprints
+from backupsync_worker.checks.batch_hashes import BatchFingerprints, field_hashes, fields_of
 from backupsync_worker.checks.ignored_training_code import IgnoredCodeCheck, report_missing_trainer
 from backupsync_worker.checks.program_arguments import is_rejection
 from backupsync_worker.tensors.model_checks import EvalModeCheck
@@ -102,23 +102,24 @@ def test_a_leftover_schedule_or_optimizer_state_is_reported(in_loop, after_loop,
     assert list(warnings) == (["OptimizerIgnored"] if reported else [])
 
 
+def hashes(batch):
+    return field_hashes(list(fields_of(batch)))
+
+
 def fingerprints(seed, make):
     sent, generator = set(), torch.Generator().manual_seed(seed)
-    prints = BatchFingerprints(sent.add)
+    prints = BatchFingerprints(lambda digest, _: sent.add(digest))
     for _ in range(20):
-        prints.drew(make(torch.randperm(100, generator=generator)[:8]))
-        prints.pushed(trained=True)
+        prints.read([hashes(make(torch.randperm(100, generator=generator)[:8]))])
     return sent
 
 
 def test_a_validation_batch_that_all_workers_draw_does_not_make_their_training_batches_the_same():
     sent = []
     for _ in range(2):
-        prints = BatchFingerprints(sent.append)
+        prints = BatchFingerprints(lambda digest, _: sent.append(digest))
         for step in range(20):
-            prints.drew(torch.rand(8))
-            prints.drew([torch.full([8], step)] * 2)
-            prints.pushed(trained=True)
+            prints.read([hashes(torch.rand(8)), hashes([torch.full([8], step)] * 2)])
     assert len(set(sent)) == len(sent) > 0
 
 

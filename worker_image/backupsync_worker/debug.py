@@ -44,7 +44,7 @@ def train(launch: WorkerLaunch, between_steps: Callable[[], None]) -> int | Exce
     command_line = sys.argv
     try:
         set_up_device(launch, spec, SINGLE_PROCESS)
-        NOTE_SENDER.configure(launch, spec, SINGLE_PROCESS.process)
+        NOTE_SENDER.configure(launch, spec)
         with quitting_pdb_raises():
             return run_user_code(launch, spec, SINGLE_PROCESS)
     except Exception as error:

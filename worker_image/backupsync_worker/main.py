@@ -88,7 +88,7 @@ def _run_worker(launch: WorkerLaunch) -> int:
             launch, local_rank = _fork(launch, spec)
         SHOWN_OUTPUT.install(launch, local_rank.process, is_script=program.script is not None)
         set_up_device(launch, spec, local_rank)
-        NOTE_SENDER.configure(launch, spec, local_rank.process)
+        NOTE_SENDER.configure(launch, spec)
         STARTUP_OUTPUT.record(program)
         if not local_rank.process:
             PROGRAM_FILES.watch(launch.program_directory, program.entrypoint)
@@ -123,7 +123,7 @@ def _training_succeeded() -> bool:
 
 def _loader_check() -> DataLoaderCheck | None:
     session = current()
-    return None if session is None else session.checks.loaders
+    return None if session is None else session.loader_check
 
 
 def _between_tickets() -> bool:

@@ -5,7 +5,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from types import TracebackType
 from typing import Any, Final, Self
 
@@ -18,12 +18,14 @@ from backupsync.errors import ProgramError
 from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environment
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, release_freed_memory
-from backupsync.wire.messages import exception_reason
-from backupsync_worker.checks.dataloader_seeding_and_checks import LoaderSource
+from backupsync.wire.messages import OwnBatches, OwnExamples, exception_reason
+from backupsync.zmq_client import ConnectionLost
+from backupsync_worker.checks.dataloader_seeding_and_checks import DataLoaderCheck
 from backupsync_worker.checks.program_checks import ProgramChecks
 from backupsync_worker.connection.membership import Membership
 from backupsync_worker.connection.shards import ShardedMembership
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
+from backupsync_worker.data.dataset_digest import dataset_digest
 from backupsync_worker.data.length_groups import GROUP_BY_LENGTH_FIELD
 from backupsync_worker.multiprocess.coordination import Follower
 from backupsync_worker.multiprocess.supervisor import SUPERVISOR
@@ -96,6 +98,9 @@ class Session:
         self._logged = LoggedValues(self.notice, self._metrics.logged)
         self._warned: set[str] = set()
         self.checks = ProgramChecks(self._spec, launch.program_directory, self.notice)
+        self.loader_check = DataLoaderCheck(
+            self._spec, self._process, self.notice, self._send, dataset_digest
+        )
         self.training_threads = set(threading.enumerate())
         """The threads that were running when the training loop ended, such as the script's prefetchers."""
         self.closed = False
@@ -137,13 +142,13 @@ class Session:
     @property
     def rank(self) -> int:
         """The worker's rank, for log messages and file names. `batch()` does not shard data by rank."""
-        self.checks.loaders.knows_rank = True
+        self.loader_check.knows_rank = True
         return self._launch.rank
 
     @property
     def process(self) -> int:
         """The process's index within its worker, like `LOCAL_RANK`. A worker's processes share a rank."""
-        self.checks.loaders.knows_rank = True
+        self.loader_check.knows_rank = True
         return self._process
 
     @property
@@ -210,6 +215,7 @@ class Session:
             model = move_model(model, self.device, self.processes)
             self._load_starting_weights(model)
         self.checks.on_attach(model)
+        self.loader_check.attached_dataset = dataset
         script = sys.modules.get("__main__") if self.custom_loop else None
         KEPT_GENERATORS.collect(model=model, evaluate=evaluate, script=script)
         loop = self._create_loop(model, evaluate, collate)
@@ -313,11 +319,11 @@ class Session:
         if self._steps is None:
             raise outside_loop_error("push")
         task = self._steps.current_task("push")
+        self.loader_check.pushed(task.assign.iteration, loss, handed_out=task.taken)
         if loss is None:
-            self.checks.loaders.pushed(handed_out=task.taken)
             self._steps.backward(None)
         else:
-            self._steps.backward(self.checks.on_push(loss, handed_out=task.taken), weight)
+            self._steps.backward(self.checks.on_push(loss), weight)
 
     def log(self, **metrics: Any) -> None:
         """Log metrics to the job's status, its report and `/metrics`.
@@ -418,12 +424,9 @@ class Session:
             else:
                 self._member.notice(reason, fact, remedy)
 
-    def drew(self, source: LoaderSource) -> None:
-        """Record that the program has read a mini-batch from its own DataLoader, described by `source`.
-
-        `push` then warns if that loader is unshuffled or has a wrong batch size.
-        """
-        self.checks.loaders.drew(source)
+    def _send(self, message: OwnBatches | OwnExamples) -> None:
+        with suppress(ConnectionLost):  # sending the gradient notices that
+            self._member.send(message)
 
     @property
     def attached(self) -> bool:

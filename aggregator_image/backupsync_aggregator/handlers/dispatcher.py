@@ -73,6 +73,8 @@ class Dispatcher:
             wire.ShardRead: self._on_shard_read,
             wire.ShardRestored: self._on_shard_restored,
             wire.DataFingerprint: lambda peer, message, _: scripts.compare_data(peer.hello.rank, message),
+            wire.OwnBatches: lambda peer, message, _: scripts.own_batches(peer.hello.rank, message),
+            wire.OwnExamples: lambda peer, message, _: scripts.own_examples(peer.hello.rank, message),
             wire.Chunk: self._on_chunk,
             wire.Buffers: self._on_chunk,
             wire.Commit: self._on_commit,
@@ -118,7 +120,8 @@ class Dispatcher:
         elif isinstance(message, wire.Proof):
             self._handshake.on_proof(route, message, now)
         elif isinstance(message, wire.Note):
-            self._scripts.note(self._handshake.auth.verify(route, message).hello.rank, message)
+            self._handshake.auth.verify(route, message)
+            self._scripts.note(message)
         elif isinstance(message, wire.FetchWeights):
             self._handshake.on_fetch(route, message)
         elif peer is not None and self._hold_if_early(peer, message):

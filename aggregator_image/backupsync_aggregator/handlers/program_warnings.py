@@ -6,13 +6,15 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.reasons import Remark
+from backupsync.spec import JobSpec
+from backupsync.spec.aggregation import Mode
 from backupsync.wire import messages as wire
 from backupsync.wire.data_comparison import DataComparison
+from backupsync_aggregator.handlers.own_loaders import LateLosses, SameBatches, SharedExamples
 from backupsync_aggregator.round import AnyRound
 from backupsync_aggregator.round.events import MemberId, WrongData
 from backupsync_aggregator.telemetry.recorder import Recorder
 
-_MAX_FINGERPRINTS: Final = 100_000
 _EQUAL_ITERATIONS: Final = 3
 """In how many iterations two workers must send gradients with the same loss and norm before the job warns
 that they train on the same mini-batches. The values must differ between those iterations, to rule out
@@ -136,19 +138,21 @@ class ScriptReports:
         round_: AnyRound,
         clock: Callable[[], float],
         feed: Callable[[WrongData], None],
-        *,
-        script: bool,
+        spec: JobSpec,
     ) -> None:
-        """Set up the collection of workers' reports. `script` is False if the job runs a `Program` class."""
         self._recorder = recorder
         self._round = round_
         self._clock = clock
         self._feed = feed
-        self._script = script
+        self._script = spec.program.target is not None
+        self._promises_requeues = spec.aggregation.requeues and spec.aggregation.mode != Mode.ASYNC
         self._after_loop: set[MemberId] = set()
         self._until_joined: dict[str, Remark] = {}
         self._anybody_joined = False
-        self._fingerprints: dict[bytes, tuple[int, int]] = {}
+        self._same_batches = SameBatches()
+        self._shared_examples = SharedExamples()
+        self._late_losses = LateLosses()
+        self._has_own_loader = False
         self._gradients: tuple[int, dict[tuple[float, float], int]] = (-1, {})
         """The latest iteration and, for each (loss, gradient norm) sent in it, the first rank that sent it. A
         repeat from another rank suggests that both train on the same mini-batch."""
@@ -190,21 +194,27 @@ class ScriptReports:
         if phase == wire.AFTER_LOOP and self._round.phase in ("Evaluating", "Succeeded"):
             self._after_loop.add(member)
 
-    def note(self, rank: int, note: wire.Note) -> None:
+    def note(self, note: wire.Note) -> None:
         """Record a warning that a worker's process has sent over a separate connection (a NOTE message).
 
-        A note with a `fingerprint`, a hash of something that should differ between processes, counts only
-        once a second process sends the same hash. A note marked `until_joined` is shown only until the first
-        worker joins.
+        A note marked `until_joined` is shown only until the first worker joins.
         """
         remark = Remark(reasons.Reason(note.reason), note.fact, note.remedy)
-        sender = (rank, note.process)
         if note.until_joined:
             self._until_joined.setdefault(note.reason, remark)
-        elif not note.fingerprint or self._fingerprints.get(note.fingerprint, sender) != sender:
+        else:
             self.record(remark)
-        elif len(self._fingerprints) < _MAX_FINGERPRINTS:
-            self._fingerprints[note.fingerprint] = sender
+
+    def own_batches(self, rank: int, message: wire.OwnBatches) -> None:
+        """Compare the first mini-batches of a script's own loader with those of the other processes."""
+        self._has_own_loader = True
+        if remark := self._same_batches.add(rank, message):
+            self.record(remark)
+
+    def own_examples(self, rank: int, message: wire.OwnExamples) -> None:
+        """Compare the examples that a script's own loader has drawn with those of the other processes."""
+        if remark := self._shared_examples.add(rank, message):
+            self.record(remark)
 
     def compare_data(self, rank: int, message: wire.DataFingerprint) -> None:
         """Record a hash of a worker's data, and warn if the workers' datasets differ or data repeats."""
@@ -212,10 +222,15 @@ class ScriptReports:
             self.record(remark)
 
     def committed(self, rank: int, commit: wire.Commit) -> None:
-        """Note a gradient's loss and norm, and warn if workers keep sending equal ones.
+        """Check what a gradient's loss and norm show about the data that workers train on."""
+        self._compare_gradients(rank, commit)
+        if self._has_own_loader and self._promises_requeues and commit.own_data and commit.finite:
+            is_late = commit.iteration < self._round.iteration
+            if remark := self._late_losses.add(commit.iteration, commit.loss, is_late=is_late):
+                self.record(remark)
 
-        That shows that they train on the same mini-batches.
-        """
+    def _compare_gradients(self, rank: int, commit: wire.Commit) -> None:
+        """Warn if workers keep sending equal losses and norms, as they do with the same mini-batches."""
         if not self._script or len(self._equal) >= _EQUAL_ITERATIONS or not 0 < commit.norm < math.inf:
             return
         if commit.iteration > self._gradients[0]:

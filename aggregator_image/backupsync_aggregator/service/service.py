@@ -329,8 +329,7 @@ class Service:
             self._round.unchecked_start if isinstance(self._round, Round) else lambda _: None,
         )
         self._handshake = Handshake(identity, peers, sender, self._executor, refuser, callbacks)
-        script = self._spec.program.target is not None
-        scripts = ScriptReports(self._recorder, self._round, self._clock.now, self._feed, script=script)
+        scripts = ScriptReports(self._recorder, self._round, self._clock.now, self._feed, self._spec)
         sources = StatusSources(
             link=link,
             peers=peers,

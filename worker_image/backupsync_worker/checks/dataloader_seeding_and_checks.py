@@ -4,23 +4,31 @@ A loader counts as the training loader if consecutive pushes each follow the sam
 An evaluation loader is read only occasionally, without gradients, or alongside `session.batch()`.
 """
 
-import hashlib
 import itertools
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
-from itertools import repeat
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple
 
 import torch
-from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
+from torch import Tensor
+from torch.utils.data import DataLoader
 
 from backupsync import reasons
 from backupsync.launch_config import WorkerLaunch
 from backupsync.reasons import Notice
 from backupsync.runtime.patches import Patch
 from backupsync.spec import JobSpec
-from backupsync_worker.connection.warning_sender import NOTE_SENDER
+from backupsync.wire.messages import OwnBatches, OwnExamples
+from backupsync_worker.checks.batch_hashes import (
+    BatchFingerprints,
+    are_only_indices,
+    example_hashes,
+    field_hashes,
+    fields_of,
+)
+from backupsync_worker.checks.first_pass import DrawnExamples, FirstPass
+from backupsync_worker.checks.loader_passes import LoaderPass, ObservedIterator, iterate_with_indices
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.seeding import Stream, seed_everything, stream_seed
 
@@ -29,203 +37,160 @@ _IN_ORDER: Final = (
     "a DataLoader that does not shuffle gives the same mini-batches to every worker",
     "set shuffle=True, or use session.batch(dataset), which assigns each mini-batch to one worker",
 )
-_SAME_SEED: Final = (
-    reasons.SAME_MINI_BATCHES,
-    "the program's DataLoader gives different workers the same mini-batches in the same order",
-    "shuffle without a seeded generator or sampler, add session.rank and session.process to the seed, or "
-    "use session.batch(dataset)",
-)
-_WHOLE_BATCHES: Final = 4
-"""How many distinct mini-batches two workers must read in the same order before the job warns that they train
-on the same data."""
-_FIELD_BATCHES: Final = 16
-"""In how many distinct batches one field, such as the labels, must match in order between two workers before
-the job warns that they train on the same data. That is more than for whole batches, since a single field
-matches by chance more easily."""
-_MAX_BATCHES: Final = 64
-"""How many of a process's first mini-batches are hashed, to detect workers that read the same data. After
-them, the check costs nothing."""
-_MAX_FIELDS: Final = 8
-"""How many fields of a mini-batch, such as images and labels, are also hashed one by one, to detect workers
-that read the same data."""
-_SAMPLED_ELEMENTS: Final = 4096
-"""About how many evenly spaced elements of each tensor go into the hash with which workers' mini-batches are
-compared."""
+_MAX_HASHED_PER_PUSH: Final = 64
+"""How many mini-batches are hashed between two pushes, which bounds the cost for a long evaluation."""
 _original_iter: Final = DataLoader.__iter__
 _shared: list[bool] = []
 """Non-empty within `shared_loader_seed()`, where DataLoaders get no seed per process, because every worker
 must read the same data."""
 
 
-class LoaderSource(NamedTuple):
-    """The identity, order and batch size of a DataLoader from which the program has read a batch.
+class _Draw(NamedTuple):
+    """A mini-batch that the program has read from its own loader, with the hashes that are still needed."""
 
-    It is kept instead of the loader, because a reference to that would keep its processes alive.
-    """
-
-    identity: int
-    in_order: bool
-    batch_size: int | None
-    """The loader's batch size; None if it has a custom batch sampler."""
+    source: LoaderPass
+    size: int | None
+    hashes: list[bytes | None]
+    examples: DrawnExamples | None
 
 
-def source_of(loader: DataLoader[Any]) -> LoaderSource:
-    """Return a DataLoader's `id()`, whether it reads its dataset in order, and its batch size."""
-    batch_sampler = loader.batch_sampler
-    if type(batch_sampler) is BatchSampler:
-        in_order = isinstance(batch_sampler.sampler, SequentialSampler)
-        return LoaderSource(id(loader), in_order, batch_sampler.batch_size)
-    # With a custom batch sampler, torch still sets a sequential sampler that is never used.
-    in_order = batch_sampler is None and isinstance(loader.sampler, SequentialSampler)
-    return LoaderSource(id(loader), in_order, None)
+class _Push(NamedTuple):
+    """What the program has read for one `session.push()`."""
 
+    draws: list[_Draw]
+    loss: float | None = None
+    """The loss, if equal mini-batches prove nothing without it."""
 
-class ObservedIterator:
-    """Wraps a DataLoader iterator and reports each mini-batch to callbacks."""
-
-    def __init__(
-        self,
-        iterator: Iterator[Any],
-        drawn: Callable[[], None],
-        on_batch: Callable[[Any], None] = lambda _: None,
-    ) -> None:
-        self._iterator = iterator
-        self._drawn = drawn
-        self._on_batch = on_batch
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> Any:
-        batch = next(self._iterator)
-        self._drawn()
-        self._on_batch(batch)
-        return batch
-
-    def __len__(self) -> int:
-        return len(self._iterator)  # type: ignore[arg-type]
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._iterator, name)
-
-
-class BatchFingerprints:
-    """Hashes a process's first mini-batches, so that the aggregator can warn if workers read the same data.
-
-    Whole sequences are compared, because backup workers do not stay in step. Fields are also compared
-    separately, because random augmentation changes the images but not the labels.
-    """
-
-    def __init__(self, send: Callable[[bytes], None]) -> None:
-        self._send = send
-        self._pushes = 0
-        self._newest: list[bytes] = []
-        self._sequences: dict[int, dict[bytes, None]] = {}
-        """By the index of a mini-batch's field, such as its images or labels, the distinct hashes that the
-        field has had in this process so far, in order. The key -1 has the hashes of entire mini-batches."""
-
-    def drew(self, batch: Any) -> None:
-        """Hash a mini-batch that the program has read, to detect workers that train on the same data.
-
-        All mini-batches since the last `session.push()` go into one hash, because any of them may be the one
-        that the program trains on.
-        """
-        if self._pushes < _MAX_BATCHES:
-            pairs = zip(self._newest or repeat(b""), sample_fields(batch), strict=False)
-            self._newest = [hashlib.sha256(before + field).digest() for before, field in pairs]
-
-    def pushed(self, *, trained: bool) -> None:
-        """At a `session.push()`, append the hashes of the batch just read to those of the earlier batches.
-
-        They are discarded unless the program `trained` on that batch. Once there are enough, their digest
-        goes to the aggregator, which warns if another worker sends the same one.
-        """
-        fields = self._newest
-        self._newest = []
-        if not trained or not fields:
-            return
-        self._pushes += 1
-        for index, digest in ((-1, b"".join(fields)), *enumerate(fields[:_MAX_FIELDS])):
-            sequence = self._sequences.setdefault(index, {})
-            if digest not in sequence:
-                sequence[digest] = None
-                if len(sequence) == (_WHOLE_BATCHES if index < 0 else _FIELD_BATCHES):
-                    self._send(hashlib.sha256(b"".join(sequence)).digest())
-
-
-def sample_fields(batch: Any) -> Iterator[bytes]:
-    """Yield bytes that sample each tensor or list of strings in a mini-batch, for hashing it.
-
-    Other objects are ignored.
-    """
-    if isinstance(batch, torch.Tensor):
-        if batch.layout is torch.strided and not (batch.is_nested or batch.is_meta or batch.is_quantized):
-            flat = batch.detach().flatten()
-            odd_stride = (len(flat) // _SAMPLED_ELEMENTS) | 1
-            yield repr(flat[::odd_stride].tolist()).encode()
-    elif isinstance(batch, list | tuple) and batch and all(isinstance(item, str) for item in batch):
-        yield repr(batch).encode()
-    elif isinstance(batch, Mapping | list | tuple):
-        for part in batch.values() if isinstance(batch, Mapping) else batch:
-            yield from sample_fields(part)
+    @property
+    def loaders(self) -> list[int]:
+        return [draw.source.loader_id for draw in self.draws]
 
 
 class DataLoaderCheck:
-    """Warns if the program's own DataLoader has the wrong batch size, or gives all workers the same data."""
+    """Checks the batch size of the program's own DataLoader, and reports its data to the aggregator."""
 
-    def __init__(self, spec: JobSpec, notice: Notice) -> None:
+    def __init__(
+        self,
+        spec: JobSpec,
+        process: int,
+        notice: Notice,
+        send: Callable[[OwnBatches | OwnExamples], None],
+        digest_of: Callable[[Any], bytes],
+    ) -> None:
+        """`process` is this one's index in its worker, and `digest_of` hashes a dataset."""
         self._training = spec.training
         self._workers = spec.aggregation.workers
-        self._notice = notice
         self._processes = spec.worker.process_count
-        self._drawn: list[LoaderSource] = []
-        self._before: list[LoaderSource] = []
-        """The DataLoaders that the program read for its previous `session.push()`, with one entry per
-        batch."""
-        self._has_several_processes = spec.aggregation.total * self._processes > 1
+        self._notice = notice
+        self._is_compared = _has_several_processes(spec)
+        self._drawn: list[_Draw] = []
+        self._previous = _Push([])
+        self._was_training = False
+        """Whether the previous push is already known to have trained on the program's own loader."""
+        self._was_handed_out = False
+        self._first_iteration: int | None = None
+        self._divided_loaders: set[int] = set()
+        """The loaders of whose data the program may keep only its rank's part."""
         self._fingerprints = BatchFingerprints(
-            lambda digest: NOTE_SENDER.send(*_SAME_SEED, fingerprint=digest)
+            lambda digest, is_proof: send(OwnBatches(process, digest, is_proof))
         )
+        self._first_pass = FirstPass(process, spec.aggregation.total * self._processes, digest_of, send)
         self.knows_rank = False
-        """Whether the program has read its rank or process number. It may then shard the data itself, so a
-        loader that does not shuffle gives no warning."""
+        """Whether the program has read its rank or process number, and so may divide the data itself."""
+        self.attached_dataset: Any = None
 
-    def record_content(self, batch: Any) -> None:
-        """Hash a mini-batch that the program has read, to detect workers that train on the same data."""
-        if self._has_several_processes and torch.is_grad_enabled():
-            self._fingerprints.drew(batch)
+    def drew(self, source: LoaderPass, batch: Any, indices: list[int] | None) -> None:
+        """Record a mini-batch that the program has read, unless gradients are off, as in an evaluation."""
+        if not torch.is_grad_enabled():
+            return
+        hashes: list[bytes | None] = []
+        examples = None
+        if self._is_compared and not self._was_handed_out and len(self._drawn) < _MAX_HASHED_PER_PUSH:
+            if not self._fingerprints.is_done:
+                hashes = field_hashes(list(fields_of(batch)))
+            if indices and not self._first_pass.is_done:
+                examples = self._describe(source, batch, indices)
+        size = source.batch_size or (len(indices) if indices else None)
+        self._drawn.append(_Draw(source, size, hashes, examples))
 
-    def drew(self, source: LoaderSource) -> None:
-        """Record that the program has read a mini-batch from the DataLoader that `source` describes.
+    def _describe(self, source: LoaderPass, batch: Any, indices: list[int]) -> DrawnExamples:
+        fields = list(fields_of(batch))
+        is_undivided = source.in_order or source.shuffles_all
+        may_have_own_data = self.knows_rank and is_undivided and source.dataset is not self.attached_dataset
+        if may_have_own_data and are_only_indices(fields, indices):
+            fields = [None]  # the program may look them up in the data of its rank
+        return DrawnExamples(indices, *example_hashes(fields, len(indices)))
 
-        A read without gradients enabled, as in an evaluation, does not count.
+    def pushed(self, iteration: int, loss: Tensor | None, *, handed_out: bool) -> None:
+        """Check what the program has read for a `session.push()`.
+
+        `handed_out` means that the data came from `session.batch()` instead, which needs no check.
         """
-        if torch.is_grad_enabled():
-            self._drawn.append(source)
-
-    def pushed(self, *, handed_out: bool) -> None:
-        """At a `session.push()`, warn if the program's DataLoader is unshuffled or has a wrong batch size.
-
-        A loader is checked only if it was also read for the previous push. `handed_out` means that the data
-        came from `session.batch()` instead, which needs no check.
-        """
-        drawn = [] if handed_out else self._drawn
+        push = _Push([] if handed_out else self._drawn)
         self._drawn = []
-        before = self._before
-        self._before = drawn
-        self._fingerprints.pushed(trained=bool(drawn))
-        if drawn and drawn == before and len(set(drawn)) == 1:
-            self._check(drawn[0], len(drawn))
+        self._was_handed_out = handed_out
+        if self._first_iteration is None:
+            self._first_iteration = iteration
+        self._note_divided_loaders(push)
+        if loss is None:
+            return
+        if any(draw.hashes for draw in push.draws):
+            self._fingerprints.read([draw.hashes for draw in push.draws if draw.hashes])
+            if self.knows_rank and isinstance(loss, Tensor):
+                push = push._replace(loss=loss.detach().sum().item())
+        is_training = bool(push.draws) and push.loaders == self._previous.loaders
+        if is_training:
+            if not self._was_training:
+                self._report(self._previous)
+            self._report(push)
+            self._check_loader(push)
+        self._previous = push
+        self._was_training = is_training
 
-    def _check(self, source: LoaderSource, count: int) -> None:
+    def _examples_per_gradient(self, examples_per_push: int) -> int:
+        return examples_per_push * self._training.accumulate * self._processes
+
+    def _note_divided_loaders(self, push: _Push) -> None:
+        """Note the loaders that give a program which knows its rank more than `batchSize` examples."""
+        if not self.knows_rank:
+            return
+        examples: Counter[LoaderPass] = Counter()
+        for draw in push.draws:
+            examples[draw.source] += draw.size or 1
+        for source, count in examples.items():
+            if self._examples_per_gradient(count) > self._training.batch_size:
+                self._divided_loaders.add(source.loader_id)
+
+    def _report(self, push: _Push) -> None:
+        examples = sum(draw.size or 1 for draw in push.draws)
+        if all(draw.hashes for draw in push.draws):
+            self._fingerprints.trained([draw.hashes for draw in push.draws], examples, push.loss)
+        is_whole_batch = self._examples_per_gradient(examples) == self._training.batch_size
+        uses_all = len(push.draws) == 1 or (is_whole_batch and len(set(push.loaders)) == 1)
+        if not uses_all or push.loaders[0] in self._divided_loaders:
+            return
+        # A script may derive its epoch from the iteration at which it starts. That matters only if it divides
+        # the data by rank.
+        began_at = (self._first_iteration or 0) if self.knows_rank else 0
+        for draw in push.draws:
+            if draw.examples is not None:
+                self._first_pass.trained(draw.source, draw.examples, began_at)
+
+    def _check_loader(self, push: _Push) -> None:
+        if len(set(push.loaders)) > 1:
+            return
+        source = push.draws[0].source
         if source.in_order and not self.knows_rank and self._workers * self._processes > 1:
             self._notice(*_IN_ORDER)
+        self._check_batch_size(source, len(push.draws))
+
+    def _check_batch_size(self, source: LoaderPass, count: int) -> None:
         size = source.batch_size
-        accumulate = self._training.accumulate
-        expected = self._training.batch_size
         if size is None:
             return
-        examples = size * count * accumulate * self._processes
+        accumulate = self._training.accumulate
+        expected = self._training.batch_size
+        examples = self._examples_per_gradient(size * count)
         if examples == expected:
             return
         factors = [f"batch_size={size}"]
@@ -235,13 +200,40 @@ class DataLoaderCheck:
             factors.append(f"spec.training.accumulate={accumulate}")
         if self._processes > 1:
             factors.append(f"spec.worker.processes={self._processes}")
+        remedy = f"set spec.training.batchSize to {examples}"
+        may_be_divided = source.loader_id in self._divided_loaders
+        if may_be_divided:
+            remedy = f"unless each worker trains on only its part of them, {remedy}"
+        # Of several mini-batches the program may use only one, a single item may be a whole mini-batch, and a
+        # loader with one mini-batch may serve for validation.
+        is_sure = count == 1 and size > 1 and not source.has_one_batch and not may_be_divided
+        fails = is_sure and self._training.iterations is None
         self._notice(
-            reasons.BATCH_SIZE_DIFFERS,
+            reasons.WRONG_DATA if fails else reasons.BATCH_SIZE_DIFFERS,
             f"each gradient covers {examples} examples from the program's DataLoader "
             f"({', '.join(factors)}), but epochs, the schedule and example counts use "
             f"spec.training.batchSize, which is {expected}",
-            f"set spec.training.batchSize to {examples}",
+            remedy,
         )
+
+
+def _has_several_processes(spec: JobSpec) -> bool:
+    return spec.aggregation.total * spec.worker.process_count > 1
+
+
+def observe(
+    loader: DataLoader[Any], spec: JobSpec, check: Callable[[], DataLoaderCheck | None]
+) -> ObservedIterator:
+    """Begin a pass over `loader`, whose mini-batches go to the check that `check` returns, if any."""
+    source = LoaderPass.of(loader)
+
+    def drew(batch: Any, indices: list[int] | None) -> None:
+        if (loaders := check()) is not None:
+            loaders.drew(source, batch, indices)
+
+    needs_indices = spec.training.iterations is None and _has_several_processes(spec)
+    iterator = iterate_with_indices(loader, _original_iter) if needs_indices else _original_iter(loader)
+    return ObservedIterator(iterator, drew)
 
 
 def seed_loaders_per_process(
@@ -270,18 +262,7 @@ def seed_loaders_per_process(
             _set_generator(loader, torch.Generator().manual_seed(stream_seed(seed, *stream)))
             if between_tickets():
                 seed_everything(seed, *stream)
-        iterator = _original_iter(loader)
-        if _shared:
-            return iterator
-        return ObservedIterator(iterator, partial(on_read, source_of(loader)), on_batch)
-
-    def on_read(source: LoaderSource) -> None:
-        if (loaders := check()) is not None:
-            loaders.drew(source)
-
-    def on_batch(batch: Any) -> None:
-        if (loaders := check()) is not None:
-            loaders.record_content(batch)
+        return _original_iter(loader) if _shared else observe(loader, spec, check)
 
     Patch.SEEDING.replace(DataLoader, "__iter__", begin)
 

@@ -7,7 +7,6 @@ from backupsync.reasons import Notice
 from backupsync.runtime.inherited_attributes import ASSIGNMENTS
 from backupsync.runtime.tested_torch import untested_torch_warning
 from backupsync.spec import JobSpec
-from backupsync_worker.checks.dataloader_seeding_and_checks import DataLoaderCheck
 from backupsync_worker.checks.ignored_training_code import IgnoredCodeCheck, install_torch_hooks
 from backupsync_worker.checks.missing_join import MISSING_JOIN_CHECK
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT, UnreadArgumentsCheck
@@ -27,7 +26,6 @@ class ProgramChecks:
         self._spec = spec
         self._notice = notice
         self.arguments = UnreadArgumentsCheck(spec, directory, notice)
-        self.loaders = DataLoaderCheck(spec, notice)
         self.random_frozen = RandomFrozenParametersCheck(spec.training, notice)
         self.has_pushed = False
         self._ignored_code: IgnoredCodeCheck | None = None
@@ -58,14 +56,12 @@ class ProgramChecks:
         assert self._ignored_code is not None
         self._ignored_code.compare_rates()
 
-    def on_push(self, loss: Tensor, *, handed_out: bool) -> Tensor:
+    def on_push(self, loss: Tensor) -> Tensor:
         """Check for mistakes when the user's program submits a `loss` with `session.push()`.
 
-        Returns the loss without any scaling by a GradScaler. `handed_out` is whether the data came from
-        `session.batch()`.
+        Returns the loss without any scaling by a GradScaler.
         """
         assert self._ignored_code is not None
-        self.loaders.pushed(handed_out=handed_out)
         unscaled: torch.Tensor = self._ignored_code.check_loss(loss)
         self._eval_mode.check(unscaled)
         if not self.has_pushed:

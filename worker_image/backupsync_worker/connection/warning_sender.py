@@ -41,40 +41,26 @@ class NoteSender:
 
     def __init__(self) -> None:
         self._job: tuple[WorkerLaunch, JobSpec] | None = None
-        self._process = 0
         self._queue: deque[Note] = deque()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
 
-    def configure(self, launch: WorkerLaunch, spec: JobSpec, process: int) -> None:
-        """Set the job whose aggregator gets the warnings, and this process's index within its worker."""
+    def configure(self, launch: WorkerLaunch, spec: JobSpec) -> None:
+        """Set the job whose aggregator gets the warnings."""
         self._job = (launch, spec)
-        self._process = process
 
-    def send(
-        self,
-        reason: reasons.Reason,
-        fact: str,
-        remedy: str,
-        *,
-        until_joined: bool = False,
-        fingerprint: bytes = b"",
-    ) -> None:
+    def send(self, reason: reasons.Reason, fact: str, remedy: str, *, until_joined: bool = False) -> None:
         """Queue a warning for the aggregator, which a background thread sends.
 
         `reason` is the warning's short name, `fact` says what is wrong, and `remedy` how to fix it. With
-        `until_joined`, the job reports it only while no worker has joined. With a `fingerprint`, a hash of
-        something that should differ between processes, the job reports it only if another rank or process
-        sends the same hash.
+        `until_joined`, the job reports it only while no worker has joined.
         """
         if self._job is None:
             return
         fact = fact[:_MAX_TEXT_LENGTH]
         remedy = remedy[:_MAX_TEXT_LENGTH]
         with self._lock:
-            self._queue.append(
-                Note(_UNSIGNED, reason, fact, remedy, self._process, until_joined, fingerprint)
-            )
+            self._queue.append(Note(_UNSIGNED, reason, fact, remedy, until_joined))
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="notes", daemon=True)
                 self._thread.start()

@@ -20,7 +20,15 @@ from backupsync.errors import ProgramError
 from backupsync.reasons import Notice
 from backupsync.runtime.exit_codes import Exit
 from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import Abandoned, Assign, DataFingerprint, Exhausted, TensorEntry
+from backupsync.wire.messages import (
+    Abandoned,
+    Assign,
+    DataFingerprint,
+    Exhausted,
+    OwnBatches,
+    OwnExamples,
+    TensorEntry,
+)
 from backupsync.wire.shared_memory import create_memory_file
 from backupsync_worker.runtime.local_rank import LocalRank
 from backupsync_worker.tensors.accumulation import Abandon
@@ -85,6 +93,7 @@ class FollowerMessage:
     value: Any = None
     notices: list[tuple[reasons.Reason, str, str]] = field(default_factory=list)
     fingerprints: list[DataFingerprint] = field(default_factory=list)
+    own_data: list[OwnBatches | OwnExamples] = field(default_factory=list)
     finish: str | None = None
     returned: Abandoned | Exhausted | None = None
 
@@ -139,6 +148,7 @@ class Leader(WorkerGroup):
         self.finish: Callable[[str], None] = lambda _: None
         self.reading: Callable[[], None] = lambda: None
         self.compare_data: Callable[[int, DataFingerprint], None] = lambda *_: None
+        self.forward: Callable[[OwnBatches | OwnExamples], None] = lambda _: None
 
     def all_gather(self, point: SyncPoint, value: T) -> list[T]:
         """Collect the `value` of each of the worker's processes, send the list to all, and return it.
@@ -185,6 +195,8 @@ class Leader(WorkerGroup):
                 self.notice(*notice)
             for fingerprint in message.fingerprints:
                 self.compare_data(number, fingerprint)
+            for report in message.own_data:
+                self.forward(report)
             if message.finish is not None:
                 self.finish(message.finish)
             if message.point == "reading":

@@ -1,5 +1,6 @@
 """The worker loops of the leader process and its followers."""
 
+from contextlib import suppress
 from typing import Any
 
 from backupsync import reasons
@@ -7,7 +8,15 @@ from backupsync.reasons import Notice
 from backupsync.runtime.exit_codes import Exit
 from backupsync.wire.data_comparison import DataComparison
 from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import Abandoned, Assign, DataFingerprint, Exhausted, FromWorker
+from backupsync.wire.messages import (
+    Abandoned,
+    Assign,
+    DataFingerprint,
+    Exhausted,
+    FromWorker,
+    OwnBatches,
+    OwnExamples,
+)
 from backupsync.wire.schema import Schema
 from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.connection.membership import Membership, ModelInfo
@@ -47,12 +56,14 @@ class FollowerMembership(Membership):
         self._group.message.notices.append((reason, fact, remedy))
 
     def send(self, message: FromWorker, payload: Buffer | None = None) -> None:  # noqa: ARG002
-        """Queue a message that tells the aggregator that a mini-batch gets no gradient; drop any other.
+        """Queue a message about the program's own loader or a mini-batch without a gradient; drop others.
 
         The worker's process 0 sends it. That process learns everything else from all-gathers.
         """
         if isinstance(message, Abandoned | Exhausted):
             self._group.message.returned = message
+        elif isinstance(message, OwnBatches | OwnExamples):
+            self._group.message.own_data.append(message)
 
     def check_stop(self) -> None:
         """Do nothing: only the worker's process 0 checks whether the worker has been told to stop."""
@@ -127,6 +138,7 @@ class LeaderLoop(WorkerLoop):
         group.finish = self.finish
         group.reading = self._on_reading
         group.compare_data = self._compare_data
+        group.forward = self._forward
         self._data_comparison = DataComparison()
         self._data_warnings: set[str] = set()
         combiner = GradientCombiner(group, self._flat, notice, lambda: self.batches_per_epoch)
@@ -166,6 +178,10 @@ class LeaderLoop(WorkerLoop):
     def _send_fingerprint(self, message: DataFingerprint) -> None:
         super()._send_fingerprint(message)
         self._compare_data(0, message)
+
+    def _forward(self, message: OwnBatches | OwnExamples) -> None:
+        with suppress(ConnectionLost):  # sending the gradient notices that
+            self._member.send(message)
 
     def _compare_data(self, process: int, message: DataFingerprint) -> None:
         """Compare a hash of one process's data with those of the worker's other processes.

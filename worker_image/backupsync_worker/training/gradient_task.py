@@ -561,6 +561,7 @@ class GradientTask:
             threads=SCRIPT_THREADS.loads(),
             keyed=self.source is not None and self.source.is_keyed,
             example_size=self._example_size() or UNSET,
+            own_data=not self.taken,
         )
         inbox.committed(self.assign)
         self._member.commit(commit, buffers)
