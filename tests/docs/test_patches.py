@@ -50,6 +50,7 @@ def test_no_other_module_patches_a_library():
             "vars(self.module)[self.table][self.key]",
         },
         "kept_generators.py": {"vars(generator)[_PYTHON_UNSEEDED]"},
+        "loader_passes.py": {"vars(loader)[name]"},
     }
     assert direct_patches("from torch import nn\nnn.Module.eval = print") == {"nn.Module.eval"}
 
