@@ -155,8 +155,14 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
     decided = sum(sums.fates.values())
     handed_out = sums.highest + 1 - sums.unfinished
     applied = sums.accepted - accumulator.account.missing_batches + accumulator.account.regrouped_batches
+    if unreadable := accumulator.account.examples_left_out:
+        applied -= unreadable / (
+            header.manifest["spec"]["training"]["batchSize"] * (aggregation.get("localSteps") or 1)
+        )
     coverage = min(1.0, applied / handed_out) if handed_out else 0.0
-    coverage_by_pass = [count / batches_per_epoch for count in sums.passes] if batches_per_epoch else []
+    coverage_by_pass = (
+        [count / batches_per_epoch for count in sums.passes] if batches_per_epoch and not unreadable else []
+    )
     doubts = (reasons.DATA_DIFFERS, *(_INEXACT_DATA_SHARDS if sums.data_shard_examples else ()))
     has_doubts = any(reason in accumulator.account.noticed for reason in doubts)
     has_failed_on_data = ended is not None and ended.reason == reasons.WRONG_DATA

@@ -201,8 +201,22 @@ def not_finite(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
     yield Remark(reasons.GRADIENTS_NOT_FINITE, fact, remedy)
 
 
+def examples_left_out(counters: RunCounters, _: RunContext) -> Iterator[Remark]:
+    """Warn about unreadable examples without which their mini-batches were trained."""
+    count = counters.examples_left_out
+    if not count:
+        return
+    fact = (
+        f"{format_count(count, 'unreadable example')} {was_or_were(count)} left out of training "
+        f"({'latest error: ' if count > 1 else ''}{counters.example_left_out_last})"
+    )
+    if len(counters.unreadable_examples) > 1:
+        fact += f"; the first were {', '.join(counters.unreadable_examples)}"
+    yield Remark(reasons.EXAMPLES_LEFT_OUT, fact, "repair such examples, or remove them from the dataset")
+
+
 def left_out(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
-    """Warn about mini-batches that no worker could finish, usually because of an unreadable item."""
+    """Warn about mini-batches that no worker could finish."""
     if not counters.left_out or not (counters.accepted or context.over):
         return  # until a gradient is applied, the cause may be the item or the program
     count = counters.left_out
@@ -219,8 +233,7 @@ def left_out(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
     if len(counters.unreadable_examples) > 1:
         fact += f"; the first unreadable examples were {', '.join(counters.unreadable_examples)}"
     remedy = (
-        "fix the dataset items that cause the error, or remove them from the dataset "
-        "(docs/advanced/data-recipes.md shows how to keep the rest of their mini-batches); "
+        "fix the dataset items that cause the error, or remove them from the dataset; "
         "if the error is in the program, correct it and resume"
     )
     if not counters.accepted:
@@ -371,6 +384,7 @@ def _list_workers(ranks: list[int], max_listed: int = 8) -> str:
 
 _CHECKS: Final[tuple[Callable[[RunCounters, RunContext], Iterator[Remark]], ...]] = (
     not_finite,
+    examples_left_out,
     left_out,
     never_accepted,
     dropped_batches_differ,

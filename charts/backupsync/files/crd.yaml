@@ -131,17 +131,19 @@ spec:
             && (!has(self.spec.checkpoint.resumeFrom) || self.spec.checkpoint.resumeFrom == oldSelf.spec.checkpoint.resumeFrom)
             && has(self.spec.checkpoint.resumeIteration) == has(oldSelf.spec.checkpoint.resumeIteration)
             && (!has(self.spec.checkpoint.resumeIteration) || self.spec.checkpoint.resumeIteration ==
-            oldSelf.spec.checkpoint.resumeIteration) && self.spec.checkpoint.keep == oldSelf.spec.checkpoint.keep
-            && has(self.spec.checkpoint.keepEverySeconds) == has(oldSelf.spec.checkpoint.keepEverySeconds)
-            && (!has(self.spec.checkpoint.keepEverySeconds) || self.spec.checkpoint.keepEverySeconds ==
-            oldSelf.spec.checkpoint.keepEverySeconds) && has(self.spec.checkpoint.best) == has(oldSelf.spec.checkpoint.best)
-            && (!has(self.spec.checkpoint.best) || self.spec.checkpoint.best == oldSelf.spec.checkpoint.best)
-            && self.spec.checkpoint.retention == oldSelf.spec.checkpoint.retention && has(self.spec.checkpoint.volumeClaimTemplate)
-            == has(oldSelf.spec.checkpoint.volumeClaimTemplate) && (!has(self.spec.checkpoint.volumeClaimTemplate)
-            || self.spec.checkpoint.volumeClaimTemplate == oldSelf.spec.checkpoint.volumeClaimTemplate)
-            && has(self.spec.checkpoint.runDirectory) == has(oldSelf.spec.checkpoint.runDirectory) &&
-            (!has(self.spec.checkpoint.runDirectory) || self.spec.checkpoint.runDirectory == oldSelf.spec.checkpoint.runDirectory))
-            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            oldSelf.spec.checkpoint.resumeIteration) && has(self.spec.checkpoint.changedData) == has(oldSelf.spec.checkpoint.changedData)
+            && (!has(self.spec.checkpoint.changedData) || self.spec.checkpoint.changedData == oldSelf.spec.checkpoint.changedData)
+            && self.spec.checkpoint.keep == oldSelf.spec.checkpoint.keep && has(self.spec.checkpoint.keepEverySeconds)
+            == has(oldSelf.spec.checkpoint.keepEverySeconds) && (!has(self.spec.checkpoint.keepEverySeconds)
+            || self.spec.checkpoint.keepEverySeconds == oldSelf.spec.checkpoint.keepEverySeconds) && has(self.spec.checkpoint.best)
+            == has(oldSelf.spec.checkpoint.best) && (!has(self.spec.checkpoint.best) || self.spec.checkpoint.best
+            == oldSelf.spec.checkpoint.best) && self.spec.checkpoint.retention == oldSelf.spec.checkpoint.retention
+            && has(self.spec.checkpoint.volumeClaimTemplate) == has(oldSelf.spec.checkpoint.volumeClaimTemplate)
+            && (!has(self.spec.checkpoint.volumeClaimTemplate) || self.spec.checkpoint.volumeClaimTemplate
+            == oldSelf.spec.checkpoint.volumeClaimTemplate) && has(self.spec.checkpoint.runDirectory)
+            == has(oldSelf.spec.checkpoint.runDirectory) && (!has(self.spec.checkpoint.runDirectory) ||
+            self.spec.checkpoint.runDirectory == oldSelf.spec.checkpoint.runDirectory)) || (has(self.status)
+            && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             checkpoint cannot be changed once the job exists, except for checkpoint.everySeconds, checkpoint.everyIterations
@@ -948,6 +950,11 @@ spec:
                 with program.ddp, the script loads and saves its own checkpoints: remove the field
               fieldPath: .checkpoint.resumeIteration
             - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.checkpoint.changedData))
+              message: >-
+                with program.ddp, the script loads and saves its own checkpoints: remove the field
+              fieldPath: .checkpoint.changedData
+            - rule: >-
                 !has(self.program.ddp) || !self.program.ddp || (!has(self.runPolicy.afterLoopSeconds))
               message: >-
                 with program.ddp, the job runs until the script exits or runPolicy.activeDeadlineSeconds
@@ -1000,6 +1007,11 @@ spec:
               message: >-
                 with program.ddp, the script decides this: remove the field, and set it in the script
               fieldPath: .training.accumulate
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.maxLeftOut))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.maxLeftOut
             - rule: >-
                 !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (self.training.seed
                 == 0)
@@ -1743,6 +1755,15 @@ spec:
                     minimum: 1
                     format: int64
                     default: 1
+                  maxLeftOut:
+                    description: >-
+                      Largest fraction of the job's examples that may be lost to unreadable examples,
+                      and to mini-batches that crash their workers or give NaN or infinity; 0.01 by default.
+                      All examples of such a mini-batch count. Beyond it the job fails with a checkpoint,
+                      and can be resumed with a higher value.
+                    type: number
+                    minimum: 0
+                    maximum: 1
                   seed:
                     description: >-
                       Random seed. Together with the mini-batch's index, it determines every random number
@@ -2033,6 +2054,16 @@ spec:
                     type: integer
                     minimum: 0
                     format: int64
+                  changedData:
+                    description: >-
+                      What a resumed job does if its stream has changed, or it has a stream in place of
+                      a dataset or the reverse. Refuse, the default, fails the job and leaves the checkpoint
+                      as it is. Restart reads the new data from its start, with the same weights, optimizer
+                      and schedule. It also begins the current epoch again if a dataset has another length.
+                    type: string
+                    enum:
+                    - Refuse
+                    - Restart
                   everySeconds:
                     description: >-
                       Seconds between checkpoints, counted from the end of the previous one; by default

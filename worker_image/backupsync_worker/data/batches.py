@@ -340,6 +340,8 @@ class Batches:
     def position_of(self, ticket: int, index: int | None) -> int | None:
         """Return where in the shuffled order of all epochs a mini-batch has `dataset[index]`, if it has."""
         assert self._length is not None
+        if index is None:
+            return None
         epoch, places = self._locate(ticket)
         usual = ((epoch * self._length + places.start, epoch * self._length + places.stop),)
         positions = chain.from_iterable(starmap(range, self._ranges.get(ticket, usual)))
