@@ -1,10 +1,12 @@
 """Real jobs train on the examples of a DataLoader, or say that they do not."""
 
 import shutil
+from collections import Counter
 from pathlib import Path
 
 import pytest
 from message_facts import mentions
+from real_jobs.threaded_job import failed_with
 from torch.utils.data import DataLoader
 
 from backupsync.report.trace_history import History
@@ -94,15 +96,8 @@ def test_two_epochs_have_the_examples_of_a_dataloader_and_no_warning(job, case, 
 @pytest.mark.parametrize(
     ("case", "settings", "reason"),
     [
-        ("shuffle from entropy", {}, "DataDiffers"),
-        ("shuffle from entropy", {"loaders": 1}, "DataDiffers"),
+        ("shuffle from entropy", {"epochs": None, "iterations": 40}, "DataDiffers"),
         ("shuffle from entropy", {"aggregation": {"workers": 1}, "processes": 2}, "DataDiffers"),
-        ("one failed read", {}, "DataDiffers"),
-        ("ignores its index", {}, "SameMiniBatches"),
-        ("ignores its index", {"loaders": 2}, "SameMiniBatches"),
-        ("masks and ignores its index", {}, "SameMiniBatches"),
-        ("only one worker fills a cache", {}, "DataDiffers"),
-        ("only one worker fills a cache", {"loaders": 1}, "DataDiffers"),
         ("forgets when pickled", {"loaders": 1}, "DataSetUnseen"),
         ("replay buffer", {"loaders": 1}, "DataSetUnseen"),
         ("ignores its rank", {}, "SameMiniBatches"),
@@ -114,6 +109,31 @@ def test_a_job_whose_data_differs_or_repeats_succeeds_with_a_warning(job, case, 
     assert job.run() == 0, job.explain()
     assert list(remarks(job)) == [reason]
     assert (job.report["coverage"] is None) == (reason == "DataDiffers")
+
+
+@pytest.mark.parametrize(
+    ("case", "loaders", "words"),
+    [
+        ("shuffle from entropy", 0, "different orders"),
+        ("shuffle from entropy", 1, "different orders"),
+        ("one failed read", 0, "different orders"),
+        ("ignores its index", 0, "depends on the reads before it"),
+        ("ignores its index", 2, "depends on the reads before it"),
+        ("masks and ignores its index", 0, "depends on the reads before it"),
+        ("only one worker fills a cache", 0, "different examples at the same indices"),
+        ("only one worker fills a cache", 1, "different examples at the same indices"),
+    ],
+)
+def test_a_job_whose_data_is_surely_wrong_fails_early_with_a_checkpoint_and_no_model(
+    job, case, loaders, words
+):
+    assert write(job, case, loaders=loaders).run() == 1
+    reason, message = failed_with(job)
+    assert reason == "WrongData"
+    assert words in message
+    assert len(job.updates()) < LENGTH // BATCH
+    assert list(job.home.checkpoints.glob("checkpoint-*"))
+    assert not (job.home.checkpoints / "model.safetensors").exists()
 
 
 def test_a_stream_that_was_split_for_other_workers_is_refused(job):
@@ -131,13 +151,15 @@ def test_skipped_mini_batches_are_counted_and_the_schedule_still_ends_also_in_a_
     assert_replays(job)
 
 
-@pytest.mark.parametrize(("examples", "expected"), [(3 * LENGTH, "33%"), (LENGTH + 50, None)])
-def test_a_stream_that_ends_long_before_the_job_gives_a_warning(job, examples, expected):
-    write(job, "stream", epochs=None, examples=examples, schedule=COSINE)
+@pytest.mark.parametrize("case", ["stream", "collate in place"], ids=["shared", "sharded"])
+def test_a_stream_that_ends_before_the_job_begins_again_and_the_schedule_ends(job, case):
+    write(job, case, epochs=None, examples=3 * LENGTH, schedule=COSINE)
     assert job.run() == 0, job.explain()
-    assert (job.report["reason"], job.report["examples"]) == ("EndOfData", LENGTH)
-    assert list(remarks(job)) == (["DataEndedEarly"] if expected else [])
-    assert not expected or mentions(remarks(job)["DataEndedEarly"], expected, "training.examples", "schedule")
+    assert (job.report["reason"], job.report["examples"]) == ("Completed", 3 * LENGTH)
+    assert Counter(Counter(trained(job)).values()) == {3: LENGTH}
+    assert job.updates()[-1].learning_rate < 0.01 * job.updates()[0].learning_rate
+    assert remarks(job) == {}
+    assert_replays(job)
 
 
 def test_the_documented_schedule_spans_several_epochs_of_a_stream(job):

@@ -119,21 +119,39 @@ def test_a_survivor_replaces_a_skipped_mini_batch_too(job):
     assert trained_sum(job) == pytest.approx(sum(map(fmean, groups(kept, 2 * BATCH))))
 
 
-def test_5000_mini_batches_of_which_half_are_unreadable_crash_no_worker(job):
+def test_two_percent_of_unreadable_examples_fail_a_job_until_it_allows_them_and_crash_no_worker(job):
+    settings = {"aggregation": {"workers": 2, "backupWorkers": 1}, "length": 2048, "unreadable_every": 50}
     training = {"batchSize": 32, "optimizer": {"lr": 1e-9}}
-    write(job, {}, {"workers": 2, "backupWorkers": 1}, training, length=5000 * 32, unreadable_every=50)
-    manifest = yaml.safe_load(job.manifest.read_text())
-    manifest["spec"]["checkpoint"] = {"everyIterations": 10_000}
-    job.manifest.write_text(yaml.safe_dump(manifest))
-    assert job.run() == 0, job.explain()
+    assert write(job, training=training, **settings).run() == 1
+    reason, message = failed_with(job)
+    assert reason == "TooMuchLeftOut"
+    assert mentions(message, "maxLeftOut = 0.01", "OSError: image file is truncated", "resume")
+    assert not (job.home.checkpoints / "model.safetensors").exists()
+
+    write(job, training=training | {"maxLeftOut": 0.021}, **settings)
+    assert job.run(resume=True) == 0, job.explain()
     assert {line.event for line in job.lines(Membership)} == {"joined"}
-    order = Batches(range(5000 * 32), 32, 0)
-    bad = [ticket for ticket in range(5000) if any(index % 50 == 7 for index in order.indices(ticket))]
-    left_out = job.lines(LeftOut)
-    assert sorted(line.ticket for line in left_out) == bad
-    first = next(index for index in order.indices(left_out[0].ticket) if index % 50 == 7)
-    assert left_out[0].error == f"dataset[{first}] raised OSError: image file is truncated"
-    assert mentions(remarks(job)["MiniBatchesLeftOut"], f"{len(bad) / 50:.1f}%", f"were dataset[{first}], ")
+    assert job.report["examples"] == 2048 - 41
+    assert job.report["coverage"] == pytest.approx(1 - 41 / 2048)
+    assert mentions(remarks(job)["ExamplesLeftOut"], "41 unreadable examples", "the first were dataset[")
+    errors = {line.error for line in job.lines(LeftOut)}
+    assert errors == {
+        f"dataset[{index}] raised OSError: image file is truncated" for index in range(7, 2048, 50)
+    }
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"training": {"accumulate": 2}}, {"processes": 2}, {"training": {"loader": {"workers": 1}}}],
+    ids=["plain", "accumulate", "processes", "loader"],
+)
+def test_an_unreadable_example_costs_only_itself_also_in_a_replay(job, settings):
+    training = {"maxLeftOut": 0.2, **settings.get("training", {})}
+    write(job, **settings | {"training": training}, unreadable_every=9)
+    assert job.run() == 0, job.explain()
+    readable = ([number for number in group if number % 9 != 7] for group in groups(ORDER, BATCH))
+    assert trained_sum(job) == pytest.approx(sum(map(fmean, readable)))
+    assert_replays(job)
 
 
 def test_a_dataset_that_fails_everywhere_fails_the_job(job):
@@ -156,13 +174,6 @@ def test_the_recipe_skips_a_mini_batch_that_is_too_large(job):
     write_recipe(job, "SkipsLargeBatches", too_large=ORDER[8:9])
     assert job.run() == 0, job.explain()
     assert trained_sum(job) == pytest.approx(sum(ORDER[:8] + ORDER[12:]) / BATCH)
-
-
-def test_the_recipe_drops_only_the_bad_examples(job):
-    write_recipe(job, "DropsBadExamples", aggregation={"workers": 2}, unreadable_every=9)
-    assert job.run() == 0, job.explain()
-    updates = ([number for number in group if number % 9 != 7] for group in groups(ORDER, 2 * BATCH))
-    assert trained_sum(job) == pytest.approx(sum(map(fmean, updates)))
 
 
 DOWNLOADING = """

@@ -11,13 +11,12 @@ def test_streams_of_unequal_length_are_read_completely_and_the_last_updates_repo
     job = jobs("streams").write(
         program={"entrypoint": None, "script": "stream.py", "args": {"lengths": list(STREAMS.values())}},
         aggregation={"mode": "Sync", "workers": 3},
-        training={"iterations": 1000, "batchSize": 4},
+        training={"iterations": None, "epochs": 1, "batchSize": 4},
     )
     assert job.run() == 0, job.explain()
     updates = job.updates()
     ended = job.lines(Ended)[-1]
     assert (ended.outcome, ended.iteration) == ("Succeeded", len(updates))
-    assert len(updates) < 1000
     assert {(u.accepted, u.note) for u in updates} >= {(3, None), (2, "EndOfData")}
     assert all((u.accepted < u.required) == (u.note == "EndOfData") for u in updates)
     read = dict.fromkeys(STREAMS, 0)

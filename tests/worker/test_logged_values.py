@@ -46,7 +46,8 @@ def test_a_name_is_averaged_over_the_micro_batches_that_give_it_a_number(aggrega
     values = [{"some": 1, "odd": 2, "lr": 0.1}, {"odd": math.nan, "lr": 0.1}, {"some": 2, "lr": 0.1}, {}]
     worker = logging_worker(lambda step: values[step.micro_batch])
     assert aggregator.one_iteration(0, 0)[0].metrics == {"outside": 1, "some": 1.5, "odd": 2, "lr": 0.1}
-    assert mentions(aggregator.receive(Noticed).fact, "NaN", "odd")
+    (noticed,) = (message for message in aggregator.received if isinstance(message, Noticed))
+    assert mentions(noticed.fact, "NaN", "odd")
     finish(aggregator, worker)
 
 

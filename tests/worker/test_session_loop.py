@@ -180,7 +180,9 @@ def test_exhausted_data_is_reported_and_the_worker_stays(aggregator, start):
             yield from line_data()[:4]
 
     spec = {"aggregation": {"workers": 1, "wire": {"heartbeatSeconds": 0.05, "timeoutSeconds": 5}}}
-    worker = start(spec, dataset=Stream(), rank=0)
+    worker = start(
+        spec | {"training": {"epochs": 1, "batchSize": 4, "optimizer": {"lr": 0.1}}}, dataset=Stream(), rank=0
+    )
     aggregator.welcome()
     aggregator.one_iteration(0, 0)
     aggregator.receive(Ready)

@@ -120,4 +120,4 @@ def test_the_end_of_the_data_ends_it():
     job.exhaust(0)
     job.push(1)
     job.exhaust(1)
-    assert job.round.reason == "EndOfData"
+    assert job.round.reason == "DataEndedEarly"

@@ -242,7 +242,7 @@ def test_a_mini_batch_that_kills_workers_within_a_heartbeat_is_left_out_if_they_
 
 def test_a_share_of_the_last_mini_batch_is_late_once_that_has_been_left_out():
     aggregation = {"belowQuorum": {"policy": "Redistribute"}}
-    job = Job(workers=2, aggregation=aggregation, training={"epochs": 1}, dataset_length=12)
+    job = Job(workers=2, aggregation=aggregation, training={"epochs": 1, "maxLeftOut": 1}, dataset_length=12)
     job.on(events.DataLength(3))
     job.start().push(0, 1)
     [silent] = computing(job)

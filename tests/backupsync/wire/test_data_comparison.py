@@ -19,7 +19,7 @@ def test_the_first_difference_in_a_stream_is_a_warning_with_the_remedies():
     remark = comparison.add("worker 2", of_stream(12, b"other"))
     assert remark.reason == "DataDiffers"
     assert mentions(remark.fact, "worker 0", "worker 2", "mini-batch 12")
-    assert mentions(remark.remedy, "seed=1", "retry", "shard(rank, total)", "augmentation")
+    assert mentions(remark.remedy, "seed", "retry", "shard(rank, total)", "augmentation")
 
 
 def test_a_worker_that_joins_late_is_compared_from_the_start_and_memory_is_bounded():
@@ -70,11 +70,11 @@ def test_two_different_examples_show_that_workers_have_different_datasets():
         assert comparison.add("worker 0", DataFingerprint("example", b"same", number)) is None
     for sender in ("worker 1", "worker 2"):
         assert comparison.add(sender, DataFingerprint("example", b"other", 0)) is None
-    assert comparison.add("worker 2", DataFingerprint("example", b"other", 2)).reason == "DataDiffers"
+    assert comparison.add("worker 2", DataFingerprint("example", b"other", 2)).reason == "WrongData"
 
 
-def test_examples_that_change_are_a_warning_only_if_they_change_alike_in_two_workers():
+def test_examples_that_change_fail_the_job_only_if_they_change_alike_in_two_workers():
     comparison = DataComparison()
     assert comparison.add("worker 0", DataFingerprint("changing", b"a")) is None
     assert comparison.add("worker 1", DataFingerprint("changing", b"b")) is None
-    assert comparison.add("worker 2", DataFingerprint("changing", b"a")).reason == "SameMiniBatches"
+    assert comparison.add("worker 2", DataFingerprint("changing", b"a")).reason == "WrongData"

@@ -33,9 +33,9 @@ def locked_boxes():
 
 
 @pytest.mark.parametrize("create", [Boxes, ScaledBoxes, FlippedBoxes, locked_boxes])
-def test_writes_to_some_examples_give_a_warning(create):
+def test_writes_to_some_examples_fail_the_job(create):
     _, warnings = train_epoch(create)
-    assert reasons_of(warnings) == {"SameMiniBatches"}
+    assert reasons_of(warnings) == {"WrongData"}
     _, fact, remedy = warnings[0]
     assert mentions(fact, "in place")
     assert mentions(remedy, "copy")

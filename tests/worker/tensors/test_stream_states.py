@@ -235,7 +235,8 @@ def test_a_state_that_cannot_be_sent_gives_one_warning(extra, cause):
     worker = Worker(Stream())
     assert len(worker.read(0)) == 100
     ((reason, fact, remedy),) = worker.warnings
-    assert (reason, worker.sent) == ("StreamReadAgain", [])
+    assert reason == "StreamReadAgain"
+    assert not any(isinstance(message, StreamState) for message in worker.sent)
     assert "streams.md#libraries" in remedy
     assert cause in fact
 

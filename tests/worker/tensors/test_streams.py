@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from message_facts import mentions
 from torch.utils.data import ChainDataset, IterableDataset
 
 from backupsync.errors import ProgramError
@@ -97,30 +96,25 @@ class ShardKeepsItsPosition(Counting):
         return KeepsItsPosition(self.end)
 
 
-def warnings_at_the_end(stream: Any, passes: int) -> list[tuple[str, str, str]]:
-    warnings = []
-    batches = Batches(
-        stream, 3, seed=1, passes=passes, reading="first", notice=lambda *one: warnings.append(one)
-    )
+def ending_of(stream: Any, passes: int) -> str:
+    batches = Batches(stream, 3, seed=1, passes=passes, reading="first")
     end = len(until_the_end(batches))
-    until_the_end(batches, first=end)
-    return warnings
+    with pytest.raises(EndOfData) as raised:
+        batches.get(end)
+    return raised.value.ending
 
 
 @pytest.mark.parametrize("passes", [2, 3])
 @pytest.mark.parametrize("kind", [KeepsItsPosition, ShardKeepsItsPosition])
-def test_an_empty_later_pass_gives_a_warning(kind, passes):
-    ((reason, fact, remedy),) = warnings_at_the_end(kind(6), passes)
-    assert reason == "DataEndedEarly"
-    assert mentions(fact, "pass 2", "1 epoch", "training.epochs")
-    assert mentions(remedy, "__iter__")
+def test_a_stream_whose_later_pass_is_empty_cannot_restart(kind, passes):
+    assert ending_of(kind(6), passes) == "no-restart"
 
 
 @pytest.mark.parametrize(
     ("kind", "length", "passes"), [(Counting, 6, 3), (Counting, 0, 2), (KeepsItsPosition, 6, 1)]
 )
-def test_the_end_of_the_last_pass_and_an_empty_stream_give_no_such_warning(kind, length, passes):
-    assert warnings_at_the_end(kind(length), passes) == []
+def test_the_end_of_the_last_pass_and_an_empty_stream_are_the_end_of_the_data(kind, length, passes):
+    assert ending_of(kind(length), passes) == "data"
 
 
 def test_a_stream_is_read_as_often_as_there_are_epochs_with_a_short_mini_batch_at_the_end_of_each():

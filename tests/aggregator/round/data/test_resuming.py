@@ -85,7 +85,7 @@ def origin_of(stopped):
 @pytest.mark.parametrize("seed", range(60))
 def test_each_epoch_has_every_example_once_whatever_sizes_change_in_three_resumes(seed):
     draw = random.Random(seed)
-    rows = draw.choice([64, 640, draw.randint(10, 900)])
+    rows = draw.choice([64, 640, draw.randint(33, 900)])  # more than one mini-batch
     epochs = 4000 // rows
     steps = draw.choice([None, None, None, 3])
     job, seen = None, []

@@ -180,11 +180,11 @@ def test_with_enough_others_an_exhausted_worker_is_no_loss():
 
 
 def test_data_that_runs_out_everywhere_ends_the_job():
-    job = Job(workers=2).start()
+    job = Job(workers=2, training={"epochs": 1}).start()
     job.exhaust(0)
     job.push(1)
     job.exhaust(1)
-    assert finish_without_evaluation(job) == ("Succeeded", "EndOfData")
+    assert finish_without_evaluation(job) == ("Succeeded", "Completed")
 
 
 def test_accepted_gradients_are_applied_at_once_when_the_last_other_worker_runs_out():
@@ -218,7 +218,7 @@ def test_an_exhausted_worker_that_leaves_is_not_waited_for():
     assert job.push(1).lines(Iteration)[0].note == "EndOfData"
     job.exhaust(1)
     job.leave(1)
-    assert job.emitted.finish == ("Succeeded", "EndOfData")
+    assert job.emitted.finish == ("Failed", "DataEndedEarly")
 
 
 def test_data_without_a_batch_fails_the_job_at_once():

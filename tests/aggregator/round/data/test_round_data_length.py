@@ -35,7 +35,7 @@ def test_epochs_do_not_continue_over_data_that_has_grown_or_shrunk(length):
     assert job.emitted.finish == ("Failed", "DataChanged")
     (line,) = job.emitted.lines(Ended)
     assert f"has {length} mini-batches, but had 16" in line.message
-    assert "--replace" in line.message
+    assert "changedData" in line.message
 
 
 def test_iterations_continue_over_data_that_has_grown_and_it_is_reported():
@@ -45,12 +45,27 @@ def test_iterations_continue_over_data_that_has_grown_and_it_is_reported():
 
 
 @pytest.mark.parametrize("training", [{"epochs": 2}, {"iterations": 9}])
-def test_workers_whose_data_differs_are_reported_once(training):
+def test_workers_whose_data_differs_fail_the_job(training):
     job = report_lengths(job_of(training), 16, 15)
+    assert job.emitted.finish == ("Failed", "WrongData")
+    assert "worker 1 has 15 mini-batches, but other workers have 16" in job.round.message
+
+
+def test_a_dataset_with_one_more_example_fails_the_job_although_it_has_as_many_mini_batches():
+    job = job_of({"epochs": 2})
+    for rank, examples in enumerate((62, 63)):
+        job.join(rank)
+        job.on(events.MemberReady(MemberId(rank, 1), -1, 16, examples))
+    assert job.emitted.finish == ("Failed", "WrongData")
+
+
+def test_a_script_may_switch_to_a_dataset_of_another_length():
+    job = Job(2, program={"script": "train.py"})
+    job.on(events.DataLength(16))
+    job.start().push(0, 1)
     for _ in range(3):
         job.on(events.MemberReady(MemberId(1, 1), -1, 15))
     assert warnings_of(job) == ["DataDiffers"]
-    assert job.round.phase == "Training"
     assert job.emitted.finish is None
 
 

@@ -234,7 +234,7 @@ def test_there_is_no_ticket_beyond_the_limit():
 
 
 def test_a_batch_that_cannot_be_read_is_tried_by_others_and_left_out_with_the_reason():
-    job = Job(workers=2, training={"epochs": 1}, aggregation={"maxRequeues": 2})
+    job = Job(workers=2, training={"epochs": 1, "maxLeftOut": 0.03}, aggregation={"maxRequeues": 2})
     job.on(events.DataLength(40))
     job.start()
     readers, broken = [], job.assignments[MemberId(1, 1)].ticket

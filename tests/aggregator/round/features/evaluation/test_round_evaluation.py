@@ -279,6 +279,6 @@ def test_suspension_ends_an_evaluation():
 
 
 def test_an_exhausted_worker_can_still_evaluate():
-    job = Job(workers=1).start()
+    job = Job(workers=1, training={"epochs": 1}).start()
     job.push(0)
     assert job.exhaust(0).evaluating == [0]

@@ -11,7 +11,6 @@ from message_facts import mentions
 from backupsync.trace import HANDOVER_EVENT, INEXACT_HANDOVER_EVENT, Membership, Noticed
 from backupsync.wire.messages import SKIPPED_BATCH, DataShard
 from backupsync_aggregator.round import Origin, events
-from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.features.streams.shard_readers import ABSENCE_SECONDS
 from backupsync_aggregator.round.features.streams.stream_states import (
     SavedStream,
@@ -48,6 +47,7 @@ def origin_of(job) -> Origin:
         next_ticket=job.round.next_ticket,
         returned=(*job.round.returned, *given_up),
         stream=msgspec.convert(stored, SavedStream, str_keys=True),
+        batching=job.round.batching,
     )
 
 
@@ -198,28 +198,52 @@ def test_more_workers_than_data_shards_divide_the_stream_again_with_a_warning():
     job.enter(2)
     assert job.assignments[member(2)].data_shards.held == (DataShard(2, 3),)
     assert reads(job, 2) == [(2, 4)]
-    assert mentions(warnings(job)["DataChanged"].fact, "3 data shards instead of 2", "repeats", "loses")
+    assert mentions(warnings(job)["DataChanged"].fact, "3 workers and 2 data shards", "repeats", "loses")
 
 
-def test_scaling_down_says_what_is_lost_if_the_data_shards_cannot_move():
-    job = sharded_job(3, mobility="not-independent")
+@pytest.mark.parametrize(
+    ("workers", "how"),
+    [(2, {"mobility": "not-independent"}), (4, {"mobility": "no-state"}), (4, {"training": ONE_EPOCH})],
+)
+def test_scaling_fails_a_job_whose_data_shards_would_overlap_and_keeps_their_positions(workers, how):
+    job = sharded_job(3, **how)
     job.push(0, 1, 2)
-    job.scale(2)
-    job.push(0, 1)
-    assert [reads(job, rank) for rank in (0, 1)] == [[(0, 2)], [(1, 2)]]
-    assert mentions(warnings(job)["DataChanged"].fact, "the rest of 1 data shard is not trained on")
+    assert job.scale(workers).finish == ("Failed", "DataChanged")
+    assert mentions(
+        job.round.message, f"{workers} workers and 3 data shards", "with 3 workers", "changedData"
+    )
+    assert [shard.position for shard in job.round.stream.shards.values()] == [1, 1, 1]
 
 
-@pytest.mark.parametrize(("workers", "result"), [(2, "is not trained on"), (4, "trained on twice")])
-def test_scaling_before_the_first_iteration_warns_only_if_the_data_shards_cannot_move(workers, result):
-    def warnings_with(mobility):
+@pytest.mark.parametrize("workers", [2, 4])
+def test_a_stream_that_samples_can_be_scaled(workers):
+    job = sharded_job(3, mobility="samples")
+    job.push(0, 1, 2)
+    job.scale(workers)
+    assert (job.emitted.finish, warnings(job), job.round.stream.total) == (None, {}, workers)
+
+
+@pytest.mark.parametrize("workers", [2, 4])
+def test_data_shards_that_cannot_move_resume_with_other_workers_only_from_their_start(workers):
+    stopped = sharded_job(3, mobility="no-state")
+    stopped.push(0, 1, 2)
+    refused = sharded_job(workers, mobility="no-state", origin=origin_of(stopped))
+    assert refused.emitted.finish == ("Failed", "DataChanged")
+    restart = {"changedData": "Restart"}
+    job = sharded_job(workers, mobility="no-state", origin=origin_of(stopped), checkpoint=restart)
+    assert [reads(job, rank) for rank in range(workers)] == [[(rank, 0)] for rank in range(workers)]
+
+
+@pytest.mark.parametrize("workers", [2, 4])
+def test_scaling_before_the_first_iteration_fails_only_if_the_data_shards_cannot_move(workers):
+    def scaled(mobility):
         job = Job(3, mobility=mobility)
         job.enter(0)
         job.scale(workers)
-        return warnings(job)
+        return job
 
-    assert result in warnings_with("no-state")["DataChanged"].fact
-    assert warnings_with("movable") == {}
+    assert scaled("no-state").emitted.finish == ("Failed", "DataChanged")
+    assert (scaled("movable").emitted.finish, warnings(scaled("movable"))) == (None, {})
 
 
 def test_a_data_shard_that_another_rank_continues_after_a_resume_counts_as_handed_over():
@@ -283,14 +307,6 @@ def test_a_checkpoint_without_data_shards_continues_at_an_estimate_with_a_warnin
     job = sharded_job(2, mobility="no-state", origin=Origin(iteration=10, next_ticket=20))
     assert [reads(job, rank) for rank in (0, 1)] == [[(0, 10)], [(1, 10)]]
     assert "ShareTakenOver" in warnings(job)
-
-
-def test_a_job_that_resumes_without_the_shard_method_shares_its_stream():
-    sharded = sharded_job(2)
-    sharded.push(0, 1)
-    job = Job(2, dataset_length=None, origin=origin_of(sharded)).start()
-    assert mentions(warnings(job)["DataChanged"].fact, "no shard()", "repeats", "loses")
-    assert {assigned.data_shards for assigned in job.emitted.all(AssignTicket)} == {None}
 
 
 @pytest.mark.parametrize("seed", range(40))

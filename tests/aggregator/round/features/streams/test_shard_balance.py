@@ -11,7 +11,7 @@ from backupsync_aggregator.round.features.streams.shard_readers import (
     is_far_behind,
 )
 
-from ...round_dsl import Job
+from ...round_dsl import Job, member
 from .simulated_readers import Simulation
 
 ENDLESS = {"iterations": 10**9, "batchSize": 32}
@@ -63,20 +63,47 @@ def test_a_job_with_epochs_moves_exact_data_shards_for_balance():
     assert exact.lost_or_repeated() == 0
 
 
-@pytest.mark.parametrize(
-    ("how", "remedy"),
-    [
-        ({"training": {"epochs": 1, "batchSize": 1024}, "buffer_size": 10}, "training.iterations"),
-        ({"mobility": "no-state"}, "state_dict()"),
-    ],
-)
-def test_a_data_shard_that_may_not_move_stays_behind_with_a_warning(how, remedy):
-    simulation = simulate(2, **how).run(40)
+def test_an_inexact_data_shard_of_a_job_with_epochs_stays_behind_with_a_warning():
+    simulation = simulate(2, training={"epochs": 1, "batchSize": 1024}, buffer_size=10).run(40)
     assert simulation.handovers == 0
     (warning,) = simulation.warnings
     assert warning.reason == "DataShardBehind"
     assert mentions(warning.fact, "data shard 1 of 3", "0.0%", "33.3%")
-    assert remedy in warning.remedy
+    assert "training.iterations" in warning.remedy
+
+
+def test_a_data_shard_that_cannot_move_is_waited_for():
+    simulation = simulate(2, mobility="no-state").run(900)
+    assert simulation.smallest_share() >= 0.9
+    assert set(simulation.trained.values()) == {1}
+    assert simulation.job.round.examples == 2 * 32 * simulation.job.round.iteration
+    (warning,) = simulation.warnings
+    assert warning.reason == "DataShardBehind"
+    assert mentions(warning.fact, "have waited", "worker 1", "no state")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_equal_workers_rarely_wait_for_a_data_shard_and_get_no_warning(seed):
+    unmovable = simulate(2, slowdown=1, mobility="no-state", seed=seed).run(200)
+    movable = simulate(2, slowdown=1, seed=seed).run(200)
+    assert unmovable.job.round.examples >= 0.99 * movable.job.round.examples
+    assert unmovable.warnings == []
+
+
+def test_the_slow_worker_of_a_stream_that_samples_is_not_waited_for():
+    simulation = simulate(2, mobility="samples").run(40)
+    assert (simulation.smallest_share(), simulation.warnings) == (0, [])
+
+
+def test_a_job_fails_rather_than_leave_the_data_shard_of_a_lost_worker_behind():
+    job = Job(2, 1, mobility="no-state", training=ENDLESS).start()
+    job.leave(2)
+    while job.round.members[member(0)].assignment and job.round.members[member(1)].assignment:
+        job.push(0, 1)
+    assert job.round.iteration == 7
+    job.tick(1)
+    assert mentions(job.round.message, "waits for worker 2", "state_dict()")
+    assert job.tick(600).finish == ("Failed", "BelowQuorum")
 
 
 def test_a_job_that_ends_before_a_handover_is_worth_its_buffer_warns_at_its_end():
