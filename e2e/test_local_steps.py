@@ -12,11 +12,12 @@ from support.warning_events import LOST_AGGREGATOR
 pytestmark = [pytest.mark.exclusive, pytest.mark.full]
 
 
+@pytest.mark.timeout(900)
 def test_the_example_is_applied_and_learns(ns: Namespace) -> None:
     example = Path(__file__).parents[1] / "examples" / "charlm_across.yaml"
     ns.api.kubectl("--namespace", ns.name, "apply", "-f", str(example))
     job = ns.job("charlm-across")
-    job.wait_until_succeeded()
+    job.wait_until_succeeded(timeout=600)  # four minutes of training on two cores, and three shards start
     assert job.status["progress"]["iteration"] == 20
     assert job.status["progress"]["evaluation"]["test_loss"] < 2.7
 
