@@ -128,9 +128,10 @@ def test_other_lengths_after_a_resume_are_reported(job):
     assert reasons_of(job) == {"DataChanged"}
 
 
-def test_workers_with_different_lengths_are_reported(job):
-    assert write(job, "LengthsOfItsOwn").run() == 0, job.explain()
-    assert reasons_of(job) == {"DataDiffers"}
+def test_workers_with_different_lengths_fail_the_job(job):
+    assert write(job, "LengthsOfItsOwn").run() == 1
+    reason, message = failed_with(job)
+    assert (reason, "other lengths" in message) == ("WrongData", True)
 
 
 @pytest.mark.parametrize(

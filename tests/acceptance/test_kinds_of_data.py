@@ -58,7 +58,7 @@ def test_sentences_of_unequal_length_fail_once_and_name_the_missing_method(jobs)
 
 
 def test_a_broken_item_costs_its_mini_batch_alone_and_is_named(jobs):
-    job = job_of(jobs, "OneBrokenItem", training={"epochs": 1})
+    job = job_of(jobs, "OneBrokenItem", training={"epochs": 1, "maxLeftOut": 0.02})
     assert job.run() == 0, job.explain()
     assert sorted(numbers_by_pass(job)[0]) == [n for n in range(60) if n != 7]
     (left_out,) = job.lines(LeftOut)

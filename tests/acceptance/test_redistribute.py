@@ -222,7 +222,11 @@ def test_a_program_without_memory_to_accumulate_sends_one_gradient_per_mini_batc
 def test_a_faulty_example_costs_only_its_own_mini_batch(job):
     loader = LoaderSpec(dropLast=True)
     ((faulty, *_),) = undisturbed([5], loader=loader)
-    write(job, args={"fault": "nan", "faulty_example": faulty}, training={"loader": {"dropLast": True}})
+    write(
+        job,
+        args={"fault": "nan", "faulty_example": faulty},
+        training={"loader": {"dropLast": True}, "maxLeftOut": 1},
+    )
     run_without(job, {3: 0, 2: 0})
     good = [ticket for ticket in range(80) if faulty not in undisturbed([ticket], loader=loader)[0]]
     assert_weights(job, plain_loop(job, undisturbed(good[: WORKERS * ITERATIONS], loader=loader)))

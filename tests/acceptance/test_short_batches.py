@@ -65,7 +65,7 @@ def test_it_is_left_out_without_a_crash(jobs, args, size, per_epoch, sections):
 
 def test_a_faulty_item_in_it_is_reported_as_one(jobs):
     args = {"fault": "item", "data": "stream"}
-    job = write(jobs("item"), args, {"epochs": 1}, aggregation={"maxRequeues": 1})
+    job = write(jobs("item"), args, {"epochs": 1, "maxLeftOut": 1}, aggregation={"maxRequeues": 1})
     assert job.run() == 0, job.explain()
     assert mentions(warnings(job)["MiniBatchesLeftOut"], "a wrong label", "dataset items")
     assert "dropLast" not in job.explain()
@@ -99,7 +99,9 @@ def test_the_job_resumes_with_drop_last(jobs, data, examples):
 
 def test_the_crash_of_a_script_names_drop_last(jobs):
     program = {"entrypoint": None, "script": "loop.py"}
-    job = write(jobs("script"), {}, {"epochs": 1}, program=program, aggregation={"maxRequeues": 1})
+    job = write(
+        jobs("script"), {}, {"epochs": 1, "maxLeftOut": 1}, program=program, aggregation={"maxRequeues": 1}
+    )
     (job.directory / "loop.py").write_text(SCRIPT)
     assert job.run() == 0, job.explain()
     (left_out,) = job.lines(LeftOut)

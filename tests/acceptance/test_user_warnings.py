@@ -13,7 +13,7 @@ def job(module_jobs):
     job = module_jobs("imperfect").write(
         program={"entrypoint": None, "script": "imperfect.py"},
         aggregation={"workers": 1, "backupWorkers": 1, "droppedBatches": "Discard"},
-        training={"iterations": 40, "batchSize": 16, "evaluation": {"everyIterations": 25}},
+        training={"iterations": 40, "batchSize": 16, "maxLeftOut": 1, "evaluation": {"everyIterations": 25}},
     )
     assert job.run() == 0, job.explain()
     return job
