@@ -18,10 +18,15 @@ from backupsync.wire.stream_start import DIGEST_BYTES, is_other_start
 from backupsync_worker.data.hugging_face import epoch_changes_examples
 from backupsync_worker.data.stream_cache import BatchCache, StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
-from backupsync_worker.data.stream_restore import begin_next_pass, restore, starts_where_it_stopped
+from backupsync_worker.data.stream_restore import (
+    begin_next_pass,
+    copy_of_stream,
+    restore,
+    starts_where_it_stopped,
+)
 from backupsync_worker.data.stream_sampler import StreamSampler
 from backupsync_worker.data.stream_snapshots import Snapshot, SnapshotTaker, UnusableStateError, has_state
-from backupsync_worker.data.stream_start import StartRecorder, start_of_copy
+from backupsync_worker.data.stream_start import StartRecorder, keeps_entropy, start_of_copy
 
 ENDLESS: Final = sys.maxsize
 """The number of passes in a job that does not count epochs."""
@@ -167,7 +172,13 @@ class StreamReader:
 
     def _has_other_start(self, saved: bytes) -> bool:
         count = len(saved) // DIGEST_BYTES
-        read_copy = partial(start_of_copy, self._dataset, self.batching, self.micro_batch_size, count)
+        if keeps_entropy(self._dataset):
+            return False
+        try:
+            unread = copy_of_stream(self._dataset)  # first, as a read may advance its generator or its epoch
+        except Exception:  # without a second read, a change cannot be told from random examples
+            return False
+        read_copy = partial(start_of_copy, unread, self.batching, self.micro_batch_size, count)
         start = self._start
         if self.uses_state and not start.digests:  # a restore needs the stream unread
             own = read_copy()

@@ -12,10 +12,14 @@ from backupsync_worker.data.module_settings import variables_read_by
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
 from backupsync_worker.data.stream_restore import copy_of_stream
+from backupsync_worker.tensors.generator_search import find_generators
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.references import reachable
 
 MAX_HASH_SECONDS: Final = 0.5
 """The time that a reader spends on hashing beyond the first `SAVED_EXAMPLES`, once in its life."""
+MIN_ENTROPY_SEED: Final = 2**32
+"""`torch.Generator.seed()` takes 64 bits from the system's entropy. A seed that a person chose is smaller."""
 
 
 class StartRecorder:
@@ -95,6 +99,16 @@ def start_of_copy(stream: Any, batching: StreamBatching, micro_batch_size: int, 
     except Exception:  # the read that is trained on reports it
         return None
     return digests
+
+
+def keeps_entropy(stream: Any) -> bool:
+    """Whether a torch generator of the stream may have an entropy seed, which its copies would share."""
+    reseeded = set(map(id, KEPT_GENERATORS.reseeded()))
+    own = (generator for _, generator, _ in find_generators({"": stream}) if id(generator) not in reseeded)
+    return any(
+        isinstance(generator, torch.Generator) and generator.initial_seed() >= MIN_ENTROPY_SEED
+        for generator in own
+    )
 
 
 def _holds_trained_model(stream: Any) -> bool:
