@@ -116,6 +116,13 @@ def test_a_loss_in_the_last_mini_batch_fails_the_job_too():
     assert job.round.reason == "TooMuchLeftOut"
 
 
+def test_a_job_that_ends_early_is_judged_by_the_examples_that_it_has_had():
+    job = job_over(400, iterations=10**6)
+    job.push(0, finite=False)
+    job.push(0)
+    assert job.finished(0).finish == ("Failed", "TooMuchLeftOut")
+
+
 def test_the_losses_of_earlier_aggregators_count():
     job = job_over(400, origin=Origin(lost_examples=4), epochs=1)
     train(job, unreadable={10})
