@@ -74,7 +74,6 @@ from backupsync_aggregator.network.peers import Peers
 from backupsync_aggregator.network.shard_links import ShardLinks, link_wire
 from backupsync_aggregator.network.transport import Link, Sender
 from backupsync_aggregator.round import AnyRound, ReplayRound, Round, VirtualRound
-from backupsync_aggregator.round.data.lost_examples import LostExamples
 from backupsync_aggregator.round.data.tickets import GivenUp
 from backupsync_aggregator.round.events import DataLength, Event, WrongData
 from backupsync_aggregator.round.features.evaluation.evaluation_state import SavedEvaluations
@@ -607,12 +606,10 @@ class Service:
         """Return the part of a checkpoint that is not tensors."""
         unwritten = self._saver.best.unwritten
         given_up = self._round.given_up if isinstance(self._round, Round) else GivenUp()
-        lost = self._round.lost if isinstance(self._round, Round) else LostExamples(0)
         counters = self._recorder.counters
         counters = msgspec.structs.replace(  # a resumed job tries these again
             counters,
             left_out=counters.left_out - len(given_up.skipped),
-            examples_left_out=counters.examples_left_out - len(lost.unreadable),
             skipped_batches=counters.skipped_batches - len(given_up.declined),
         )
         return {
@@ -624,7 +621,7 @@ class Service:
             "returned": sorted(
                 {*self._round.returned, *given_up.skipped, *given_up.not_finite, *given_up.declined}
             ),
-            "lost_examples": lost.final,
+            "lost_examples": self._round.lost.final if isinstance(self._round, Round) else 0,
             "chosen": list(self._round.chosen) if isinstance(self._round, Round) else [],
             "unwritten_best": msgspec.to_builtins(unwritten.best) if unwritten else None,
             "plateau": msgspec.to_builtins(self._round.plateau) if isinstance(self._round, Round) else {},

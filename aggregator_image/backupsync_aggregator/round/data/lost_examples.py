@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from backupsync.batch_ranges import ExampleRanges
+from backupsync.trace import LeftOut
 from backupsync_aggregator.round.data.data_position import count_examples, slice_ranges
 
 
@@ -20,6 +21,8 @@ class LostExamples:
         self.unreadable: dict[int, bool] = {}
         """The unreadable examples of unfinished mini-batches, and whether another example takes each one's
         place."""
+        self.unrecorded: dict[int, LeftOut] = {}
+        """The trace line of each of them, which is written once its loss is final."""
         self.cause = ""
         """What has happened in the latest loss."""
 
@@ -49,11 +52,18 @@ class LostExamples:
         padding = sum(self.unreadable[position] for position in positions)
         return slice_ranges(kept * (padding + 1), 0, count_examples(kept) + padding)
 
-    def note_update(self, unfinished: Iterable[ExampleRanges]) -> None:
-        """Make the losses final, apart from the unreadable examples in the `unfinished` mini-batches."""
+    def note_update(self, unfinished: Iterable[ExampleRanges]) -> list[LeftOut]:
+        """Make the losses final, apart from the unreadable examples in the `unfinished` mini-batches.
+
+        Returns the trace lines of the other unreadable examples.
+        """
         total = self.total
         if self.unreadable:
             positions = (position for ranges in unfinished for position in self.unreadable_in(ranges))
             self.unreadable = {position: self.unreadable[position] for position in positions}
         self.in_mini_batches = 0
         self.final = total - len(self.unreadable)
+        return [
+            self.unrecorded.pop(position)
+            for position in sorted(self.unrecorded.keys() - self.unreadable.keys())
+        ]
