@@ -144,6 +144,27 @@ def test_slow_hashes_end_with_those_that_a_checkpoint_keeps(monkeypatch, seconds
     assert max(len(one.digests) for one in worker.sent if isinstance(one, StreamStart)) == 8 * count
 
 
+class Counted:
+    """Counts how often it is hashed."""
+
+    reads = 0
+
+    @property
+    def getbands(self):
+        Counted.reads += 1
+        raise AttributeError
+
+
+@pytest.mark.parametrize(("seconds", "looks"), [(60, 19), (0, 2)])
+def test_a_large_attribute_of_a_stream_is_hashed_only_in_part_and_for_a_while(monkeypatch, seconds, looks):
+    monkeypatch.setattr(stream_start, "MAX_WATCH_SECONDS", seconds)
+    monkeypatch.setattr(Counted, "reads", 0)
+    stream = Numbers()
+    stream.index = {number: Counted() for number in range(5000)}
+    Worker(stream).read(0, 10)
+    assert 900 * looks <= Counted.reads <= 1000 * looks
+
+
 def test_the_hash_of_an_example_is_the_one_that_checkpoints_keep():
     example = {
         "ids": torch.arange(1000),

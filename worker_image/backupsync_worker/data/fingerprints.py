@@ -4,8 +4,10 @@ Checkpoints keep the hashes of a stream's first examples, so an example's hash m
 """
 
 import hashlib
+import logging
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, Final
 
 import numpy as np
@@ -30,15 +32,16 @@ _MAX_DEPTH: Final = 6
 deeply, unless it refers to itself or to its dataset."""
 
 
-def fingerprint(value: Any, *, whole: bool = False) -> bytes:
+def fingerprint(value: Any, *, whole: bool = False, max_parts: int | None = None) -> bytes:
     """Return a hash that is equal for equal values in any process.
 
     Unless `whole`, it covers only small samples, and rounds floats, whose last bits depend on the CPU. Arrays
-    with more than `_MAX_WHOLE_ELEMENTS` elements are always sampled.
+    with more than `_MAX_WHOLE_ELEMENTS` elements are always sampled. With `max_parts`, it ends after about
+    that many values.
     """
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
     try:
-        for part in _parts(value, whole, _MAX_DEPTH):
+        for part in islice(_parts(value, whole, _MAX_DEPTH), max_parts):
             digest.update(part)
             digest.update(b";")
     except Exception:  # a check must not fail a job, whatever its examples are
@@ -78,7 +81,7 @@ def _parts(value: Any, whole: bool, depth: int) -> Iterator[bytes | memoryview]:
         yield b"%.6g" % float(value)
     elif isinstance(value, int | float | np.generic | None):
         yield repr(value).encode()
-    elif not depth:
+    elif not depth or isinstance(value, logging.Logger):  # which refers to all other loggers
         return
     elif isinstance(value, deque):
         yield from _parts(list(value), whole, depth)

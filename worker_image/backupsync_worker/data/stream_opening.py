@@ -70,7 +70,7 @@ def open_stream(
         with suppress(Exception):  # copying can raise anything
             opener = ShardOpener(dataset)
     whole = hugging_face.streams_in(dataset)  # first, as `shard` may change the dataset
-    settings = _Settings.of(dataset)
+    settings = _Settings.of(dataset) if has_shard_method(dataset) else None
     shard = own_shard(dataset, *((0, 1) if reading == "all" else own))
     KEPT_GENERATORS.collect(shard=shard)
     if shard is None or reading == "all":
@@ -87,7 +87,7 @@ def open_stream(
     mobility = "other-dataset" if is_other_dataset else _mobility(dataset, shard, opener, settings)
     readers = ShardReaders(own, shard, create_reader, opener if mobility == "movable" else None)
     uses_state = readers.reader(own).uses_state
-    if reading == "again" and not uses_state:
+    if reading == "again" and not uses_state and mobility != "samples":
         link.notice(*APPROXIMATE_RESUME)
     position = ShardPosition(own.total, unread=reading == "first")
     sharded = ShardedStream(dataset, readers, own, position, mobility, submit, link)
@@ -113,10 +113,10 @@ class _Settings(NamedTuple):
         )
 
 
-def _mobility(dataset: Any, shard: Any, opener: ShardOpener | None, before: _Settings) -> Mobility:
+def _mobility(dataset: Any, shard: Any, opener: ShardOpener | None, before: _Settings | None) -> Mobility:
     if shard is dataset:
         # If `shard` leaves the stream as it is, only their random numbers tell the data shards apart.
-        samples = hugging_face.node_split(dataset) is None and before.are_those_of(dataset)
+        samples = before is not None and before.are_those_of(dataset)
         return "samples" if samples else "not-independent"
     if not has_state(shard):
         return "no-state"

@@ -18,6 +18,10 @@ from backupsync_worker.tensors.references import reachable
 
 MAX_HASH_SECONDS: Final = 0.5
 """The time that a reader spends on hashing beyond the first `SAVED_EXAMPLES`, once in its life."""
+MAX_WATCH_SECONDS: Final = 0.1
+"""The time after which a reader stops looking whether training changes its stream. It looks at least once."""
+_WATCHED_VALUES: Final = 1000
+"""How many values it then hashes of the stream and of each variable, which may hold millions."""
 MIN_ENTROPY_SEED: Final = 2**32
 """`torch.Generator.seed()` takes 64 bits from the system's entropy. A seed that a person chose is smaller."""
 
@@ -37,6 +41,7 @@ class StartRecorder:
         self._limit = COMPARED_EXAMPLES if is_compared else SAVED_EXAMPLES
         self.next_number = 0
         self._hash_seconds = 0.0
+        self._watch_seconds = 0.0
         self._reported_bytes = 0
         self._after_read: bytes | None = None
         """The hash of the stream's attributes and variables when the reader last returned."""
@@ -68,10 +73,15 @@ class StartRecorder:
     def after_reading(self) -> None:
         """Note the stream's attributes before the reader returns, and training goes on."""
         is_watched = not self.is_complete and 0 < self.count < SAVED_EXAMPLES
-        self._after_read = self._hash_stream() if is_watched else None
+        has_time = self._watch_seconds <= MAX_WATCH_SECONDS
+        self._after_read = self._hash_stream() if is_watched and has_time else None
 
     def _hash_stream(self) -> bytes:
-        return b"".join(map(fingerprint, (self._stream, *variables_read_by(self._stream))))
+        began = time.monotonic()
+        values = (self._stream, *variables_read_by(self._stream))
+        digest = b"".join(fingerprint(value, max_parts=_WATCHED_VALUES) for value in values)
+        self._watch_seconds += time.monotonic() - began
+        return digest
 
     def _give_up(self) -> None:
         self.digests = b""
