@@ -16,7 +16,8 @@ DATA_CHANGED = groups.TRAINING_WARNINGS.declare(
 )
 DATA_DIFFERS = groups.TRAINING_WARNINGS.declare(
     "DataDiffers",
-    "Workers have read different examples as the same mini-batch, and the job [cannot be sure]"
+    "Workers have read different examples as the same mini-batch, or data shards overlap, and the job "
+    "[cannot be sure]"
     "(../advanced/data-checks.md#what-is-only-a-warning) that this is a mistake. If their orders differ, "
     "some examples are seen twice, and some never. The report has no `coverage`.",
     remedy="Give every worker the same data in the same order: seed every shuffle, sort files by name, and "

@@ -130,6 +130,9 @@ class DataShardBatch(NamedTuple):
     number: Index
 
 
+StartExtent = Literal["growing", "limit", "whole"]
+"""How far the hashes of a stream's start reach. `growing`: more will follow. `limit`: as far as the worker
+hashes. `whole`: to the end of the first pass."""
 Ending = Literal["data", "pass", "no-restart"]
 """What has ended when a worker has no mini-batch. `data`: all passes that the job asks for. `pass`: the last
 pass that `DataShardReads` allows, although the data shard has another. `no-restart`: a stream that had no
@@ -306,6 +309,7 @@ class StreamStart(Message, tag="stream-start", frozen=True):
     its dataset."""
     shard: DataShard | None = None
     """The data shard that begins with these examples; None for a stream that all workers share."""
+    extent: StartExtent = "growing"
 
 
 class StreamState(Message, tag="stream-state", frozen=True):

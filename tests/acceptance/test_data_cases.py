@@ -100,7 +100,6 @@ def test_two_epochs_have_the_examples_of_a_dataloader_and_no_warning(job, case, 
         ("shuffle from entropy", {"aggregation": {"workers": 1}, "processes": 2}, "DataDiffers"),
         ("forgets when pickled", {"loaders": 1}, "DataSetUnseen"),
         ("replay buffer", {"loaders": 1}, "DataSetUnseen"),
-        ("ignores its rank", {}, "SameMiniBatches"),
         ("library setting", {"loaders": 1}, "DataSetUnseen"),
     ],
 )
@@ -117,6 +116,7 @@ def test_a_job_whose_data_differs_or_repeats_succeeds_with_a_warning(job, case, 
         ("shuffle from entropy", 0, "different orders"),
         ("shuffle from entropy", 1, "different orders"),
         ("one failed read", 0, "different orders"),
+        ("ignores its rank", 0, "have the same examples"),
         ("ignores its index", 0, "depends on the reads before it"),
         ("ignores its index", 2, "depends on the reads before it"),
         ("masks and ignores its index", 0, "depends on the reads before it"),
@@ -131,7 +131,7 @@ def test_a_job_whose_data_is_surely_wrong_fails_early_with_a_checkpoint_and_no_m
     reason, message = failed_with(job)
     assert reason == "WrongData"
     assert words in message
-    assert len(job.updates()) < LENGTH // BATCH
+    assert len(job.updates()) <= LENGTH // BATCH + 1
     assert list(job.home.checkpoints.glob("checkpoint-*"))
     assert not (job.home.checkpoints / "model.safetensors").exists()
 

@@ -8,7 +8,15 @@ from msgspec import UNSET, UnsetType
 from backupsync import reasons
 from backupsync.control_api import DesiredMember
 from backupsync.control_api import MemberId as MemberId  # noqa: PLC0414 -- most events name one
-from backupsync.wire.messages import Commit, DataShard, Ending, Mobility, Timing, is_exception_reason
+from backupsync.wire.messages import (
+    Commit,
+    DataShard,
+    Ending,
+    Mobility,
+    StartExtent,
+    Timing,
+    is_exception_reason,
+)
 
 DISCONNECTED: Final = "disconnected: "
 """The prefix of `MemberLeft.detail` if the worker announced that it leaves, instead of timing out. The
@@ -135,6 +143,7 @@ class StreamStarted:
     member: MemberId
     digests: bytes
     shard: DataShard | None = None
+    extent: StartExtent = "growing"
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,6 @@
 """A worker recognizes a changed stream and a wrong split, and takes no random or fed stream for one."""
 
+import itertools
 import random
 from collections import deque
 
@@ -147,22 +148,22 @@ def test_slow_hashes_end_with_those_that_a_checkpoint_keeps(monkeypatch, seconds
 class Counted:
     """Counts how often it is hashed."""
 
-    reads = 0
+    reads = itertools.count()
 
     @property
     def getbands(self):
-        Counted.reads += 1
+        next(Counted.reads)
         raise AttributeError
 
 
 @pytest.mark.parametrize(("seconds", "looks"), [(60, 19), (0, 2)])
 def test_a_large_attribute_of_a_stream_is_hashed_only_in_part_and_for_a_while(monkeypatch, seconds, looks):
     monkeypatch.setattr(stream_start, "MAX_WATCH_SECONDS", seconds)
-    monkeypatch.setattr(Counted, "reads", 0)
+    monkeypatch.setattr(Counted, "reads", itertools.count())
     stream = Numbers()
     stream.index = {number: Counted() for number in range(5000)}
     Worker(stream).read(0, 10)
-    assert 900 * looks <= Counted.reads <= 1000 * looks
+    assert 900 * looks <= next(Counted.reads) <= 1000 * looks
 
 
 def test_the_hash_of_an_example_is_the_one_that_checkpoints_keep():

@@ -190,7 +190,7 @@ class StreamProgress:
         shard = None if index is None else DataShard(index, self._batching.shards)
         self._awaits_start = report.is_recording
         if report.start is not None:
-            self._link.send(StreamStart(report.start, shard))
+            self._link.send(StreamStart(report.start, shard, report.start_extent))
         if report.snapshot is not None:
             self._link.send(StreamState(report.snapshot.end, report.snapshot.encode(), index is not None))
         if report.was_exact is not None and shard is not None:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from backupsync.wire.messages import StartExtent
 from backupsync.wire.stream_start import DIGEST_BYTES, is_other_start
 from backupsync_worker.data.hugging_face import epoch_changes_examples
 from backupsync_worker.data.stream_cache import BatchCache, StreamExamples
@@ -72,6 +73,7 @@ class Report(NamedTuple):
     """Whether the stream had no examples in a pass although an earlier one had, which has ended the data."""
     start: bytes | None = None
     """The hashes of the stream's first examples, as in the message `StreamStart`, if there are news."""
+    start_extent: StartExtent = "growing"
     is_recording: bool = False
     """Whether a later report may have more of them."""
 
@@ -133,7 +135,7 @@ class StreamReader:
         self._position = 0
         self._cache = cache or BatchCache()
         self._sampler = StreamSampler()
-        self._start = StartRecorder(dataset, is_compared=rank is None and passes < ENDLESS)
+        self._start = StartRecorder(dataset, is_compared=passes < ENDLESS)
         self._awaited: dict[int, StreamExamples | None] = {}
         """The requested mini-batches that the reader did not reach in time, by number, with their examples
         once they are read. A prefetch may read past them, and they may be too large for the cache."""
@@ -211,6 +213,7 @@ class StreamReader:
             self._was_exact,
             self._cannot_restart,
             self._start.take_news(),
+            self._start.extent,
             is_recording=not self._start.is_complete and self._position <= self._start.next_number,
         )
         self._unreported = None

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import torch
 
+from backupsync.wire.messages import StartExtent
 from backupsync.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES, SAVED_EXAMPLES
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.module_settings import variables_read_by
@@ -33,18 +34,23 @@ class StartRecorder:
     """
 
     def __init__(self, stream: Any, *, is_compared: bool) -> None:
-        """`is_compared` asks for the further hashes by which workers compare a shared stream's order."""
+        """`is_compared` asks for the further hashes that a job with `epochs` compares between workers."""
         self.digests = b""
-        self.is_complete = False
+        self.extent: StartExtent = "growing"
         self.is_fed = False
         self._stream = stream
         self._limit = COMPARED_EXAMPLES if is_compared else SAVED_EXAMPLES
         self.next_number = 0
         self._hash_seconds = 0.0
         self._watch_seconds = 0.0
-        self._reported_bytes = 0
+        self._has_news = False
         self._after_read: bytes | None = None
         """The hash of the stream's attributes and variables when the reader last returned."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether no more examples are hashed."""
+        return self.extent != "growing"
 
     @property
     def count(self) -> int:
@@ -58,12 +64,17 @@ class StartRecorder:
         if not number and _holds_trained_model(self._stream):
             self._give_up()
             return
+        is_saved = self.count < SAVED_EXAMPLES
         began = time.monotonic()
         self.digests += b"".join(map(fingerprint, examples[: self._limit - self.count]))
         self._hash_seconds += time.monotonic() - began
         self.next_number += 1
         is_slow = self.count >= SAVED_EXAMPLES and self._hash_seconds > MAX_HASH_SECONDS
-        self.is_complete = not examples or is_slow or self.count >= self._limit
+        if not examples:
+            self.extent = "whole"
+        elif is_slow or self.count >= self._limit:
+            self.extent = "limit"
+        self._has_news = self._has_news or is_saved or self.is_complete
 
     def before_reading(self) -> None:
         """Check that nothing has changed the stream since `after_reading`."""
@@ -85,18 +96,15 @@ class StartRecorder:
 
     def _give_up(self) -> None:
         self.digests = b""
-        self.is_complete = True
+        self.extent = "limit"
         self.is_fed = True
-        self._reported_bytes = -1
+        self._has_news = True
 
     def take_news(self) -> bytes | None:
-        """Return all hashes if they are due: beyond `SAVED_EXAMPLES`, only once doubled or complete."""
-        size = len(self.digests)
-        is_due = self.is_complete or size >= 2 * self._reported_bytes or self.count <= SAVED_EXAMPLES
-        if size == self._reported_bytes or not is_due:
-            return None
-        self._reported_bytes = size
-        return self.digests
+        """Return all hashes if there are more for a checkpoint, or if they have just become complete."""
+        has_news = self._has_news
+        self._has_news = False
+        return self.digests if has_news else None
 
 
 def start_of_copy(stream: Any, batching: StreamBatching, micro_batch_size: int, count: int) -> bytes | None:

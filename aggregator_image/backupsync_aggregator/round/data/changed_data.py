@@ -4,6 +4,7 @@ A dataset that only has another length is left to `resuming.py`.
 """
 
 from dataclasses import replace
+from typing import Final
 
 from msgspec import UnsetType
 
@@ -17,6 +18,11 @@ from backupsync_aggregator.round.job.termination import end
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.trace_lines import warn_once
 
+_OTHER_START: Final = (
+    "the stream begins with other examples than when the job was stopped, as with other files, another "
+    "transformation or a seed from the clock"
+)
+
 
 def on_ready(state: State, event: events.MemberReady) -> None:
     """Compare what a worker reports about its data with the checkpoint, before the job continues there."""
@@ -26,7 +32,7 @@ def on_ready(state: State, event: events.MemberReady) -> None:
     has_other_start = streams.note_checked(state, event)
     if not other_kind and not has_other_start:
         return
-    fact = other_kind or "the stream begins with other examples than when the job was stopped"
+    fact = other_kind or _OTHER_START
     only_data_shards = not other_kind and event.mobility is not None
     if not state.finished_at_start:  # any data will do
         _restart(state, event, only_data_shards=only_data_shards)

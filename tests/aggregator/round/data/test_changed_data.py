@@ -133,8 +133,28 @@ def test_a_stream_that_begins_differently_in_two_workers_has_no_fingerprint(seco
 def test_different_orders_fail_a_job_with_epochs(length, finish):
     job = enter(Job(2, dataset_length=None, training={length: 5}), 0, 1)
     for rank in (0, 1):
-        job.on(events.StreamStarted(member(rank), digests(random.Random(rank).sample(range(500), 200))))
+        order = random.Random(rank).sample(range(500), 500)
+        job.on(events.StreamStarted(member(rank), digests(order), extent="whole"))
     assert job.emitted.finish == finish
+
+
+@pytest.mark.parametrize(
+    ("length", "mobility", "extent", "shift", "reason", "warnings"),
+    [
+        ("epochs", "movable", "whole", 0, "WrongData", []),
+        ("epochs", "movable", "whole", 50, "", ["DataDiffers"]),
+        ("iterations", "movable", "limit", 0, "", ["DataDiffers"]),
+        ("epochs", "movable", "whole", 100, "", []),
+        ("epochs", "movable", "growing", 0, "", []),
+        ("epochs", "samples", "whole", 0, "", []),
+    ],
+)
+def test_data_shards_with_the_same_examples(length, mobility, extent, shift, reason, warnings):
+    job = enter(Job(2, mobility=mobility, training={length: 5}), 0, 1)
+    for rank in (0, 1):
+        start = digests(range(rank * shift, rank * shift + 100))
+        job.on(events.StreamStarted(member(rank), start, DataShard(rank, 2), extent))
+    assert (job.round.reason, [line.reason for line in job.emitted.lines(Noticed)]) == (reason, warnings)
 
 
 @pytest.mark.parametrize(("start", "reason"), [(range(8), "WrongData"), (range(8, 16), "")])

@@ -5,6 +5,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.wire.stream_start import DIGEST_BYTES, SAVED_EXAMPLES, is_other_start
+from backupsync_aggregator.round.events import StreamStarted
 
 ESTIMATED_POSITIONS: Final = reasons.Remark(
     reasons.SHARE_TAKEN_OVER,
@@ -72,8 +73,8 @@ class StreamStarts:
         """As in `SavedStream.starts`."""
         self.unchecked = dict(saved or {})
         """Those of the checkpoint that no worker has compared with its own stream yet."""
-        self.latest: dict[int, bytes] = {}
-        """All hashes of a shared stream from the two ranks that have reported last."""
+        self.latest: StreamStarted | None = None
+        """The last complete report, with which the next one is compared."""
         self.is_comparable = True
         """False if the workers' streams may differ on purpose: training feeds them, or a script switches."""
 
@@ -93,7 +94,7 @@ class StreamStarts:
         """Forget the fingerprint, because the data has changed."""
         self.digests = {} if self.is_comparable else None
         self.unchecked = {}
-        self.latest = {}
+        self.latest = None
 
 
 class StateHistory:

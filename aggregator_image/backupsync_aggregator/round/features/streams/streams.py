@@ -6,7 +6,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.wire.messages import DataShard, Ending, StreamStart
-from backupsync.wire.stream_start import is_other_order
+from backupsync.wire.stream_start import is_other_order, overlap
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.data.tickets import GivenUp
 from backupsync_aggregator.round.features.states import StreamPosition, StreamsState
@@ -23,6 +23,10 @@ _ORDER_REMEDY: Final = (
     "after its shuffle(); or give each worker its own part with a method shard(rank, total), which may "
     "return self if the stream samples at random"
 )
+_SHARD_REMEDY: Final = (
+    "let shard(rank, total) divide the data by its arguments, and shuffle before that only with a generator "
+    "that has its own seed; if the stream samples at random, return self"
+)
 
 
 def on_state(state: State, event: events.StreamStateTaken) -> None:
@@ -36,26 +40,47 @@ def on_state(state: State, event: events.StreamStateTaken) -> None:
 
 
 def on_start(state: State, event: events.StreamStarted) -> None:
-    """Record the hashes of a stream's first examples, and fail if workers read different orders."""
+    """Record the hashes of a stream's first examples, and compare them with those of another worker."""
     starts = state.streams.starts
     shards = state.streams.shards
-    if event.shard is not None:
-        if shards is not None and event.shard.total == shards.positions.total:
-            starts.add(event.shard.index, event.digests)
+    if event.shard is not None and (shards is None or event.shard.total != shards.positions.total):
         return
-    starts.add(SHARED, event.digests)
-    rank = event.member.rank
-    starts.latest.pop(rank, None)
-    starts.latest = dict([*starts.latest.items(), (rank, event.digests)][-2:])
+    starts.add(SHARED if event.shard is None else event.shard.index, event.digests)
+    if event.extent == "growing" or not starts.is_comparable:
+        return
+    other = starts.latest
+    starts.latest = event
+    if other is None:
+        return
+    if event.shard is None:
+        _compare_orders(state, other, event)
+    elif shards is not None and shards.obstacle != "samples":
+        _compare_data_shards(state, other, event)
+
+
+def _compare_orders(state: State, first: events.StreamStarted, second: events.StreamStarted) -> None:
     # Without `epochs`, workers that each draw files at random cannot be told from this, and are correct.
-    needs_one_order = state.spec.training.epochs is not None and starts.is_comparable
-    if needs_one_order and len(starts.latest) > 1 and is_other_order(*starts.latest.values()):
-        first, second = sorted(starts.latest)
+    if state.spec.training.epochs is None or first.member.rank == second.member.rank:
+        return
+    if is_other_order(first.digests, second.digests, are_whole=first.extent == second.extent == "whole"):
         fact = (
-            f"workers {first} and {second} read the stream's examples in different orders, so an epoch would "
-            "repeat some and leave out others"
+            f"workers {first.member.rank} and {second.member.rank} read the stream's examples in different "
+            "orders, so an epoch would repeat some and leave out others"
         )
         on_wrong_data(state, events.WrongData(fact, _ORDER_REMEDY))
+
+
+def _compare_data_shards(state: State, first: events.StreamStarted, second: events.StreamStarted) -> None:
+    if first.shard is None or second.shard is None or first.shard == second.shard:
+        return
+    shared = overlap(first.digests, second.digests)
+    fact = f"data shards {first.shard.index} and {second.shard.index} have"
+    if shared == "most" and state.spec.training.epochs is not None:
+        fact += " the same examples, so an epoch would train on them several times"
+        on_wrong_data(state, events.WrongData(fact, _SHARD_REMEDY))
+    elif shared != "none":
+        fact += " examples in common, so some are repeated, and others may never be used"
+        warn_once(state, reasons.DATA_DIFFERS, fact, f"unless they repeat on purpose, {_SHARD_REMEDY}")
 
 
 def unchecked_start(state: State, rank: int) -> StreamStart | None:
