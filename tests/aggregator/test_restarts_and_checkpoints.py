@@ -23,7 +23,7 @@ from backupsync_aggregator.checkpoints.interval import PreemptionSchedule
 
 from .running_aggregator import CHUNK, SIZE, RunningAggregator, desired
 
-SPARE = {"training": {"iterations": 6}, "checkpoint": {"everyIterations": 2}}
+SPARE = {"training": {"iterations": 6, "maxLeftOut": 1}, "checkpoint": {"everyIterations": 2}}
 
 
 def train(peers, iterations):

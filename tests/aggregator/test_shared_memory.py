@@ -70,7 +70,7 @@ def test_parameters_mapped_by_a_script_stay_until_it_starts_the_next_version(sta
 
 
 def test_released_parameters_are_shared_again_with_a_worker_that_must_repeat(start, join):
-    aggregator = start({"training": {"iterations": 10}})
+    aggregator = start({"training": {"iterations": 10, "maxLeftOut": 1}})
     peers = [join(aggregator, rank, maps=True) for rank in range(3)]
     assigns = [peer.assigned() for peer in peers]
     seen = bytes(peers[2].view)

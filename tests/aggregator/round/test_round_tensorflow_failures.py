@@ -37,7 +37,7 @@ def test_a_worker_is_notified_that_its_gradient_was_dropped_and_its_data_is_not_
 
 def test_the_end_of_the_data_does_not_deadlock_20342():
     """60 of 64 replicas to aggregate: stuck for ever after 27 workers had run out of data."""
-    job = Job(workers=60, backups=4).start()
+    job = Job(workers=60, backups=4, training={"epochs": 1}).start()
     for rank in range(27):
         job.exhaust(rank)
     others = range(27, 64)
@@ -45,7 +45,7 @@ def test_the_end_of_the_data_does_not_deadlock_20342():
     assert (line.required, line.accepted, line.note) == (60, 37, "EndOfData")
     for rank in others:
         job.exhaust(rank)
-    assert job.round.reason == "EndOfData"
+    assert job.round.reason == "Completed"
     assert job.round.phase == "Evaluating"
 
 

@@ -48,9 +48,16 @@ def test_caches_and_augmentation_give_no_warning(create):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("workers", [1, 2])
-@pytest.mark.parametrize(("create", "expected"), [(Boxes, {"SameMiniBatches"}), (NoiseFromEntropy, set())])
-def test_the_same_holds_with_loader_processes_even_for_one_worker(create, expected, workers):
+@pytest.mark.parametrize(
+    ("create", "expected", "workers"),
+    [
+        (Boxes, {"SameMiniBatches"}, 1),
+        (Boxes, {"WrongData"}, 2),
+        (NoiseFromEntropy, set(), 1),
+        (NoiseFromEntropy, set(), 2),
+    ],
+)
+def test_the_same_holds_with_loader_processes_and_one_worker_gets_a_warning(create, expected, workers):
     _, warnings = train_epoch(create, loader_processes=1, workers=workers)
     assert reasons_of(warnings) == expected
 

@@ -312,7 +312,9 @@ def test_the_time_between_snapshots_doubles_up_to_a_limit(monkeypatch):
     READ.clear()
     worker = Worker(Rows(), passes=8)
     worker.read(0)
-    snapshots = [msgpack.decode(one.data, type=Snapshot) for one in worker.sent]
+    snapshots = [
+        msgpack.decode(one.data, type=Snapshot) for one in worker.sent if isinstance(one, StreamState)
+    ]
     assert snapshots[0].end <= 4
     assert len(snapshots) < 50
     assert all(later.end - earlier.number <= 32 for earlier, later in pairwise(snapshots))

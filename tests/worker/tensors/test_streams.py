@@ -291,14 +291,14 @@ def test_a_stream_that_was_split_for_one_node_is_shared(hugging):
 
 
 @pytest.mark.parametrize(("rank", "world_size"), [(0, 3), (1, 2), (1, 4)])
-def test_a_split_for_other_workers_is_refused_by_a_new_job_and_warned_of_later(hugging, rank, world_size):
+def test_a_split_for_other_workers_is_refused_by_a_new_job_and_fails_a_running_one(hugging, rank, world_size):
     warnings = []
     stream = split_stream(hugging, rank, world_size)
     batches = Batches(stream, 3, seed=1, rank=1, total=3, notice=lambda *warning: warnings.append(warning))
     with pytest.raises(ProgramError, match=rf"world_size={world_size}.*worker 1 of 3.*shard\("):
         batches.begin(job_has_trained=False)
     batches.begin(job_has_trained=True)
-    assert warnings[-1][0] == "DataDiffers"
+    assert warnings[-1][0] == "WrongData"
 
 
 class Wrapper(IterableDataset):

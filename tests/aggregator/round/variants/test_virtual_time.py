@@ -119,7 +119,7 @@ def test_the_trace_does_not_depend_on_process_timing_or_failures(
     mode, workers, backups, processes, data, abandons, every, bad, seed
 ):
     training = {"iterations": 12} if data == "iterations" else {"epochs": 2}
-    training |= {"evaluation": {"everyIterations": every}, "seed": seed}
+    training |= {"evaluation": {"everyIterations": every}, "seed": seed, "maxLeftOut": 1}
     spec = spec_of(mode, workers, backups * (mode != "Async"), {"abandonLate": abandons}, training)
     limits = {"end": 26} if data == "stream" else {"length": 13}
     alone = Bench(spec, [SCATTER], 1, bad=bad, **limits)
