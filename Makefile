@@ -50,7 +50,8 @@ test test-integration test-slow: setup
 	@# Under PYTHONDONTWRITEBYTECODE hundreds of interpreters would each recompile the packages.
 	$(BIN)/python -m compileall -q backupsync client operator worker_image aggregator_image
 	@# One process more than cores, as many tests wait. Keep the file order: xdist's order runs the slowest last.
-	OMP_WAIT_POLICY=PASSIVE $(BIN)/python -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --maxprocesses 4 --dist loadfile --no-loadscope-reorder $(if $(MARKERS),-m '$(MARKERS)',--suite $(SUITE)) $(ARGS)
+	@# These tests' programs keep their data on the CPU. make test-gpu uses the GPUs.
+	CUDA_VISIBLE_DEVICES= OMP_WAIT_POLICY=PASSIVE $(BIN)/python -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --maxprocesses 4 --dist loadfile --no-loadscope-reorder $(if $(MARKERS),-m '$(MARKERS)',--suite $(SUITE)) $(ARGS)
 
 test-affected: setup ## Run the tests that your uncommitted changes can break (BASE=COMMIT: all changes since then; ONLY= as CI prints it; ARGS= for pytest)
 	@$(BIN)/python -m testplan $(if $(BASE),--base='$(BASE)') $(if $(ONLY),--only='$(ONLY)') $(if $(CI_STARTED),--ci-started=$(CI_STARTED)) -- $(ARGS)
