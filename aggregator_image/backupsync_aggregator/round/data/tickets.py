@@ -54,7 +54,8 @@ class TicketAllocator:
         """The number of full-size mini-batches in an epoch; None while that is unknown."""
         self.limit: int | None = None
         """The total number of mini-batches in the job: those of an epoch times the epochs. None if the job
-        does not end by epochs, or the dataset's length is unknown."""
+        does not end by epochs, or the dataset's length is unknown. A stream with `examples` has a limit that
+        rises as needed."""
         self.requeues = requeues
         """Whether a mini-batch whose gradient came too late is computed again, instead of being discarded."""
         self._returned = sorted(returned)

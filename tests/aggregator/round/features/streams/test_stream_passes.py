@@ -1,5 +1,8 @@
 """Without `epochs`, a stream begins again when it ends, and its data shards do so together."""
 
+import random
+from itertools import chain
+
 import pytest
 from message_facts import mentions
 
@@ -74,3 +77,20 @@ def test_an_empty_later_epoch_of_a_shared_stream_fails_the_job():
     job.push(0)
     (who,) = job.assignments
     assert job.on(events.DataExhausted(who, 1, 1, "no-restart")).finish == ("Failed", "DataEndedEarly")
+
+
+@pytest.mark.parametrize(("examples", "size", "tickets"), [(80, 4, 20), (75, 4, 20), (80, 3, 28)])
+@pytest.mark.parametrize("seed", range(5))
+def test_a_job_with_examples_trains_on_the_first_mini_batches_of_a_stream_in_full_updates(
+    examples, size, tickets, seed
+):
+    draw = random.Random(seed)
+    job = Job(2, 1, dataset_length=None, training={"examples": examples}).start()
+    while job.round.phase == "Training":
+        job.push(
+            draw.choice([who for who, view in job.round.members.items() if view.assignment]), examples=size
+        )
+    assert job.round.reason == "Completed"
+    applied = [[part.ticket for part in update.contributions] for update in job.emitted.updates]
+    assert sorted(chain(*applied)) == list(range(tickets))
+    assert {len(update) for update in applied} == {2}
