@@ -310,6 +310,8 @@ class StreamStart(Message, tag="stream-start", frozen=True):
     shard: DataShard | None = None
     """The data shard that begins with these examples; None for a stream that all workers share."""
     extent: StartExtent = "growing"
+    has_state: bool = False
+    """In a WELCOME message, whether the job has a state from which this stream continues."""
 
 
 class StreamState(Message, tag="stream-state", frozen=True):

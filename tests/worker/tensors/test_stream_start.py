@@ -12,7 +12,7 @@ from torch.utils.data import IterableDataset
 
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
-from backupsync.wire.messages import StreamStart
+from backupsync.wire.messages import StreamStart, StreamState
 from backupsync_worker.data import stream_start
 from backupsync_worker.data.fingerprints import fingerprint
 
@@ -57,7 +57,8 @@ class Sharded(Numbers):
 
 def start_of(worker: Worker) -> StreamStart:
     last = [message for message in worker.sent if isinstance(message, StreamStart)][-1]
-    return StreamStart(last.digests[: 256 * 8], last.shard)
+    has_state = any(isinstance(message, StreamState) for message in worker.sent)
+    return StreamStart(last.digests[: 256 * 8], last.shard, has_state=has_state)
 
 
 @pytest.mark.parametrize(

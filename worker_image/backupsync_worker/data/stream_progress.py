@@ -88,7 +88,7 @@ class StreamProgress:
         """Whether the stream surely begins with other examples than before; None if that was a data shard."""
         if (saved.shard is None) != (self._batching.rank is None):
             return None
-        has_changed: bool = self._submit(CompareStart(saved.digests)).result()
+        has_changed: bool = self._submit(CompareStart(saved.digests, saved.has_state)).result()
         return has_changed
 
     def continue_from(self, assign: Assign) -> None:

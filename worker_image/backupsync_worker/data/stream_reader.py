@@ -55,6 +55,8 @@ class CompareStart(NamedTuple):
     """Asks a stream's reader whether the stream surely begins with other examples than the hashed ones."""
 
     digests: bytes
+    has_state: bool
+    """Whether a state will follow. If not, the stream is read from its start anyway."""
 
 
 class Report(NamedTuple):
@@ -160,7 +162,7 @@ class StreamReader:
         if isinstance(task, Exchange):
             return self._exchange(task)
         if isinstance(task, CompareStart):
-            return self._has_other_start(task.digests)
+            return self._has_other_start(task.digests, has_state=task.has_state)
         self._start.before_reading()
         examples = self._find(task)
         self._start.after_reading()
@@ -172,7 +174,7 @@ class StreamReader:
         result.samples = tuple(self._sampler.samples)
         return result
 
-    def _has_other_start(self, saved: bytes) -> bool:
+    def _has_other_start(self, saved: bytes, *, has_state: bool) -> bool:
         count = len(saved) // DIGEST_BYTES
         if keeps_entropy(self._dataset):
             return False
@@ -182,7 +184,8 @@ class StreamReader:
             return False
         read_copy = partial(start_of_copy, unread, self.batching, self.micro_batch_size, count)
         start = self._start
-        if self.uses_state and not start.digests:  # a restore needs the stream unread
+        # A restore needs the stream unread. Otherwise a copy is not read, as it may share its epoch.
+        if has_state and self.uses_state and not start.digests:
             own = read_copy()
         else:
             self._record_start(count)

@@ -86,10 +86,13 @@ def _compare_data_shards(state: State, first: events.StreamStarted, second: even
 def unchecked_start(state: State, rank: int) -> StreamStart | None:
     """Return the checkpoint's hashes of the stream, or of the data shard `rank`, unless they were checked."""
     unchecked = state.streams.starts.unchecked
-    total = state.origin.stream.total
+    saved = state.origin.stream
     if SHARED in unchecked:
-        return StreamStart(unchecked[SHARED])
-    return StreamStart(unchecked[rank], DataShard(rank, total)) if total and rank in unchecked else None
+        return StreamStart(unchecked[SHARED], has_state=saved.shared is not None)
+    if not saved.total or rank not in unchecked:
+        return None
+    has_state = saved.shards[rank].state is not None
+    return StreamStart(unchecked[rank], DataShard(rank, saved.total), has_state=has_state)
 
 
 def note_checked(state: State, event: events.MemberReady) -> bool:
