@@ -17,7 +17,7 @@ def counted(job, program=None, aggregation=None, **args):
     job.write(
         program=program or {"entrypoint": "stepping:Counting", "args": args},
         aggregation={"workers": 1, "localSteps": 3, "outerOptimizer": {"lr": 1}} | (aggregation or {}),
-        training={"iterations": None, "epochs": 2, "batchSize": 4, "optimizer": {"lr": 1}},
+        training={"iterations": None, "epochs": 2, "batchSize": 4, "optimizer": {"lr": 1}, "maxLeftOut": 1},
     )
     return result(job)
 
@@ -95,7 +95,7 @@ def test_a_write_after_the_last_push_of_any_ticket_is_refused(jobs):
 
 
 def test_the_momentum_of_a_ticket_that_was_not_finite_is_forgotten(jobs):
-    job = looping(jobs("spike"), training={"optimizer": {"lr": 1, "momentum": 0.9}}, spike=5)
+    job = looping(jobs("spike"), training={"optimizer": {"lr": 1, "momentum": 0.9}, "maxLeftOut": 1}, spike=5)
     assert result(job)["plain"][0] < 300
     assert job.report["gradients"]["not-finite"] == 1
 
