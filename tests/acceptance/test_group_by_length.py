@@ -76,7 +76,7 @@ def test_the_first_update_has_the_longest_examples_of_the_first_window(job, sect
     (trained,) = [
         tensor for name, tensor in load_file(first / "state.safetensors").items() if "marks" in name
     ]
-    shuffled = EpochOrder(COUNT, 0).indices(0, 0, 52)  # 50 mini-batches, in four windows of up to 16
+    shuffled = EpochOrder(COUNT, 0).indices(0, 0, 20)  # 50 mini-batches, in nine windows of up to 6
     assert sorted(LENGTHS[trained > 0].tolist()) == sorted(LENGTHS[shuffled].tolist())[-8:]
     assert json.loads((first / DOCUMENT).read_text())["format"] == 4
 

@@ -56,16 +56,16 @@ def grouped_spec(aggregation=None, **training):
 @pytest.mark.parametrize(
     ("spec", "window"),
     [
-        (grouped_spec(epochs=1), 8 * 8 * 4),
-        (grouped_spec({"localSteps": 2}, epochs=1), 8 * 8 * 4 * 2),
-        (grouped_spec(iterations=10_000), 8 * 8 * 4),
-        (grouped_spec(iterations=20), 5 * 7 * 4),
+        (grouped_spec(epochs=1), 3 * 8 * 4),
+        (grouped_spec({"localSteps": 2}, epochs=1), 3 * 8 * 4 * 2),
+        (grouped_spec(iterations=10_000), 3 * 8 * 4),
+        (grouped_spec(iterations=8), 2 * 7 * 4),
         (grouped_spec({"mode": "Async", "backupWorkers": 0}, iterations=40), 10 * 4),
-        (grouped_spec(examples=500), 124),
+        (grouped_spec(examples=250), 60),
         (grouped_spec(examples=1), 4),
     ],
 )
-def test_a_window_has_eight_steps_or_a_quarter_of_a_short_job(spec, window):
+def test_a_window_has_three_steps_or_a_quarter_of_a_short_job(spec, window):
     assert choose_grouping(spec, {}, None) == (window, 4)
 
 

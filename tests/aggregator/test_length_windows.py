@@ -46,11 +46,11 @@ def loss_and_padded_length(seed, grouping):
     return np.array([loss.item(), lengths[steps].amax(dim=1).sum().item()])
 
 
-def test_the_loss_is_within_two_percent_of_a_shuffled_runs_with_less_than_half_of_its_padded_length():
+def test_the_loss_is_within_two_percent_of_a_shuffled_runs_with_six_tenths_of_its_padded_length():
     grouping = choose_grouping(JobSpec.model_validate(SPEC), {}, None)
     ratios = [
         loss_and_padded_length(seed, grouping) / loss_and_padded_length(seed, None) for seed in range(8)
     ]
     losses, padded_lengths = np.transpose(ratios)
     assert losses.max() < 1.02
-    assert padded_lengths.mean() < 0.5
+    assert padded_lengths.mean() < 0.6

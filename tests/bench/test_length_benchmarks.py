@@ -50,7 +50,7 @@ def test_the_published_padded_lengths_are_those_of_the_jobs_order(bench, lengths
         return tokens[order.indices(0, 0, len(tokens))].reshape(-1, step).max(axis=1).sum()
 
     groupings = [chosen, LengthGrouping(50 * step, script.BATCH)]
-    assert [round(padded(grouping) / padded(None), 2) for grouping in groupings] == [0.36, 0.28]
+    assert [round(padded(grouping) / padded(None), 2) for grouping in groupings] == [0.47, 0.28]
 
 
 def test_only_the_grouped_sides_group_and_all_jobs_have_the_templates_settings(bench, lengths, tmp_path):

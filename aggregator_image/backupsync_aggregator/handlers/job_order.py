@@ -13,10 +13,10 @@ from backupsync.spec import JobSpec, Mode
 from backupsync.trace import Gradient, Header
 from backupsync.wire.messages import Commit
 
-_WINDOW_STEPS: Final = 8
+_WINDOW_STEPS: Final = 3
 """With `groupByLength`, the number of training steps whose examples are sorted by length together. With
 more, the model sees only long or only short examples for many updates in a row, which raises its held-out
-loss, by about a tenth with 40 steps. With half as many, the padded length grows by a fifth."""
+loss. The benchmark `lengths-loss` stays within 2 % of a shuffled run with three, but not with four."""
 _MIN_WINDOWS_PER_JOB: Final = 4
 """With `groupByLength`, the fewest separately sorted windows of examples that a job with a set number of
 iterations or examples must span. A job that ended within its first window would train on only the longest or
