@@ -47,7 +47,12 @@ class HostileNetwork(RuleBasedStateMachine):
             mirrors=self.mirrors,
             fields={"adaptiveWait": faster, "overlapForward": faster},
             wire={"compression": compression},
-            training={"clipMeanNorm": clip, "emaDecay": 0.9, "evaluation": {"everyIterations": evaluates}},
+            training={
+                "clipMeanNorm": clip,
+                "emaDecay": 0.9,
+                "maxLeftOut": 1,
+                "evaluation": {"everyIterations": evaluates},
+            },
             checkpoint={"everyIterations": 3, "best": {"metric": "loss", "direction": "Minimize"}},
         )
         self.job, self.network = self.training.job, self.training.job.network
