@@ -112,6 +112,7 @@ def failover_job(ns: Namespace, safe: str, victim: str) -> Job:
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
 @pytest.mark.allow_warnings(*LOST_NODE)
+@pytest.mark.allow_warnings("ForwardNotOverlapped")  # Debian's torch cannot count a parameter's views
 def test_a_power_cut_costs_no_iteration_with_mirrors(ns: Namespace, faults: FaultInjector) -> None:
     safe = faults.safe_node
     victim = faults.victim
