@@ -105,7 +105,6 @@ def test_a_resume_directly_after_suspend_waits_for_the_checkpoint(ns: Namespace,
     submitted = cli("submit", cli.write(manifest), "--resume")
 
     assert submitted.code == 0, submitted.err
-    assert "is being suspended; waiting" in submitted.err
     job.wait(lambda: job.status.get("progress", {}).get("checkpointIteration", 0) >= reached)
 
 

@@ -8,6 +8,7 @@ import psutil
 import pytest
 import torch
 from msgspec import structs
+from waiting import eventually
 
 from backupsync.spec import BackupSyncJob
 from backupsync.wire.schema import gradient_runs
@@ -210,7 +211,9 @@ def test_pids_are_in_the_order_of_the_commands(bench, tmp_path):
         bench("harness.side_processes").Command(["sleep", seconds], os.environ) for seconds in ("600", "601")
     ]
     with interleaving.process_group(commands, lambda _: [])(tmp_path) as side:
-        assert [psutil.Process(pid).cmdline()[-1] for pid in side.pids] == ["600", "601"]
+        processes = list(map(psutil.Process, side.pids))
+        eventually(lambda: all(process.cmdline()[:1] == ["sleep"] for process in processes))
+        assert [process.cmdline()[-1] for process in processes] == ["600", "601"]
 
 
 @pytest.mark.integration
