@@ -133,9 +133,11 @@ class _Overlap:
         because each rank's own files may have the same labels.
         """
         fields = self.fields.values()
-        are_all_equal = all(not one.has_differed and one.count >= _MIN_TELLING_MATCHES for one in fields)
+        are_all_equal = all(
+            not matches.has_differed and matches.count >= _MIN_TELLING_MATCHES for matches in fields
+        )
         is_same_dataset = is_built_alike or (self.is_complete and are_all_equal)
-        return is_same_dataset and any(one.is_telling for one in fields)
+        return is_same_dataset and any(matches.is_telling for matches in fields)
 
 
 class _Drawn(NamedTuple):
