@@ -358,9 +358,9 @@ class DataFingerprint(Message, tag="data-fingerprint", frozen=True):
 
     `stream`: mini-batch `number` of a streamed dataset that all workers share. `shard`: mini-batch `number`
     of the worker's own shard of such a dataset; this hash is compared only among that worker's processes.
-    `batch`: a mini-batch that the worker trains on. `example`: example `number` of the few that every worker
-    reads twice as a check. `changing`: both of those reads, if they had nothing in common, or many reads of
-    one example that keeps changing.
+    `batch`: a mini-batch that the worker trains on. `example`: `dataset[number]`, one of the few that every
+    worker reads twice as a check. `changing`: both of those reads, if they had nothing in common, or many
+    reads of one example that keeps changing.
     `other-dataset`: nothing; the script has switched its dataset, so numbers no longer identify mini-batches.
     """
     digest: Annotated[bytes, Meta(max_length=32)] = b""

@@ -18,6 +18,7 @@ from training_cases.changing_datasets import (
     train_epoch,
 )
 
+from backupsync.wire.data_comparison import DataComparison
 from backupsync_worker.data.dataset_checks import fingerprints_of_copy
 from backupsync_worker.data.readers import MapReader
 
@@ -60,6 +61,14 @@ def test_caches_and_augmentation_give_no_warning(create):
 def test_the_same_holds_with_loader_processes_and_one_worker_gets_a_warning(create, expected, workers):
     _, warnings = train_epoch(create, loader_processes=1, workers=workers)
     assert reasons_of(warnings) == expected
+
+
+def test_equal_datasets_agree_whichever_indices_each_process_compares():
+    """The indices depend on the dataset's length, and a different length has a message of its own."""
+    comparison = DataComparison()
+    for sender, indices in [("process 0", (0, 1, 2, 3)), ("process 1", (3, 2, 1, 0))]:
+        messages = fingerprints_of_copy(MapReader(Rows(), 1), indices)
+        assert [comparison.add(sender, message) for message in messages] == [None] * 4
 
 
 class Scripted(Rows):

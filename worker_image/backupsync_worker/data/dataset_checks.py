@@ -73,7 +73,8 @@ def _fingerprints_of(reader: MapReader, indices: tuple[int, ...]) -> list[DataFi
     """
     first, second = reader(ReadTwice(_COMMON_TICKET, indices))
     if first == second:
-        return [DataFingerprint("example", digest, number) for number, digest in enumerate(first)]
+        by_index = zip(indices, first, strict=True)
+        return [DataFingerprint("example", digest, index) for index, digest in by_index]
     changed = [index for index, before, after in zip(indices, first, second, strict=True) if before != after]
     histories = (_history_of(reader, index) for index in changed)
     messages = list(islice(filter(None, histories), FOLLOWED_EXAMPLES))
