@@ -86,6 +86,13 @@ def test_a_read_that_begins_later_finds_the_previous_value_until_the_next_check(
     assert "another result" in warning
 
 
+def test_a_torch_that_cannot_count_views_is_named_as_the_cause(jobs):
+    job = jobs("uncounted")
+    train(job, programs.WithoutCountOfViews)
+    (warning,) = warnings(job)
+    assert "this build of torch" in warning
+
+
 def test_a_forward_pass_that_is_not_deterministic_only_turns_the_overlap_off(jobs):
     job = train_both_ways(jobs, programs.NotDeterministic, overlaps=None, is_safe=False)
     assert not warnings(job)

@@ -112,6 +112,14 @@ class LaterInExtension(InExtension):
         return 1.0 if self.net.passes < 5 else value
 
 
+class WithoutCountOfViews(Plain):
+    """Has a torch like Debian's 2.6."""
+
+    def __init__(self):
+        super().__init__()
+        vars(torch._C).pop("_storage_Use_Count", None)
+
+
 class NotDeterministic(Plain):
     def loss(self, model, batch):
         return super().loss(model, batch) + random.SystemRandom().random()

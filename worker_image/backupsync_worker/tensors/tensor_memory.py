@@ -81,6 +81,10 @@ def _memcmp(first: Bytes, second: Bytes) -> bool:
 
 def owns_storage(tensor: Tensor, others: int = 0) -> bool:
     """Whether just so many other tensors, views or arrays use its memory; False if torch cannot tell."""
-    count = getattr(torch._C, "_storage_Use_Count", None)
     storage = tensor.untyped_storage()
-    return count is not None and int(count(storage._cdata)) == _UNSHARED_USE_COUNT + others
+    return can_count_views() and torch._C._storage_Use_Count(storage._cdata) == _UNSHARED_USE_COUNT + others
+
+
+def can_count_views() -> bool:
+    """Whether torch can count the users of a tensor's memory. Older builds without CUDA cannot."""
+    return hasattr(torch._C, "_storage_Use_Count")

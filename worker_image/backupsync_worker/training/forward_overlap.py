@@ -36,7 +36,7 @@ from backupsync_worker.tensors.lazy_parameters import (
     last_buckets,
     storage_of,
 )
-from backupsync_worker.tensors.tensor_memory import owns_storage
+from backupsync_worker.tensors.tensor_memory import can_count_views, owns_storage
 from backupsync_worker.tensors.write_detection import WriteDetector
 from backupsync_worker.training.gradient_task import GradientTask
 from backupsync_worker.training.overlap_check import OverlapCheck, next_check
@@ -48,6 +48,14 @@ _MIN_LATE_SHARE: Final = 1 / 4
 """The fraction of the trainable bytes that a forward pass must be seen to use in torch calls, or
 `overlapForward` is turned off. Forward waits for all other parameters before it begins, so a smaller fraction
 leaves little to overlap."""
+_FEW_USED_PARAMETERS: Final = (
+    "most parameters are unused, or are read by a kept view, a CUDA graph, an extension or another thread",
+    "use the parameters only in torch operations of the training thread",
+)
+_VIEWS_NOT_COUNTED: Final = (
+    "this build of torch cannot tell whether the program keeps a view of a parameter",
+    "use a newer torch, or a build with CUDA",
+)
 
 _log = logging.getLogger(__name__)
 
@@ -409,11 +417,7 @@ class ForwardOverlap:
         used = list(chain.from_iterable(storages))
         tensors = {slot: flat.parameter(slot.entry.name) for slot in self._trainable()}
         if not is_worth_overlapping(sum(slot.size for slot in used), sum(slot.size for slot in tensors)):
-            self._disable(
-                "most parameters are unused, or are read by a kept view, a CUDA graph, an extension or "
-                "another thread",
-                "use the parameters only in torch operations of the training thread",
-            )
+            self._disable(*(_FEW_USED_PARAMETERS if can_count_views() else _VIEWS_NOT_COUNTED))
             return
         gpus = {tensor.device for tensor in tensors.values() if tensor.is_cuda}
         streams = {device: torch.cuda.Stream(device) for device in gpus}  # type: ignore[no-untyped-call]
