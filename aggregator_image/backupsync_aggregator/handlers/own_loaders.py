@@ -40,6 +40,7 @@ _SHUFFLE: Final = (
     "use session.batch(dataset)"
 )
 _SHUFFLE_FREELY: Final = "with training.iterations, shuffle=True without a seeded generator works too"
+_VALIDATION: Final = "if that loader is only for validation, read it under torch.no_grad()"
 _LATE_BATCHES_DIFFER: Final = (
     "the mini-batches that are dropped for being late keep having a {} loss than the others, and the "
     "script's own DataLoader cannot repeat them, so slow examples would be underrepresented in training"
@@ -79,7 +80,7 @@ class SameBatches:
         both = _both(first, sender)
         fact = f"the program's DataLoader gives {both} the same mini-batches in the same order"
         if message.is_proof:
-            return Remark(reasons.WRONG_DATA, fact, f"{_DIVIDE}; {_SHUFFLE_FREELY}")
+            return Remark(reasons.WRONG_DATA, fact, f"{_DIVIDE}; {_SHUFFLE_FREELY}; {_VALIDATION}")
         return Remark(reasons.SAME_MINI_BATCHES, fact + ", at least in one field", _SHUFFLE)
 
 
@@ -185,7 +186,8 @@ def _surely_shared(both: str, count: int) -> Remark:
         f"the program's DataLoaders draw from the same examples in {both}, and {count} have already been "
         "drawn twice, so an epoch would repeat some examples and leave out others"
     )
-    return Remark(reasons.WRONG_DATA, fact, f"{_DIVIDE}; or set training.iterations to sample at random")
+    remedy = f"{_DIVIDE}; or set training.iterations to sample at random; {_VALIDATION}"
+    return Remark(reasons.WRONG_DATA, fact, remedy)
 
 
 def _perhaps_shared(both: str) -> Remark:
