@@ -88,6 +88,14 @@ def test_a_stream_that_samples_from_the_systems_entropy_trains_and_resumes(job, 
     assert write(job, kind, iterations=None, epochs=1).run(resume=True) == 0, job.explain()
 
 
+@pytest.mark.parametrize("loaders", [0, 1])
+def test_data_shards_with_seeds_from_the_clock_resume_with_a_warning(job, loaders):
+    loader = {"workers": loaders}
+    assert write(job, "shards by clock", loader=loader).run() == 0, job.explain()
+    assert write(job, "shards by clock", loader=loader, iterations=20).run(resume=True) == 0, job.explain()
+    assert "DataChanged" in {remark["reason"] for remark in job.report["remarks"]}
+
+
 def test_a_changed_stream_that_a_script_passes_late_is_refused_too(job):
     assert write(job, "stream", is_script=True).run() == 0, job.explain()
     assert write(job, "stream", is_script=True, is_reversed=True, iterations=20).run(resume=True) == 1

@@ -49,7 +49,7 @@ def test_no_other_module_patches_a_library():
             "vars(self.module)[flag][self.key]",
             "vars(self.module)[self.table][self.key]",
         },
-        "kept_generators.py": {"vars(generator)[_PYTHON_UNSEEDED]"},
+        "kept_generators.py": {"vars(generator)[_PYTHON_SEED]"},
         "loader_passes.py": {"vars(loader)[name]"},
     }
     assert direct_patches("from torch import nn\nnn.Module.eval = print") == {"nn.Module.eval"}

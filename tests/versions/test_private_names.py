@@ -43,7 +43,7 @@ NOT_IN_EVERY_SOURCE = """_get_sequence_number_for_group _Options _raw_saved_ _du
 """Names that only compiled code defines, or that we use only in the versions that have them."""
 PYTHON = """_asdict _clear _current_exceptions _current_frames _exit _fields _forkserver _forkserver_pid
     _getframe _Pointer _inst _make _parent_process _replace _run_exitfuncs _threading_atexits"""
-OTHERS = "_backupsync_scaled _backupsync_unseeded _request_timeout"
+OTHERS = "_backupsync_scaled _backupsync_seed _request_timeout"
 """Names that we set on other objects, and a documented argument of the Kubernetes client."""
 
 

@@ -59,6 +59,20 @@ class ShardedSampler(Stream):
         return SamplesByEntropy()
 
 
+class SamplesByClock(Stream):
+    def __init__(self, numbers=range(EXAMPLES)):
+        self.numbers = numbers
+        self.generator = random.Random(time.time())
+
+    def __iter__(self):
+        return iter(self.generator.choices(self.numbers, k=EXAMPLES))
+
+
+class ShardsSampleByClock(Stream):
+    def shard(self, rank, total):
+        return SamplesByClock(self.numbers[rank::total])
+
+
 KINDS = {
     "dataset": list,
     "stream": Stream,
@@ -67,6 +81,7 @@ KINDS = {
     "once": Once,
     "samples": SamplesByEntropy,
     "sharded sampler": ShardedSampler,
+    "shards by clock": ShardsSampleByClock,
 }
 
 

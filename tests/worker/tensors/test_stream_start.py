@@ -83,7 +83,7 @@ def start_of(worker: Worker) -> StreamStart:
 def test_only_a_stream_that_surely_begins_with_other_examples_has_changed(before, after, has_changed):
     first = Worker(before, total=2, reading="first")
     first.read(0)
-    assert Worker(after, total=2).batches.stream.has_changed(start_of(first)) is has_changed
+    assert Worker(after, total=2).batches.has_stream_changed(start_of(first)) is has_changed
 
 
 @pytest.mark.parametrize("create", [Noisy, Permuted, Sharded])
@@ -91,7 +91,7 @@ def test_the_comparison_changes_no_example(create):
     first = Worker(create(), total=2, reading="first")
     expected = first.read(0)
     second = Worker(create(), total=2, reading="first")
-    second.batches.stream.has_changed(start_of(first))
+    second.batches.has_stream_changed(start_of(first))
     assert second.read(0) == expected
 
 
@@ -101,8 +101,8 @@ def test_a_loader_process_hashes_and_compares_like_the_worker():
     second = Worker(Numbers(range(1, LENGTH)), loader=LoaderSpec(workers=1))
     with first.batches, second.batches:
         first.read(0)
-        assert Worker(Numbers()).batches.stream.has_changed(start_of(first)) is False
-        assert second.batches.stream.has_changed(start_of(first)) is True
+        assert Worker(Numbers()).batches.has_stream_changed(start_of(first)) is False
+        assert second.batches.has_stream_changed(start_of(first)) is True
 
 
 class Replays(Numbers):

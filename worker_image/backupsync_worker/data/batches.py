@@ -25,7 +25,7 @@ from backupsync import reasons
 from backupsync.batch_ranges import BatchRange, ExampleRanges, LengthGrouping, OrderKind, batch_index
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
-from backupsync.wire.messages import DataShard, DataShardBatch, Ending, Mobility
+from backupsync.wire.messages import DataShard, DataShardBatch, Ending, Mobility, StreamStart
 from backupsync_worker.data.collate import Collate, Collated, Collator
 from backupsync_worker.data.data_checks import DataChecks, DataSource
 from backupsync_worker.data.dataset_checks import COMPARED_EXAMPLES
@@ -49,6 +49,7 @@ from backupsync_worker.data.short_batch import ShortBatch
 from backupsync_worker.data.stream_opening import open_stream
 from backupsync_worker.data.stream_progress import JobLink, StreamMessage, StreamProgress
 from backupsync_worker.data.stream_reader import StreamReader
+from backupsync_worker.data.stream_start import OTHER_START_OR_SEED, keeps_changing_seed
 from backupsync_worker.data.worker_info import explain_missing_worker_info
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.device import pinned, to_device
@@ -233,6 +234,16 @@ class Batches:
         )
         shard = own if self.reads_own_shard else None
         self._source = self._source._replace(stream=stream, shard=shard, uses_state=uses_state)
+
+    def has_stream_changed(self, saved: StreamStart) -> bool | None:
+        """Whether the stream surely begins with other examples than before; None if that was not compared."""
+        assert self.stream is not None
+        has_changing_seed = keeps_changing_seed(self._source.stream)  # first, as a read may hide the seed
+        has_changed = self.stream.has_changed(saved)
+        if has_changed and has_changing_seed:
+            self._notice(*OTHER_START_OR_SEED)
+            return False
+        return has_changed
 
     @property
     def batches_per_epoch(self) -> int | None:

@@ -124,7 +124,7 @@ class ShardedStream:
             self.give_up_other_shards("not-repeatable")
 
     def has_changed(self, saved: StreamStart) -> bool | None:
-        """Whether a data shard surely begins with other examples than before; None if it cannot be opened."""
+        """Whether a data shard begins with other examples than before; None if it cannot be opened."""
         shard = saved.shard
         if (
             shard is None

@@ -85,7 +85,7 @@ class StreamProgress:
         it."""
 
     def has_changed(self, saved: StreamStart) -> bool | None:
-        """Whether the stream surely begins with other examples than before; None if that was a data shard."""
+        """Whether the stream begins with other examples than before; None if that was a data shard."""
         if (saved.shard is None) != (self._batching.rank is None):
             return None
         has_changed: bool = self._submit(CompareStart(saved.digests, saved.has_state)).result()

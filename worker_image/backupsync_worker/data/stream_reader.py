@@ -27,7 +27,7 @@ from backupsync_worker.data.stream_restore import (
 )
 from backupsync_worker.data.stream_sampler import StreamSampler
 from backupsync_worker.data.stream_snapshots import Snapshot, SnapshotTaker, UnusableStateError, has_state
-from backupsync_worker.data.stream_start import StartRecorder, keeps_entropy, start_of_copy
+from backupsync_worker.data.stream_start import StartRecorder, start_of_copy
 
 ENDLESS: Final = sys.maxsize
 """The number of passes in a job that does not count epochs."""
@@ -52,7 +52,7 @@ class Exchange(NamedTuple):
 
 
 class CompareStart(NamedTuple):
-    """Asks a stream's reader whether the stream surely begins with other examples than the hashed ones."""
+    """Asks a stream's reader whether every read of it begins with other examples than the hashed ones."""
 
     digests: bytes
     has_state: bool
@@ -176,8 +176,6 @@ class StreamReader:
 
     def _has_other_start(self, saved: bytes, *, has_state: bool) -> bool:
         count = len(saved) // DIGEST_BYTES
-        if keeps_entropy(self._dataset):
-            return False
         try:
             unread = copy_of_stream(self._dataset)  # first, as a read may advance its generator or its epoch
         except Exception:  # without a second read, a change cannot be told from random examples
@@ -193,7 +191,8 @@ class StreamReader:
             saved = saved if start.is_complete else saved[: len(own)]
         if own is None or start.is_fed or not is_other_start(saved, own):
             return False
-        again = read_copy()  # a stream that draws from the system's entropy differs every time
+        time.sleep(1 - time.time() % 1)  # so that `int(time.time())` gives another seed
+        again = read_copy()  # a stream that draws from the clock or the system's entropy differs every time
         return again is not None and not is_other_start(own[: len(saved)], again)
 
     def _record_start(self, count: int) -> None:

@@ -1,11 +1,14 @@
 """Hashes the first examples of a stream, to compare it between workers and after a resume."""
 
+import os
 import time
+from numbers import Real
 from types import ModuleType
 from typing import Any, Final
 
 import torch
 
+from backupsync import reasons
 from backupsync.wire.messages import StartExtent
 from backupsync.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES, SAVED_EXAMPLES
 from backupsync_worker.data.fingerprints import fingerprint
@@ -13,9 +16,9 @@ from backupsync_worker.data.module_settings import variables_read_by
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
 from backupsync_worker.data.stream_restore import copy_of_stream
-from backupsync_worker.tensors.generator_search import find_generators
-from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
-from backupsync_worker.tensors.references import reachable
+from backupsync_worker.tensors.generator_search import is_generator
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, seed_of
+from backupsync_worker.tensors.references import members_of, reachable
 
 MAX_HASH_SECONDS: Final = 0.5
 """The time that a reader spends on hashing beyond the first `SAVED_EXAMPLES`, once in its life."""
@@ -23,8 +26,17 @@ MAX_WATCH_SECONDS: Final = 0.1
 """The time after which a reader stops looking whether training changes its stream. It looks at least once."""
 _WATCHED_VALUES: Final = 1000
 """How many values it then hashes of the stream and of each variable, which may hold millions."""
-MIN_ENTROPY_SEED: Final = 2**32
-"""`torch.Generator.seed()` takes 64 bits from the system's entropy. A seed that a person chose is smaller."""
+MIN_CHANGING_SEED: Final = 10**8
+"""The clock in seconds is larger, and so are 98 % of 32 random bits. A date such as 20270108 is smaller."""
+MAX_POD_PID: Final = 100
+"""A container's processes have about the same small IDs at every start, and people choose such seeds too."""
+OTHER_START_OR_SEED: Final = (
+    reasons.DATA_CHANGED,
+    "the stream begins with other examples than when the job was stopped, but its seed may come from the "
+    "clock or the system's entropy, so the job continues at its position",
+    "no action is needed if the stream samples at random; otherwise stop the job, and restore the previous "
+    "data and seed",
+)
 
 
 class StartRecorder:
@@ -119,14 +131,20 @@ def start_of_copy(stream: Any, batching: StreamBatching, micro_batch_size: int, 
     return digests
 
 
-def keeps_entropy(stream: Any) -> bool:
-    """Whether a torch generator of the stream may have an entropy seed, which its copies would share."""
+def keeps_changing_seed(stream: Any) -> bool:
+    """Whether the stream keeps a seed that may come from the clock, the process ID or the system's entropy.
+
+    Its copies share that seed, but the next process has another.
+    """
     reseeded = set(map(id, KEPT_GENERATORS.reseeded()))
-    own = (generator for _, generator, _ in find_generators({"": stream}) if id(generator) not in reseeded)
-    return any(
-        isinstance(generator, torch.Generator) and generator.initial_seed() >= MIN_ENTROPY_SEED
-        for generator in own
-    )
+    seeds: list[Any] = []
+    for _, value, _ in reachable({"stream": stream}):
+        if not is_generator(value):
+            seeds += (member for name, member in members_of(value) if "seed" in str(name).lower())
+        elif id(value) not in reseeded:
+            seeds.append(seed_of(value))
+    numbers = (seed for seed in seeds if issubclass(type(seed), Real))
+    return any(seed >= MIN_CHANGING_SEED or seed == os.getpid() > MAX_POD_PID for seed in numbers)
 
 
 def _holds_trained_model(stream: Any) -> bool:

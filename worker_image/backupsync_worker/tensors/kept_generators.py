@@ -26,9 +26,8 @@ from backupsync_worker.tensors.seeded_generators import SEARCHED_AFTER_CALLS, Se
 _TORCH_UNSEEDED: Final = torch.Generator().initial_seed() >> 32
 """The upper 32 bits of a new `torch.Generator`'s default seed. The seeds that BackupSync assigns keep these
 bits, which tells them from a seed that the program has chosen."""
-_PYTHON_UNSEEDED: Final = "_backupsync_unseeded"
-"""The name of the attribute that is set on a `random.Random` to record whether the program has left it
-without a seed of its own."""
+_PYTHON_SEED: Final = "_backupsync_seed"
+"""The attribute of a `random.Random` that records the program's seed, or None if it has given none."""
 _SEEDED: Final = "seeded "
 """Precedes the key of a seeded generator in the result of `names_in`, which tells it from a name."""
 
@@ -310,7 +309,7 @@ class KeptGenerators:
         `seed` is the original method, and `a` and `version` are its arguments. A library's generator keeps
         the system's entropy, since it may be used to make unique names.
         """
-        vars(generator)[_PYTHON_UNSEEDED] = a is None or isinstance(a, Entropy)
+        vars(generator)[_PYTHON_SEED] = None if isinstance(a, Entropy) else a
         creator = _creator_of_generator()
         if creator is not None and a is None and not is_library(creator.f_globals):
             self.digest = hashlib.sha256(self.digest).digest()
@@ -336,6 +335,26 @@ def _reduce_python_generator(reduce: Callable[..., Any], generator: random.Rando
     return reduce(generator)
 
 
+def seed_of(generator: Any) -> Any:
+    """Return the seed of a random generator, or 0 if it cannot be recovered."""
+    match generator:
+        case random.Random():
+            return vars(generator).get(_PYTHON_SEED, 0)
+        case torch.Generator():
+            return generator.initial_seed()
+        case np.random.Generator():
+            return seed_of(generator.bit_generator)
+        case np.random.RandomState():
+            return seed_of(generator._bit_generator)
+        case np.random.MT19937() if generator.seed_seq is None:
+            # `RandomState(seed)` keeps its seed as the first word of its state, until the first draw.
+            state = generator.state["state"]
+            return state["key"][0] if state["pos"] == len(state["key"]) else 0
+        case np.random.BitGenerator():
+            return seed_of(generator.seed_seq)
+    return getattr(generator, "entropy", 0)
+
+
 def _is_global(generator: Any) -> bool:
     return generator in global_generators()
 
@@ -343,7 +362,7 @@ def _is_global(generator: Any) -> bool:
 def _is_unseeded(generator: Any) -> bool:
     match generator:
         case random.Random():
-            return bool(vars(generator).get(_PYTHON_UNSEEDED))
+            return seed_of(generator) is None
         case torch.Generator():
             return generator.initial_seed() >> 32 == _TORCH_UNSEEDED
         case np.random.Generator():

@@ -278,7 +278,7 @@ class WorkerLoop:
         self._member.saved_start = None
         self._batches.begin(job_has_trained=True, may_have_changed=self._spec.program.entrypoint is None)
         with fork_rng(), shared_loader_seed():
-            self._member.stream_changed = self._batches.stream.has_changed(saved)
+            self._member.stream_changed = self._batches.has_stream_changed(saved)
         return True
 
     def _repeat_stream_starts(self) -> None:
