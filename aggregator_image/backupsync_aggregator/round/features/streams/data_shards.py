@@ -246,7 +246,7 @@ def _follow_scaling(state: State, shards: DataShardsState, *, can_move: bool) ->
         restart(state)
         fact += ", so the stream is divided again, and read from its start"
         state.record(warning_line(state, reasons.DATA_CHANGED, fact, "no action is needed"))
-    elif can_move and state.spec.training.epochs is None:
+    elif can_move and state.spec.training.iterations is not None:
         _divide_again(state, shards, keeps_positions=False)
         fact += (
             ", so the stream is divided again; the new positions are estimates, and the current pass repeats "

@@ -203,7 +203,12 @@ def test_more_workers_than_data_shards_divide_the_stream_again_with_a_warning():
 
 @pytest.mark.parametrize(
     ("workers", "how"),
-    [(2, {"mobility": "not-independent"}), (4, {"mobility": "no-state"}), (4, {"training": ONE_EPOCH})],
+    [
+        (2, {"mobility": "not-independent"}),
+        (4, {"mobility": "no-state"}),
+        (4, {"training": ONE_EPOCH}),
+        (4, {"training": {"examples": 10_000}}),
+    ],
 )
 def test_scaling_fails_a_job_whose_data_shards_would_overlap_and_keeps_their_positions(workers, how):
     job = sharded_job(3, **how)
