@@ -36,7 +36,7 @@ def job(jobs, programs):
 
 
 def write(job, case, *, loaders=0, aggregation=(), processes=1, skips=False, **training):
-    if "split" in case or "skip" in case:
+    if "split" in case or "skip" in case or "filter" in case:
         pytest.importorskip("datasets", reason="datasets is not installed")
     args = {"case": case, "directory": str(job.directory), "skips": skips}
     return job.write(
@@ -134,6 +134,15 @@ def test_a_job_whose_data_is_surely_wrong_fails_early_with_a_checkpoint_and_no_m
     assert len(job.updates()) <= LENGTH // BATCH + 1
     assert list(job.home.checkpoints.glob("checkpoint-*"))
     assert not (job.home.checkpoints / "model.safetensors").exists()
+
+
+@pytest.mark.parametrize("loaders", [0, 1])
+def test_a_random_filter_before_a_hugging_face_shuffle_keeps_the_same_examples_in_all_workers(job, loaders):
+    write(job, "random filter before shuffle", loaders=loaders, aggregation={"backupWorkers": 1}, epochs=1)
+    assert job.run() == 0, job.explain()
+    numbers = trained(job)
+    assert len(numbers) == len(set(numbers)) == pytest.approx(0.9 * LENGTH, rel=0.07)
+    assert remarks(job) == {}
 
 
 def test_a_stream_that_was_split_for_other_workers_is_refused(job):

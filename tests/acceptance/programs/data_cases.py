@@ -204,6 +204,10 @@ def hugging_face():
     return datasets.Dataset.from_dict({"x": range(LENGTH)}).to_iterable_dataset(num_shards=4)
 
 
+def is_kept_at_random(_):
+    return random.random() < 0.9
+
+
 def split_by_node(world_size):
     from datasets.distributed import split_dataset_by_node
 
@@ -244,6 +248,7 @@ DATASETS = {
     "shuffle from entropy": lambda: Shuffled(Entropy()),
     "one failed read": SkipsAFileOnce,
     "shuffle before skip": lambda: hugging_face().shuffle(seed=42, buffer_size=LENGTH).skip(100),
+    "random filter before shuffle": lambda: hugging_face().filter(is_kept_at_random).shuffle(1),
     "split for one node": lambda: split_by_node(1),
     "split for others": lambda: split_by_node(4),
 }

@@ -125,6 +125,13 @@ def variables_read_by(root: Any) -> list[Any]:
     return [value for value in values if not callable(value) and not issubclass(type(value), ModuleType)]
 
 
+def names_used_by(*roots: Any) -> set[str]:
+    """Return the global and attribute names in the program's code that `roots` may run."""
+    code = _UsedCode(includes_script=True)
+    code.search(roots)
+    return code.names
+
+
 class _UsedCode:
     """Finds the user's own modules and classes that given objects refer to, directly or indirectly.
 

@@ -5,6 +5,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain, islice
 from typing import Any, Final
@@ -13,6 +14,7 @@ from msgspec import Struct
 
 from backupsync.runtime.signatures import signature_of
 from backupsync_worker.data.example_copies import isolate
+from backupsync_worker.data.random_filters import RandomFilters
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_seeds import StreamSeeds
 from backupsync_worker.data.webdataset_seeds import WebDatasetSeeds
@@ -66,6 +68,7 @@ class Cursor:
         not restored, or once that check has run."""
         self.seeds = StreamSeeds()
         self._webdataset = WebDatasetSeeds(batching.seed, epoch, batching.rank)
+        self._filters = RandomFilters(dataset)
         self._iterator: Iterator[Any] | None = None
         self._augmenting: list[tuple[Any, str]] = []
         """A data shard's seeded generators for augmentation, each with the key of its numbers."""
@@ -90,7 +93,7 @@ class Cursor:
 
     def read(self) -> StreamExamples:
         """Read one mini-batch. At the end of an epoch, return no examples and move to the next epoch."""
-        with self.seeds.reading(partial(self._seed, self.number)), self._webdataset.reading():
+        with self._reading(self.number):
             if self._iterator is None:
                 self._set_epoch()
                 examples = self._begin_and_take()
@@ -107,12 +110,20 @@ class Cursor:
         calls that seed a global generator have no effect.
         """
         self.number = number
-        seed = partial(self._seed, seeded_as)
-        with self.seeds.reading(seed, ignores_seeds=ignores_seeds), self._webdataset.reading():
+        with self._reading(seeded_as, ignores_seeds=ignores_seeds):
             self._set_epoch()
             self.dataset.load_state_dict(state)
             examples = self._begin_and_take()
         return self._advance(examples)
+
+    @contextmanager
+    def _reading(self, seeded_as: int, *, ignores_seeds: bool = False) -> Iterator[None]:
+        with (
+            self.seeds.reading(partial(self._seed, seeded_as), ignores_seeds=ignores_seeds),
+            self._webdataset.reading(),
+            self._filters.reading(),
+        ):
+            yield
 
     def _seed(self, number: int) -> None:
         seed_everything(self.batching.seed, *self._stream, number)
