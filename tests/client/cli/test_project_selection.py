@@ -134,6 +134,29 @@ def test_links_are_followed_and_those_that_lead_nowhere_are_named(option):
     assert sent.says("left out", "pipe")
 
 
+@pytest.mark.parametrize("has_git", [True, False])
+def test_a_link_is_left_out_like_its_target_unless_it_is_included(has_git):
+    if has_git:
+        git("init")
+    put(".gitignore", "creds.txt\nprivate/")
+    write("creds.txt", "private/deep/key.txt", "rows.csv", "kept.txt", "links/own.txt", "../.aws/sso/cache/a")
+    targets = {
+        "ignored": "creds.txt",
+        "folder": "private",
+        "inner": "private/deep/key.txt",
+        "excluded": "rows.csv",
+        "secret": "../.aws/sso/cache/a",
+        "wanted": "creds.txt",
+        "ordinary": "kept.txt",
+    }
+    for link, target in targets.items():
+        Path("links", link).symlink_to(f"../{target}")
+    sent = upload("--project . --exclude /rows.csv --include links/wanted train.py")
+    assert {path for path in sent.paths if "/" in path} == {"links/own.txt", "links/wanted", "links/ordinary"}
+    assert sent.says(".gitignore", "links/ignored", "links/folder/", "links/inner")
+    assert sent.says("--exclude", "links/excluded") and sent.says("secrets", "links/secret")
+
+
 def test_an_output_directory_exists_even_if_its_files_are_left_out():
     write("out/model.pt")
     assert upload("--project . --exclude '*.pt' train.py").paths == {"train.py", "out/"}

@@ -75,9 +75,12 @@ def top_of(directory: Path) -> Path | None:
     )
 
 
-def rules_in(directory: Path) -> IgnoreRules | None:
-    """Return the gitignore rules for the entries of an absolute directory; None if it is itself ignored."""
-    place = top_of(directory)
+def rules_in(directory: Path, top: Path | None = None) -> IgnoreRules | None:
+    """Return the gitignore rules for the entries of an absolute directory; None if it is itself ignored.
+
+    The rules begin at `top`, by default that of its work tree.
+    """
+    place = top or top_of(directory)
     if place is None:
         place = Path.cwd() if directory.is_relative_to(Path.cwd()) else directory
     rules = IgnoreRules(place).inside(place)
@@ -87,6 +90,16 @@ def rules_in(directory: Path) -> IgnoreRules | None:
             return None
         rules = rules.inside(place)
     return rules
+
+
+def leads_to_ignored(link: Path, slash: str, top: Path | None) -> bool:
+    """Whether a symbolic link leads to an ignored path below `top`, or else in the link's own work tree."""
+    target = Path(os.path.realpath(link))
+    top = top.resolve() if top else top_of(link.parent.resolve())
+    if top is None or not target.parent.is_relative_to(top):
+        return False
+    rules = rules_in(target.parent, top)
+    return rules is None or rules.ignores(target, slash)
 
 
 def ignored_by_git(top: Path, paths: Iterable[Path]) -> list[Path]:

@@ -19,6 +19,7 @@ from backupsync_client.cluster.project_upload.project import ProjectFile
 from backupsync_client.cluster.project_upload.project_ignore import (
     IgnoreRules,
     ignored_by_git,
+    leads_to_ignored,
     rules_in,
     top_of,
     tracked_but_ignored,
@@ -203,15 +204,26 @@ class Scan:
         """
         if _CACHES.match_file(name + slash):
             return Omission.CACHE
-        if self._excluded.match_file(name + slash):
+        is_link = is_symlink(path)
+        names = (name, _name_of_target(path, name)) if is_link else (name,)
+        if any(self._excluded.match_file(each + slash) for each in names if not each.startswith("../")):
             return Omission.EXCLUDED
         if slash and _is_environment(path):
             return Omission.ENVIRONMENT
-        target = Path(os.path.realpath(path)).parts[-2:] if is_symlink(path) else (name,)
-        candidates = (name, "/".join(target))
-        if any(self._secret_names.match_file(candidate.lower() + slash) for candidate in candidates):
+        if any(self._secret_names.match_file(each.lower() + slash) for each in names):
             return Omission.SECRET
-        return Omission.IGNORED if rules and rules.ignores(path, slash) else None
+        if rules and (rules.ignores(path, slash) or (is_link and leads_to_ignored(path, slash, rules.top))):
+            return Omission.IGNORED
+        return None
+
+
+def _name_of_target(link: Path, name: str) -> str:
+    """Return the path of a link's target from the top of the upload, in which the link is called `name`."""
+    top = link.joinpath(*[os.pardir] * len(PurePosixPath(name).parts))
+    target = Path(os.path.realpath(link))
+    with suppress(ValueError):  # on Windows, it may be on another drive
+        target = Path(os.path.relpath(target, absolute(top).resolve()))
+    return target.as_posix()
 
 
 def project_file(path: Path, name: str) -> ProjectFile:
