@@ -30,7 +30,7 @@ class Patch(Enum):
     SEEDING = "DataLoader.__iter__ bit_generator.randbits"
     KEPT_GENERATORS = "Random.seed Random.__reduce__"
     STREAM_SEEDS = "torch.manual_seed"
-    RANDOM_FILTERS = "datasets.iterable_dataset.concurrent"
+    STREAM_THREADS = "datasets.iterable_dataset.concurrent"
     MISSING_JOIN = "autograd.backward register_optimizer_step_post_hook"
     MODEL_CHANGES = """register_module_parameter_registration_hook register_module_buffer_registration_hook
         register_module_module_registration_hook"""

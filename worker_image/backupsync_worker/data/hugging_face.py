@@ -1,6 +1,5 @@
 """Inspects the streams of Hugging Face's `datasets`, which are chains of steps."""
 
-import re
 from collections.abc import Iterator
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -45,14 +44,6 @@ def streams_in(dataset: Any) -> list[Any]:
     """Return the Hugging Face streams that a dataset is or holds."""
     parts = reachable({"dataset": dataset}, ends=(type, ModuleType))
     return [part.value for part in parts if "_ex_iterable" in attributes_of(part.value)]
-
-
-def filters_in_threads(dataset: Any) -> list[Any]:
-    """Return the functions passed to `filter` that a dataset's streams run in threads."""
-    steps = (step for stream in streams_in(dataset) for step in _steps_of(stream))
-    interleaved = (step for step in steps if re.search("Cycling|Interleaved", type(step).__name__))
-    sources = (source for step in interleaved for source in _steps(step))
-    return [source.mask_function for source in sources if hasattr(source, "mask_function")]
 
 
 def shares_shuffle_buffer(whole: list[Any], parts: list[Any]) -> bool:

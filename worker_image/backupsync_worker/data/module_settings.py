@@ -125,10 +125,10 @@ def variables_read_by(root: Any) -> list[Any]:
     return [value for value in values if not callable(value) and not issubclass(type(value), ModuleType)]
 
 
-def names_used_by(*roots: Any) -> set[str]:
-    """Return the global and attribute names in the program's code that `roots` may run."""
+def names_used_by(root: Any) -> set[str]:
+    """Return the global and attribute names in the program's code that `root` may run."""
     code = _UsedCode(includes_script=True)
-    code.search(roots)
+    code.search((root,))
     return code.names
 
 

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from backupsync.runtime.signatures import signature_of
 from backupsync_worker.data.example_copies import isolate
-from backupsync_worker.data.random_filters import RandomFilters
+from backupsync_worker.data.hugging_face_threads import HuggingFaceThreads
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_seeds import StreamSeeds
 from backupsync_worker.data.webdataset_seeds import WebDatasetSeeds
@@ -68,7 +68,7 @@ class Cursor:
         not restored, or once that check has run."""
         self.seeds = StreamSeeds()
         self._webdataset = WebDatasetSeeds(batching.seed, epoch, batching.rank)
-        self._filters = RandomFilters(dataset)
+        self._threads = HuggingFaceThreads(dataset)
         self._iterator: Iterator[Any] | None = None
         self._augmenting: list[tuple[Any, str]] = []
         """A data shard's seeded generators for augmentation, each with the key of its numbers."""
@@ -121,7 +121,7 @@ class Cursor:
         with (
             self.seeds.reading(partial(self._seed, seeded_as), ignores_seeds=ignores_seeds),
             self._webdataset.reading(),
-            self._filters.reading(),
+            self._threads.reading(),
         ):
             yield
 

@@ -27,16 +27,34 @@ class KeptByTorch:
         return bool(torch.rand(()) < 0.9)
 
 
-@pytest.mark.parametrize("is_kept", [lambda _: random.random() < 0.9, is_kept_by_numpy, KeptByTorch()])
-def test_workers_keep_the_same_rows_once_each(is_kept):
-    first, second = (Worker(files().filter(is_kept).shuffle(1, buffer_size=100), passes=1) for _ in range(2))
+def shuffled(stream):
+    return stream.shuffle(1, buffer_size=100)
+
+
+class BuildsItInEachPass(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(shuffled(files().filter(is_kept_by_numpy)))
+
+
+STREAMS = {
+    "python": lambda: shuffled(files().filter(lambda _: random.random() < 0.9)),
+    "numpy": lambda: shuffled(files().filter(is_kept_by_numpy)),
+    "torch": lambda: shuffled(files().filter(KeptByTorch())),
+    "column": lambda: shuffled(files().map(lambda _: {"u": random.random()}).filter(lambda x: x["u"] < 0.9)),
+    "wrapper": BuildsItInEachPass,
+}
+
+
+@pytest.mark.parametrize("name", STREAMS)
+def test_workers_keep_the_same_rows_once_each(name):
+    first, second = (Worker(STREAMS[name](), passes=1) for _ in range(2))
     batches = first.read(0)
     assert second.read(0) == batches
     rows = [row for batch in batches for row in batch]
     assert len(rows) == len(set(rows)) == pytest.approx(0.9 * ROWS, rel=0.05)
 
 
-def test_another_filter_keeps_its_threads():
+def test_a_stream_that_draws_no_random_numbers_keeps_its_threads():
     threads = set()
 
     def is_kept(example):

@@ -1,4 +1,4 @@
-"""Gives a Hugging Face stream that filters at random the same examples in every process.
+"""Gives a Hugging Face stream that draws random numbers the same examples in every process.
 
 `shuffle` and `interleave_datasets` read their sources in threads, which would draw in no fixed order.
 """
@@ -7,17 +7,17 @@ import re
 import sys
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
+from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, Final
 
 from backupsync.runtime.patches import Patch
-from backupsync_worker.data.hugging_face import filters_in_threads
 from backupsync_worker.data.module_settings import names_used_by
 
 _MODULE: Final = "datasets.iterable_dataset"
-_RANDOM_NAME: Final = re.compile(r"(?<![a-z])(rand|rng|uniform|choice)", re.IGNORECASE)
-"""A name in a filter's code which suggests that it draws random numbers. Other filters keep their threads."""
+_RANDOM_NAME: Final = re.compile(r"(?<![a-z])(rand|rng|uniform|choice|bernoulli)", re.IGNORECASE)
+"""A name which suggests that code draws random numbers. Other streams keep their threads, for speed."""
 
 
 class _SourcesInTurn(ThreadPoolExecutor):
@@ -31,16 +31,19 @@ class _SourcesInTurn(ThreadPoolExecutor):
         return future
 
 
-class RandomFilters:
-    """Keeps a stream from reading its sources in threads, if one of them has a random filter."""
+class HuggingFaceThreads:
+    """Keeps a Hugging Face stream from reading in threads, if the dataset's code may draw random numbers."""
 
     def __init__(self, dataset: Any) -> None:
-        filters = filters_in_threads(dataset) if _MODULE in sys.modules else []
-        self._has_one = any(map(_RANDOM_NAME.search, names_used_by(*filters)))
+        names = names_used_by(dataset)
+        self._may_draw = any(map(_RANDOM_NAME.search, names))
+        if self._may_draw and "load_dataset" in names:  # `__iter__` may import it, which would be too late
+            with suppress(ImportError):
+                import_module(_MODULE)
 
     def reading(self) -> AbstractContextManager[Any]:
-        """Return the context in which to read the stream."""
-        if not self._has_one:
+        """Return the context in which to read the dataset."""
+        if not self._may_draw or _MODULE not in sys.modules:
             return nullcontext()
         concurrent = SimpleNamespace(futures=SimpleNamespace(ThreadPoolExecutor=_SourcesInTurn))
-        return Patch.RANDOM_FILTERS.replace(sys.modules[_MODULE], "concurrent", concurrent)
+        return Patch.STREAM_THREADS.replace(sys.modules[_MODULE], "concurrent", concurrent)
