@@ -14,7 +14,7 @@ from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.busy_threads import ThreadLoad
 from backupsync.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES
 
-PROTOCOL: Final = 19
+PROTOCOL: Final = 20
 """The version of the messages between all processes of a job: the aggregator, workers, shards and DDP ranks.
 Any change of a message needs a new one."""
 
@@ -312,6 +312,8 @@ class StreamStart(Message, tag="stream-start", frozen=True):
     extent: StartExtent = "growing"
     has_state: bool = False
     """In a WELCOME message, whether the job has a state from which this stream continues."""
+    seeds: Annotated[bytes, Meta(max_length=DIGEST_BYTES)] = b""
+    """A hash of the stream's seeds that may differ at every start, such as one from the clock."""
 
 
 class StreamState(Message, tag="stream-state", frozen=True):

@@ -52,6 +52,7 @@ def checkpoint_files(job) -> dict:
         ("stream", "stream", 0),
         ("stream", "stream", 1),
         ("state", "state", 0),
+        ("large seed", "large seed", 0),
         ("sharded", "sharded", 0),
         ("sharded", "sharded", 1),
         ("dataset", "stream", 0),

@@ -212,7 +212,9 @@ class Dispatcher:
         self._feed(events.CatchingUp(peer.member, message.position, message.target))
 
     def _on_stream_start(self, peer: Peer, message: wire.StreamStart, _: Buffer | None) -> None:
-        self._feed(events.StreamStarted(peer.member, message.digests, message.shard, message.extent))
+        self._feed(
+            events.StreamStarted(peer.member, message.digests, message.shard, message.extent, message.seeds)
+        )
 
     def _on_stream_state(self, peer: Peer, message: wire.StreamState, _: Buffer | None) -> None:
         shard = message.shard or None

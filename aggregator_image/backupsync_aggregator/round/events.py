@@ -144,6 +144,7 @@ class StreamStarted:
     digests: bytes
     shard: DataShard | None = None
     extent: StartExtent = "growing"
+    seeds: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,10 +73,15 @@ class ShardsSampleByClock(Stream):
         return SamplesByClock(self.numbers[rank::total])
 
 
+class WithLargeSeed(Stream):
+    seed = 123456789
+
+
 KINDS = {
     "dataset": list,
     "stream": Stream,
     "state": WithState,
+    "large seed": WithLargeSeed,
     "sharded": Sharded,
     "once": Once,
     "samples": SamplesByEntropy,

@@ -58,7 +58,7 @@ class Sharded(Numbers):
 def start_of(worker: Worker) -> StreamStart:
     last = [message for message in worker.sent if isinstance(message, StreamStart)][-1]
     has_state = any(isinstance(message, StreamState) for message in worker.sent)
-    return StreamStart(last.digests[: 256 * 8], last.shard, has_state=has_state)
+    return StreamStart(last.digests[: 256 * 8], last.shard, has_state=has_state, seeds=last.seeds)
 
 
 @pytest.mark.parametrize(

@@ -1,14 +1,16 @@
 """A changed stream is recognized even if reading it changes the order of its next pass."""
 
+import copy
 import os
 import random
 import time
+from functools import partial
 
 import numpy as np
 import pytest
 import torch
 
-from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
+from backupsync_worker.tensors import kept_generators
 
 from .test_stream_start import Numbers, start_of
 from .test_stream_states import LENGTH, Rows, Worker
@@ -43,7 +45,7 @@ class NoisyByOwnGenerator(Numbers):
 class NoisyByTorch(Numbers):
     def __init__(self, numbers):
         super().__init__(numbers)
-        self.generator = torch.Generator().manual_seed(20270108)
+        self.generator = torch.Generator().manual_seed(2**32 - 1)
 
     def __iter__(self):
         return (number + torch.rand((), generator=self.generator) for number in self.numbers)
@@ -92,52 +94,68 @@ def test_a_kept_generator_with_a_seed_from_the_systems_entropy_is_no_change(crea
 
 
 class Sampler(Numbers):
-    def __init__(self, kind, seed):
-        create, self.draw = SAMPLERS[kind]
-        setattr(self, "seed" if kind == "number" else "generator", create(seed))
+    """Draws numbers from `first` on."""
+
+    def __init__(self, kind, seed, first=0):
+        self.first = first
+        setattr(self, "seed" if kind in NUMBERS else "generator", (NUMBERS | GENERATORS)[kind](seed))
 
     def __iter__(self):
-        source = random.Random(self.seed) if hasattr(self, "seed") else self.generator
-        return (self.draw(source) for _ in range(LENGTH))
+        source = np.random.default_rng(self.seed) if hasattr(self, "seed") else self.generator
+        draw = partial(torch.rand, (), generator=source) if type(source) is torch.Generator else source.random
+        return (self.first + float(draw()) for _ in range(LENGTH))
 
 
-def draw(generator):
-    return generator.random()
+def used_legacy_generator(seed):
+    generator = np.random.RandomState(seed)
+    generator.random()
+    return generator
 
 
-def draw_with_torch(generator):
-    return torch.rand((), generator=generator)
-
-
-SAMPLERS = {
-    "python": (random.Random, draw),
-    "numpy": (np.random.default_rng, draw),
-    "legacy": (np.random.RandomState, draw),
-    "torch": (lambda seed: torch.Generator().manual_seed(seed), draw_with_torch),
-    "number": (int, draw),
+NUMBERS = {"number": int, "pair": lambda seed: (seed, 0), "array": lambda seed: np.array([seed])}
+PLAIN_GENERATORS = {
+    "python": random.Random,
+    "copied": lambda seed: copy.deepcopy(random.Random(seed)),
+    "numpy": np.random.default_rng,
+    "legacy": np.random.RandomState,
+    "torch": lambda seed: torch.Generator().manual_seed(seed),
 }
+GENERATORS = PLAIN_GENERATORS | {
+    "text": lambda seed: random.Random(f"{seed}-0"),
+    "list": lambda seed: np.random.default_rng([seed, 0]),
+    "used": used_legacy_generator,
+}
+CLOCK = 1_800_000_000
+REFUSED = (True, [])
+WARNED = (False, ["DataChanged"])
 
 
-def resume_sampler(kind, seed):
-    """Return whether a job that began with the seed 1 is refused with `seed`, and its warnings."""
-    with KEPT_GENERATORS.enabling():
-        before = Worker(Sampler(kind, 1))
+def resume_sampler(kind, seed_before, seed, first=0):
+    """Return whether the resume is refused, and its warnings."""
+    with kept_generators.KEPT_GENERATORS.enabling():
+        before = Worker(Sampler(kind, seed_before))
         before.read(0)
-        resumed = Worker(Sampler(kind, seed))
+        resumed = Worker(Sampler(kind, seed, first))
         has_changed = resumed.batches.has_stream_changed(start_of(before))
     return has_changed, [reason for reason, _, _ in resumed.warnings]
 
 
-@pytest.mark.parametrize("kind", SAMPLERS)
-def test_a_seed_from_the_clock_only_warns_and_an_edited_one_is_a_change(kind):
-    assert resume_sampler(kind, int(time.time())) == (False, ["DataChanged"])
-    assert resume_sampler(kind, 20270108) == (True, [])
+@pytest.mark.parametrize("kind", NUMBERS | GENERATORS)
+def test_a_seed_from_the_clock_only_warns_but_other_data_with_the_same_large_seed_is_refused(kind):
+    assert resume_sampler(kind, CLOCK, CLOCK + 1) == WARNED
+    assert resume_sampler(kind, CLOCK, CLOCK, first=100) == REFUSED
 
 
-@pytest.mark.parametrize(("pid", "has_changed"), [(42, True), (4242, False)])
-def test_a_seed_may_be_the_process_id_unless_it_is_a_small_number(monkeypatch, pid, has_changed):
-    monkeypatch.setattr(os, "getpid", lambda: pid)
-    assert resume_sampler("python", pid)[0] is has_changed
+@pytest.mark.parametrize("kind", ["number", *PLAIN_GENERATORS])
+def test_an_edit_of_a_small_seed_is_refused(monkeypatch, kind):
+    monkeypatch.setattr(os, "getpid", lambda: 7)
+    assert resume_sampler(kind, 1, 9999) == REFUSED
+
+
+@pytest.mark.parametrize("seed", [7, 10_000])
+def test_the_process_id_and_five_digits_are_no_small_seeds(monkeypatch, seed):
+    monkeypatch.setattr(os, "getpid", lambda: 7)
+    assert resume_sampler("python", 1, seed) == WARNED
 
 
 class SeedsEachPassByTheSecond(Numbers):

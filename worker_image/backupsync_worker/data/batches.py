@@ -19,6 +19,7 @@ from itertools import chain, starmap
 from typing import Any, Final
 
 import torch
+from msgspec import structs
 from torch.utils.data import IterableDataset, default_collate
 
 from backupsync import reasons
@@ -49,7 +50,7 @@ from backupsync_worker.data.short_batch import ShortBatch
 from backupsync_worker.data.stream_opening import open_stream
 from backupsync_worker.data.stream_progress import JobLink, StreamMessage, StreamProgress
 from backupsync_worker.data.stream_reader import StreamReader
-from backupsync_worker.data.stream_start import OTHER_START_OR_SEED, keeps_changing_seed
+from backupsync_worker.data.stream_start import OTHER_START_OR_SEED, hash_changing_seeds
 from backupsync_worker.data.worker_info import explain_missing_worker_info
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.device import pinned, to_device
@@ -170,7 +171,7 @@ class Batches:
         self.stream: StreamProgress | ShardedStream | None = None
         self._read: Callable[[Any], Any]
         if self._length is None:
-            link = JobLink(send, notice, progress, total)
+            link = JobLink(lambda message: send(self._with_seeds(message)), notice, progress, total)
             own = DataShard(rank, total)
             self._open_stream(link, own, reading, is_other_dataset=is_other_dataset)
         elif not self.batches_per_epoch:
@@ -234,13 +235,16 @@ class Batches:
         )
         shard = own if self.reads_own_shard else None
         self._source = self._source._replace(stream=stream, shard=shard, uses_state=uses_state)
+        self._seeds = hash_changing_seeds(stream)  # before a read advances its generators
+
+    def _with_seeds(self, message: StreamMessage) -> StreamMessage:
+        return structs.replace(message, seeds=self._seeds) if isinstance(message, StreamStart) else message
 
     def has_stream_changed(self, saved: StreamStart) -> bool | None:
         """Whether the stream surely begins with other examples than before; None if that was not compared."""
         assert self.stream is not None
-        has_changing_seed = keeps_changing_seed(self._source.stream)  # first, as a read may hide the seed
         has_changed = self.stream.has_changed(saved)
-        if has_changed and has_changing_seed:
+        if has_changed and saved.seeds != self._seeds:
             self._notice(*OTHER_START_OR_SEED)
             return False
         return has_changed

@@ -2,10 +2,10 @@
 
 import os
 import time
-from numbers import Real
 from types import ModuleType
 from typing import Any, Final
 
+import numpy as np
 import torch
 
 from backupsync import reasons
@@ -17,6 +17,7 @@ from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
 from backupsync_worker.data.stream_restore import copy_of_stream
 from backupsync_worker.tensors.generator_search import is_generator
+from backupsync_worker.tensors.generator_states import state_digest
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, seed_of
 from backupsync_worker.tensors.references import members_of, reachable
 
@@ -26,14 +27,13 @@ MAX_WATCH_SECONDS: Final = 0.1
 """The time after which a reader stops looking whether training changes its stream. It looks at least once."""
 _WATCHED_VALUES: Final = 1000
 """How many values it then hashes of the stream and of each variable, which may hold millions."""
-MIN_CHANGING_SEED: Final = 10**8
-"""The clock in seconds is larger, and so are 98 % of 32 random bits. A date such as 20270108 is smaller."""
-MAX_POD_PID: Final = 100
-"""A container's processes have about the same small IDs at every start, and people choose such seeds too."""
+MAX_CHOSEN_SEED: Final = 9999
+"""A seed up to this, such as 42 or 1337, counts as chosen by a person, so an edit of it changes the data."""
+_SEED_TYPES: Final = (int, float, np.number, np.ndarray, torch.Tensor, list, tuple)
 OTHER_START_OR_SEED: Final = (
     reasons.DATA_CHANGED,
-    "the stream begins with other examples than when the job was stopped, but its seed may come from the "
-    "clock or the system's entropy, so the job continues at its position",
+    "the stream begins with other examples than when the job was stopped, but it also has another seed, as "
+    "from the clock or the system's entropy, so the job continues at its position",
     "no action is needed if the stream samples at random; otherwise stop the job, and restore the previous "
     "data and seed",
 )
@@ -131,20 +131,24 @@ def start_of_copy(stream: Any, batching: StreamBatching, micro_batch_size: int, 
     return digests
 
 
-def keeps_changing_seed(stream: Any) -> bool:
-    """Whether the stream keeps a seed that may come from the clock, the process ID or the system's entropy.
+def hash_changing_seeds(stream: Any) -> bytes:
+    """Hash the stream's seeds that may come from the clock, the process ID or the system's entropy.
 
-    Its copies share that seed, but the next process has another.
+    Its copies share such a seed, but the next process has another.
     """
     reseeded = set(map(id, KEPT_GENERATORS.reseeded()))
     seeds: list[Any] = []
     for _, value, _ in reachable({"stream": stream}):
         if not is_generator(value):
-            seeds += (member for name, member in members_of(value) if "seed" in str(name).lower())
-        elif id(value) not in reseeded:
-            seeds.append(seed_of(value))
-    numbers = (seed for seed in seeds if issubclass(type(seed), Real))
-    return any(seed >= MIN_CHANGING_SEED or seed == os.getpid() > MAX_POD_PID for seed in numbers)
+            named = (member for name, member in members_of(value) if "seed" in str(name).lower())
+            seeds += (seed for seed in named if issubclass(type(seed), _SEED_TYPES) and not _is_chosen(seed))
+        elif id(value) not in reseeded and not _is_chosen(seed_of(value)):
+            seeds.append(state_digest(value))
+    return fingerprint(seeds, whole=True) if seeds else b""
+
+
+def _is_chosen(seed: Any) -> bool:
+    return bool(isinstance(seed, int | np.integer) and 0 <= seed <= MAX_CHOSEN_SEED and seed != os.getpid())
 
 
 def _holds_trained_model(stream: Any) -> bool:

@@ -331,12 +331,12 @@ def _reduce_python_generator(reduce: Callable[..., Any], generator: random.Rando
     `reduce` is the original method. BackupSync reseeds only the generators that count as unseeded.
     """
     if type(generator) is random.Random and not _is_unseeded(generator):
-        return random.Random, (0,), generator.getstate()
+        return random.Random, (seed_of(generator),), generator.getstate()
     return reduce(generator)
 
 
 def seed_of(generator: Any) -> Any:
-    """Return the seed of a random generator, or 0 if it cannot be recovered."""
+    """Return the seed of a random generator, or None if it has none or that cannot be recovered."""
     match generator:
         case random.Random():
             return vars(generator).get(_PYTHON_SEED, 0)
@@ -349,10 +349,10 @@ def seed_of(generator: Any) -> Any:
         case np.random.MT19937() if generator.seed_seq is None:
             # `RandomState(seed)` keeps its seed as the first word of its state, until the first draw.
             state = generator.state["state"]
-            return state["key"][0] if state["pos"] == len(state["key"]) else 0
+            return state["key"][0] if state["pos"] == len(state["key"]) else None
         case np.random.BitGenerator():
             return seed_of(generator.seed_seq)
-    return getattr(generator, "entropy", 0)
+    return getattr(generator, "entropy", None)
 
 
 def _is_global(generator: Any) -> bool:

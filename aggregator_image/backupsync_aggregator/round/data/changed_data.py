@@ -70,8 +70,8 @@ def _describe_other_kind(state: State, event: events.MemberReady) -> str:
 def _refuse(state: State, fact: str, way_to_restart: str) -> None:
     message = (
         f"{fact}, so continuing at the checkpoint's position would repeat some examples and leave out "
-        f"others; resume with the previous data, or {way_to_restart} to read the new data from its start "
-        "with the same weights, optimizer and schedule"
+        f"others; resume with the previous data, or {way_to_restart} and resume to read the new data from "
+        "its start with the same weights, optimizer and schedule"
     )
     end(state, "Failed", reasons.DATA_CHANGED, message)
 

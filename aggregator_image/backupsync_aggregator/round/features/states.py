@@ -132,7 +132,7 @@ class StreamsState:
         same stream."""
         self.shards: DataShardsState | None = None
         """The progress and the readers of the stream's data shards. None if the stream is not sharded."""
-        self.starts = StreamStarts(saved.starts)
+        self.starts = StreamStarts(saved)
         self.cannot_restart = False
         """Whether the stream, or one of its data shards, had no examples in a later pass."""
         self.has_reported_shard = False

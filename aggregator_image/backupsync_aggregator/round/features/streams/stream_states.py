@@ -63,22 +63,25 @@ class SavedStream:
     starts: dict[int, bytes] | None = field(default_factory=dict)
     """The hashes of the first examples, by the index of the data shard or under `SHARED`. None if the stream
     does not begin with the same examples each time."""
+    seeds: dict[int, bytes] = field(default_factory=dict)
+    """For each of `starts`, the hash of the seeds with which it was read."""
 
 
 class StreamStarts:
     """The fingerprint of a stream: the hashes of its first examples, or of each data shard's."""
 
-    def __init__(self, saved: dict[int, bytes] | None) -> None:
-        self.digests = None if saved is None else dict(saved)
+    def __init__(self, saved: SavedStream) -> None:
+        self.digests = None if saved.starts is None else dict(saved.starts)
         """As in `SavedStream.starts`."""
-        self.unchecked = dict(saved or {})
+        self.seeds = dict(saved.seeds)
+        self.unchecked = dict(saved.starts or {})
         """Those of the checkpoint that no worker has compared with its own stream yet."""
         self.latest: StreamStarted | None = None
         """The last complete report, with which the next one is compared."""
         self.is_comparable = True
         """False if the workers' streams may differ on purpose: training feeds them, or a script switches."""
 
-    def add(self, key: int, digests: bytes) -> None:
+    def add(self, key: int, digests: bytes, seeds: bytes) -> None:
         """Record a worker's hashes. If they contradict another's, the stream has no fingerprint."""
         self.is_comparable = self.is_comparable and bool(digests)
         if self.digests is None:
@@ -89,10 +92,12 @@ class StreamStarts:
             self.digests = None
         else:
             self.digests[key] = longer
+            self.seeds.setdefault(key, seeds)
 
     def forget(self) -> None:
         """Forget the fingerprint, because the data has changed."""
         self.digests = {} if self.is_comparable else None
+        self.seeds = {}
         self.unchecked = {}
         self.latest = None
 

@@ -45,7 +45,7 @@ def on_start(state: State, event: events.StreamStarted) -> None:
     shards = state.streams.shards
     if event.shard is not None and (shards is None or event.shard.total != shards.positions.total):
         return
-    starts.add(SHARED if event.shard is None else event.shard.index, event.digests)
+    starts.add(SHARED if event.shard is None else event.shard.index, event.digests, event.seeds)
     if event.extent == "growing" or not starts.is_comparable:
         return
     other = starts.latest
@@ -88,11 +88,15 @@ def unchecked_start(state: State, rank: int) -> StreamStart | None:
     unchecked = state.streams.starts.unchecked
     saved = state.origin.stream
     if SHARED in unchecked:
-        return StreamStart(unchecked[SHARED], has_state=saved.shared is not None)
+        return StreamStart(
+            unchecked[SHARED], has_state=saved.shared is not None, seeds=saved.seeds.get(SHARED, b"")
+        )
     if not saved.total or rank not in unchecked:
         return None
     has_state = saved.shards[rank].state is not None
-    return StreamStart(unchecked[rank], DataShard(rank, saved.total), has_state=has_state)
+    return StreamStart(
+        unchecked[rank], DataShard(rank, saved.total), has_state=has_state, seeds=saved.seeds.get(rank, b"")
+    )
 
 
 def note_checked(state: State, event: events.MemberReady) -> bool:
@@ -122,12 +126,13 @@ def saved(state: State, given_up: GivenUp) -> SavedStream:
     """
     shards = state.streams.shards
     starts = copy(state.streams.starts.digests)
+    seeds = dict(state.streams.starts.seeds)
     if shards is None:
-        return SavedStream(state.streams.shared.before(_first_unfinished(state)), starts=starts)
+        return SavedStream(state.streams.shared.before(_first_unfinished(state)), starts=starts, seeds=seeds)
     unfinished = {*state.unfinished_tickets(), *chain.from_iterable(given_up)}
     positions = shards.positions
     return SavedStream(
-        None, positions.saved(unfinished), positions.total, shards.is_exact, shards.passes, starts
+        None, positions.saved(unfinished), positions.total, shards.is_exact, shards.passes, starts, seeds
     )
 
 
