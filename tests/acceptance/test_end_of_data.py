@@ -27,7 +27,7 @@ def test_streams_of_unequal_length_are_read_completely_and_the_last_updates_repo
 
 def test_epochs_apply_every_mini_batch_exactly_once(jobs) -> None:
     job = jobs("requeue").write(
-        program={"entrypoint": "faulty:Uneven"},
+        program={"entrypoint": "with_late_backup:Uneven"},
         aggregation={"workers": 2, "backupWorkers": 1},
         training={"iterations": None, "epochs": 3, "batchSize": 5},
     )

@@ -84,7 +84,7 @@ def test_the_first_update_has_the_longest_examples_of_the_first_window(job, sect
 def test_late_batches_are_requeued_without_epochs_and_the_run_replays(job):
     write(
         job,
-        program={"args": {"token_seconds": 2e-5}},
+        program={"entrypoint": "with_late_backup:Texts", "args": {"token_seconds": 2e-5}},
         aggregation={"backupWorkers": 1},
         training={"epochs": None, "iterations": 40},
     )

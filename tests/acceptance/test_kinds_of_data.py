@@ -6,7 +6,7 @@ from real_jobs.threaded_job import failed_with
 from backupsync.trace import Gradient, LeftOut, Membership
 
 
-def job_of(jobs, program, **how):
+def job_of(jobs, program, /, **how):
     """A job with one number per mini-batch, whose loss is the number's square."""
     sections = {
         "program": {"entrypoint": f"data_kinds:{program}"},
@@ -29,7 +29,8 @@ def numbers_by_pass(job, length=60):
 def test_every_pass_over_a_shuffled_stream_applies_each_example_once(jobs, program, loader):
     if program == "Rows":
         pytest.importorskip("datasets", reason="datasets is not installed")
-    job = job_of(jobs, program, training={"loader": loader})
+    entrypoint = {"entrypoint": f"with_late_backup:{program}"}
+    job = job_of(jobs, program, program=entrypoint, training={"loader": loader})
     assert job.run() == 0, job.explain()
     first, second = numbers_by_pass(job)
     assert sorted(first) == sorted(second) == list(range(60))
