@@ -339,7 +339,7 @@ def seed_of(generator: Any) -> Any:
     """Return the seed of a random generator, or None if it has none or that cannot be recovered."""
     match generator:
         case random.Random():
-            return vars(generator).get(_PYTHON_SEED, 0)
+            return vars(generator).get(_PYTHON_SEED, 0)  # one from before `enable` counts as seeded
         case torch.Generator():
             return generator.initial_seed()
         case np.random.Generator():
@@ -360,18 +360,12 @@ def _is_global(generator: Any) -> bool:
 
 
 def _is_unseeded(generator: Any) -> bool:
-    match generator:
-        case random.Random():
-            return seed_of(generator) is None
-        case torch.Generator():
-            return generator.initial_seed() >> 32 == _TORCH_UNSEEDED
-        case np.random.Generator():
-            return _is_unseeded(generator.bit_generator)
-        case np.random.RandomState():
-            return _is_unseeded(generator._bit_generator)
-        case np.random.BitGenerator():
-            return _is_unseeded(generator.seed_seq)
-    return isinstance(getattr(generator, "entropy", None), Entropy)
+    seed = seed_of(generator)
+    if isinstance(generator, random.Random):
+        return seed is None
+    if isinstance(generator, torch.Generator):
+        return bool(seed >> 32 == _TORCH_UNSEEDED)
+    return isinstance(seed, Entropy)
 
 
 def _seed(generator: Any, seed: Entropy) -> None:
