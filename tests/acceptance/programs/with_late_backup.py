@@ -15,7 +15,7 @@ class WaitsForThreeWorkers:
         markers = [Path(__file__).with_name(f"computes-{rank}") for rank in range(3)]
         markers[current().rank].touch()
         while not all(marker.exists() for marker in markers):
-            time.sleep(0.01)
+            time.sleep(0.01)  # polls, as the workers share only this folder
         return super().loss(model, batch)
 
 
