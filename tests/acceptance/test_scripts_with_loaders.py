@@ -45,3 +45,30 @@ def test_a_distributed_sampler_trains_on_every_example_once(jobs):
     uses = load_file(job.directory / "out" / "model.safetensors")["weight"]
     assert uses.flatten().tolist() == pytest.approx([1] * 512)
     assert (job.report["coverage"], job.report["remarks"]) == (None, [])
+
+
+VALIDATES_IN_EACH_STEP = """
+import backupsync
+import torch
+from torch.utils.data import DataLoader
+
+with backupsync.join() as session:
+    model = session.attach(torch.nn.Linear(3, 1))
+    validation = iter(DataLoader(torch.randn(512, 3), batch_size=16))
+    for _ in session:
+        session.push(model(torch.randn(16, 3)).square().mean())
+        held_out = next(validation)
+        with torch.no_grad():
+            model(held_out)
+"""
+
+
+def test_a_script_without_a_training_loader_may_read_a_validation_batch_in_each_step(jobs):
+    job = jobs("validates")
+    (job.directory / "train.py").write_text(VALIDATES_IN_EACH_STEP)
+    job.write(
+        program={"entrypoint": None, "script": "train.py"},
+        aggregation={"workers": 2, "backupWorkers": 0},
+        training={"iterations": 12, "batchSize": 16},
+    )
+    assert job.run() == 0, job.explain()

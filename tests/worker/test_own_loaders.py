@@ -32,6 +32,7 @@ WORKERS = 4
 BATCH = 8
 LABELS = torch.arange(LENGTH) % 10
 RANK = 0
+MODEL = torch.nn.Identity()
 
 
 def seeded(seed):
@@ -130,6 +131,7 @@ class Job:
         torch.manual_seed(100 + rank)
         random.seed(rank)
         check = DataLoaderCheck(self.spec, 0, self._notice, partial(self._receive, rank), dataset_digest)
+        check.validation.model = MODEL
         batches = script(Worker(rank, self.spec, check))
         for step, batch in zip(range(steps), batches, strict=False):
             loss = next(fields_of(batch)).float().sum()
@@ -207,6 +209,28 @@ def evaluating(worker, batches):
         yield batch
 
 
+def validating_in_each_step(worker, batch_size=BATCH):
+    for inputs, _ in worker.epochs(batch_size=batch_size):
+        with torch.no_grad():
+            MODEL(inputs)
+        yield MODEL(torch.randn(BATCH, 3))
+
+
+def labelling_first(worker):
+    for inputs, _ in worker.epochs(shuffle=True, generator=seeded(0)):
+        with torch.no_grad():
+            MODEL(inputs)
+        yield MODEL(inputs)
+
+
+def with_teacher(worker):
+    teacher = torch.nn.Identity()
+    for inputs, _ in worker.epochs(shuffle=True):
+        with torch.no_grad():
+            teacher(inputs)
+        yield MODEL(inputs)
+
+
 def padded(texts):
     return pad_sequence(texts, batch_first=True)
 
@@ -228,6 +252,7 @@ SHARING = {
     "not batched": lambda w: w.epochs(batch_size=None, shuffle=True),
     "a new pass in each step": new_pass_in_each_step,
     "after a look at one batch": after_a_look,
+    "with a teacher": with_teacher,
 }
 CORRECT = {
     "DistributedSampler": distributed,
@@ -247,6 +272,8 @@ CORRECT = {
     "sampling at random": lambda w: w.epochs(Sampling(DATA), shuffle=True),
     "an evaluation loader": lambda w: evaluating(w, distributed(w)),
     "only an evaluation loader": lambda w: evaluating(w, torch.randn(80, 3)),
+    "validation in each step": validating_in_each_step,
+    "validation in each step with other batches": lambda w: validating_in_each_step(w, 4 * BATCH),
 }
 
 
@@ -307,6 +334,16 @@ def test_the_reported_examples_are_limited():
 @pytest.mark.parametrize(("steps", "fails"), [(3, False), (4, True)])
 def test_four_equal_mini_batches_fail_any_job(steps, fails):
     assert ("WrongData" in Job("iterations: 9").run(SHARING["seeded"], steps)) is fails
+
+
+def test_equal_mini_batches_fail_a_script_that_labels_them_first_if_the_losses_are_equal_too():
+    assert mentions(Job("iterations: 9").run(labelling_first)["WrongData"], "the same mini-batches")
+
+
+@pytest.mark.parametrize("script", [with_teacher, SHARING["shuffled"]])
+def test_no_hook_outlasts_the_watched_step(script):
+    Job().run(script, steps=2)
+    assert not torch.nn.modules.module._global_forward_pre_hooks
 
 
 def test_equal_mini_batches_fail_a_script_that_knows_its_rank_if_the_losses_are_equal_too():

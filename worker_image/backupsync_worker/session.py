@@ -216,6 +216,7 @@ class Session:
             self._load_starting_weights(model)
         self.checks.on_attach(model)
         self.loader_check.attached_dataset = dataset
+        self.loader_check.validation.model = model
         script = sys.modules.get("__main__") if self.custom_loop else None
         KEPT_GENERATORS.collect(model=model, evaluate=evaluate, script=script)
         loop = self._create_loop(model, evaluate, collate)

@@ -29,6 +29,7 @@ from backupsync_worker.checks.batch_hashes import (
 )
 from backupsync_worker.checks.first_pass import DrawnExamples, FirstPass
 from backupsync_worker.checks.loader_passes import LoaderPass, ObservedIterator, iterate_with_indices
+from backupsync_worker.checks.validation_loader import ValidationLoader
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.seeding import Stream, seed_everything, stream_seed
 
@@ -98,11 +99,14 @@ class DataLoaderCheck:
         self.knows_rank = False
         """Whether the program has read its rank or process number, and so may divide the data itself."""
         self.attached_dataset: Any = None
+        self.validation = ValidationLoader()
 
     def drew(self, source: LoaderPass, batch: Any, indices: list[int] | None) -> None:
         """Record a mini-batch that the program has read, unless gradients are off, as in an evaluation."""
         if not torch.is_grad_enabled():
             return
+        if self._previous.loaders == [source.loader_id]:  # from now on, it would count as the training loader
+            self.validation.watch(source.loader_id)
         hashes: list[bytes | None] = []
         examples = None
         if self._is_compared and not self._was_handed_out and len(self._drawn) < _MAX_HASHED_PER_PUSH:
@@ -126,6 +130,7 @@ class DataLoaderCheck:
 
         `handed_out` means that the data came from `session.batch()` instead, which needs no check.
         """
+        self.validation.stop()
         push = _Push([] if handed_out else self._drawn)
         self._drawn = []
         self._was_handed_out = handed_out
@@ -136,7 +141,7 @@ class DataLoaderCheck:
             return
         if any(draw.hashes for draw in push.draws):
             self._fingerprints.read([draw.hashes for draw in push.draws if draw.hashes])
-            if self.knows_rank and isinstance(loss, Tensor):
+            if (self.knows_rank or self._may_be_validation(push)) and isinstance(loss, Tensor):
                 push = push._replace(loss=loss.detach().sum().item())
         is_training = bool(push.draws) and push.loaders == self._previous.loaders
         if is_training:
@@ -146,6 +151,9 @@ class DataLoaderCheck:
             self._check_loader(push)
         self._previous = push
         self._was_training = is_training
+
+    def _may_be_validation(self, push: _Push) -> bool:
+        return push.loaders == [self.validation.loader_id]
 
     def _examples_per_gradient(self, examples_per_push: int) -> int:
         return examples_per_push * self._training.accumulate * self._processes
@@ -167,7 +175,7 @@ class DataLoaderCheck:
             self._fingerprints.trained([draw.hashes for draw in push.draws], examples, push.loss)
         is_whole_batch = self._examples_per_gradient(examples) == self._training.batch_size
         uses_all = len(push.draws) == 1 or (is_whole_batch and len(set(push.loaders)) == 1)
-        if not uses_all or push.loaders[0] in self._divided_loaders:
+        if not uses_all or push.loaders[0] in self._divided_loaders or self._may_be_validation(push):
             return
         # A script may derive its epoch from the iteration at which it starts. That matters only if it divides
         # the data by rank.
@@ -207,7 +215,9 @@ class DataLoaderCheck:
         # Of several mini-batches the program may use only one, a single item may be a whole mini-batch, and a
         # loader with one mini-batch may serve for validation.
         is_sure = count == 1 and size > 1 and not source.has_one_batch and not may_be_divided
-        fails = is_sure and self._training.iterations is None
+        fails = (
+            is_sure and source.loader_id != self.validation.loader_id and self._training.iterations is None
+        )
         self._notice(
             reasons.WRONG_DATA if fails else reasons.BATCH_SIZE_DIFFERS,
             f"each gradient covers {examples} examples from the program's DataLoader "

@@ -9,7 +9,6 @@ One guard covers all of the program's code that runs meanwhile: the dataset, col
 
 import logging
 import os
-import sys
 import time
 import weakref
 from collections.abc import Callable, Iterator
@@ -27,6 +26,7 @@ from backupsync.wire.schema import Slot
 from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.connection.membership import Membership
 from backupsync_worker.connection.sections import ArrivingSection
+from backupsync_worker.runtime.compilation import has_compiled
 from backupsync_worker.runtime.signals_and_restart import Stopped
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.lazy_parameters import (
@@ -146,8 +146,7 @@ class ForwardOverlap:
         If necessary, it first asks for the parameters to be sent in the order of their use. Raises
         ConnectionLost.
         """
-        dynamo = sys.modules.get("torch._dynamo.utils")
-        if self._has_run and dynamo is not None and dynamo.counters["stats"]["unique_graphs"]:
+        if self._has_run and has_compiled():
             self._disable("the program uses torch.compile", "run it without torch.compile")
         self._arriving = None
         plan = self._plan
