@@ -1,6 +1,7 @@
 """A changed stream is recognized even if reading it changes the order of its next pass."""
 
 import copy
+import itertools
 import os
 import random
 import time
@@ -163,7 +164,19 @@ class SeedsEachPassByTheSecond(Numbers):
         return iter(random.Random(int(time.time())).choices(self.numbers, k=LENGTH))
 
 
-def test_a_stream_that_seeds_each_pass_by_the_second_is_no_change():
+class SharesItsEpoch(Numbers):
+    """Its copies count their passes together, as those of mosaicml-streaming do."""
+
+    epochs = itertools.count()
+
+    def __iter__(self):
+        return iter(random.Random(next(self.epochs)).sample(self.numbers, LENGTH))
+
+
+@pytest.mark.parametrize("create", [SeedsEachPassByTheSecond, SharesItsEpoch])
+def test_other_examples_that_differ_between_two_reads_cause_a_warning(create):
     before = Worker(Numbers())
     before.read(0)
-    assert Worker(SeedsEachPassByTheSecond()).batches.has_stream_changed(start_of(before)) is False
+    resumed = Worker(create())
+    assert resumed.batches.has_stream_changed(start_of(before)) is False
+    assert [reason for reason, _, _ in resumed.warnings] == ["DataChanged"]

@@ -50,7 +50,7 @@ from backupsync_worker.data.short_batch import ShortBatch
 from backupsync_worker.data.stream_opening import open_stream
 from backupsync_worker.data.stream_progress import JobLink, StreamMessage, StreamProgress
 from backupsync_worker.data.stream_reader import StreamReader
-from backupsync_worker.data.stream_start import OTHER_START_OR_SEED, hash_changing_seeds
+from backupsync_worker.data.stream_start import OTHER_START_OR_RANDOM, hash_changing_seeds
 from backupsync_worker.data.worker_info import explain_missing_worker_info
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.device import pinned, to_device
@@ -243,11 +243,11 @@ class Batches:
     def has_stream_changed(self, saved: StreamStart) -> bool | None:
         """Whether the stream surely begins with other examples than before; None if that was not compared."""
         assert self.stream is not None
-        has_changed = self.stream.has_changed(saved)
-        if has_changed and saved.seeds != self._seeds:
-            self._notice(*OTHER_START_OR_SEED)
+        result = self.stream.compare_start(saved)
+        if result == "unsure" or (result == "other" and saved.seeds != self._seeds):
+            self._notice(*OTHER_START_OR_RANDOM)
             return False
-        return has_changed
+        return None if result is None else result == "other"
 
     @property
     def batches_per_epoch(self) -> int | None:

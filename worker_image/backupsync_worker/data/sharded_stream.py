@@ -24,6 +24,7 @@ from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.readers import ShardPosition
 from backupsync_worker.data.shard_readers import KeepOnly, ShardExchange, ShardReaders, TryRestore, TryTwice
 from backupsync_worker.data.stream_progress import JobLink, StreamMessage, StreamProgress
+from backupsync_worker.data.stream_reader import StartComparison
 
 _STATE_REMEDY: Final = (
     "if every example matters, give the data shard state_dict() and load_state_dict(), or remove the "
@@ -123,8 +124,8 @@ class ShardedStream:
         if self._readers.opener is not None and fingerprint(self._dataset) != self._fingerprint:
             self.give_up_other_shards("not-repeatable")
 
-    def has_changed(self, saved: StreamStart) -> bool | None:
-        """Whether a data shard begins with other examples than before; None if it cannot be opened."""
+    def compare_start(self, saved: StreamStart) -> StartComparison | None:
+        """Compare a data shard's first examples with those before; None if it cannot be opened."""
         shard = saved.shard
         if (
             shard is None
@@ -132,7 +133,7 @@ class ShardedStream:
             or (shard != self._own and self._readers.opener is None)
         ):
             return None
-        return self._progress_of(shard).has_changed(saved)
+        return self._progress_of(shard).compare_start(saved)
 
     def continue_from(self, assign: Assign) -> None:
         """Prepare to read the mini-batches that the aggregator has just assigned, from any states it sent."""

@@ -22,7 +22,7 @@ from backupsync.wire.messages import (
 )
 from backupsync_worker.data import stream_reader
 from backupsync_worker.data.stream_cursor import StreamBatching
-from backupsync_worker.data.stream_reader import CompareStart, Exchange, Report
+from backupsync_worker.data.stream_reader import CompareStart, Exchange, Report, StartComparison
 from backupsync_worker.data.stream_restore import InexactRestoreError
 from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
 
@@ -84,12 +84,12 @@ class StreamProgress:
         """Whether the stream's `state_dict` could not be saved or restored, so that the reader no longer uses
         it."""
 
-    def has_changed(self, saved: StreamStart) -> bool | None:
-        """Whether the stream begins with other examples than before; None if that was a data shard."""
+    def compare_start(self, saved: StreamStart) -> StartComparison | None:
+        """Compare the stream's first examples with those before; None if that was a data shard."""
         if (saved.shard is None) != (self._batching.rank is None):
             return None
-        has_changed: bool = self._submit(CompareStart(saved.digests, saved.has_state)).result()
-        return has_changed
+        result: StartComparison = self._submit(CompareStart(saved.digests, saved.has_state)).result()
+        return result
 
     def continue_from(self, assign: Assign) -> None:
         """Give the stream's reader the saved state that came with the aggregator's assignment, if any."""

@@ -12,7 +12,7 @@ from bisect import bisect_right
 from collections import deque
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from backupsync.wire.messages import StartExtent
 from backupsync.wire.stream_start import DIGEST_BYTES, is_other_start
@@ -52,11 +52,15 @@ class Exchange(NamedTuple):
 
 
 class CompareStart(NamedTuple):
-    """Asks a stream's reader whether every read of it begins with other examples than the hashed ones."""
+    """Asks a stream's reader whether it begins with other examples than the hashed ones."""
 
     digests: bytes
     has_state: bool
     """Whether a state will follow. If not, the stream is read from its start anyway."""
+
+
+StartComparison = Literal["same", "unsure", "other"]
+"""The answer to `CompareStart`: "unsure" if the examples differ, but a second read does not repeat them."""
 
 
 class Report(NamedTuple):
@@ -162,7 +166,7 @@ class StreamReader:
         if isinstance(task, Exchange):
             return self._exchange(task)
         if isinstance(task, CompareStart):
-            return self._has_other_start(task.digests, has_state=task.has_state)
+            return self._compare_start(task.digests, has_state=task.has_state)
         self._start.before_reading()
         examples = self._find(task)
         self._start.after_reading()
@@ -174,12 +178,12 @@ class StreamReader:
         result.samples = tuple(self._sampler.samples)
         return result
 
-    def _has_other_start(self, saved: bytes, *, has_state: bool) -> bool:
+    def _compare_start(self, saved: bytes, *, has_state: bool) -> StartComparison:
         count = len(saved) // DIGEST_BYTES
         try:
             unread = copy_of_stream(self._dataset)  # first, as a read may advance its generator or its epoch
         except Exception:  # without a second read, a change cannot be told from random examples
-            return False
+            return "same"
         read_copy = partial(start_of_copy, unread, self.batching, self.micro_batch_size, count)
         start = self._start
         # A restore needs the stream unread. Otherwise a copy is not read, as it may share its epoch.
@@ -190,10 +194,10 @@ class StreamReader:
             own = start.digests
             saved = saved if start.is_complete else saved[: len(own)]
         if own is None or start.is_fed or not is_other_start(saved, own):
-            return False
+            return "same"
         time.sleep(1 - time.time() % 1)  # so that `int(time.time())` gives another seed
         again = read_copy()  # a stream that draws from the clock or the system's entropy differs every time
-        return again is not None and not is_other_start(own[: len(saved)], again)
+        return "unsure" if again is None or is_other_start(own[: len(saved)], again) else "other"
 
     def _record_start(self, count: int) -> None:
         """Read on until `count` examples are hashed, unless the reader has left the stream's start behind."""

@@ -30,10 +30,10 @@ _WATCHED_VALUES: Final = 1000
 MAX_CHOSEN_SEED: Final = 9999
 """A seed up to this, such as 42 or 1337, counts as chosen by a person, so an edit of it changes the data."""
 _SEED_TYPES: Final = (int, float, np.number, np.ndarray, torch.Tensor, list, tuple)
-OTHER_START_OR_SEED: Final = (
+OTHER_START_OR_RANDOM: Final = (
     reasons.DATA_CHANGED,
-    "the stream begins with other examples than when the job was stopped, but it also has another seed, as "
-    "from the clock or the system's entropy, so the job continues at its position",
+    "the stream begins with other examples than when the job was stopped, but it may be random, as it has "
+    "another seed or differs between two reads, so the job continues at its position",
     "no action is needed if the stream samples at random; otherwise stop the job, and restore the previous "
     "data and seed",
 )
