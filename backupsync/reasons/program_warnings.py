@@ -54,20 +54,19 @@ PROGRAM_EDITED = groups.PROGRAM_WARNINGS.declare(
 )
 OPTIMIZER_IGNORED = groups.PROGRAM_WARNINGS.declare(
     "OptimizerIgnored",
-    "The program has an optimizer of its own for the attached model, and steps it, steps its scheduler, "
-    "changes its learning rate or saves its empty state; or a `Program` holds one in an attribute. None of "
-    "that affects the job, which has one optimizer for all workers.",
-    remedy="Remove the optimizer and the scheduler; `training.optimizer` and `training.schedule` replace "
-    "them. DDP mode keeps a script's own.",
+    "The program's own optimizer or schedule has no effect, and [cannot be "
+    "compared](../advanced/coming-from-ddp.md#leftover-training-code) with the one in the manifest, which "
+    "the job follows. Or the program saves the empty state of its optimizer.",
+    remedy="Check `training.optimizer` and `training.schedule`, and remove the program's own. DDP mode keeps "
+    "a script's own.",
 )
 METHOD_IGNORED = groups.PROGRAM_WARNINGS.declare(
     "MethodIgnored",
-    "A `Program` has a method that BackupSync never calls: `configure_optimizers`, `optimizer`, `scheduler`, "
-    "`lr_scheduler`, `sampler` or `batch_sampler`; `collate_fn` without `collate`; or `validation_step` or "
-    "`val_dataloader` without `evaluate`. The same holds for a dataset's `collate_fn`, and for `set_epoch` "
-    "of any dataset but the `IterableDataset` that `dataset()` returns.",
-    remedy="Use the replacement that the message names. If your own code calls the method, no action is "
-    "needed, and another name avoids the warning.",
+    "A `Program` has `validation_step` or `val_dataloader` without `evaluate`, or a `collate_fn` that only "
+    "`evaluate` uses. Or a dataset has `set_epoch`, which is called only on the `IterableDataset` that "
+    "`dataset()` returns.",
+    remedy="Use the replacement that the message names. If training does not need the method, no action is "
+    "needed.",
 )
 SCRIPT_NOT_AWAITED = groups.PROGRAM_WARNINGS.declare(
     "ScriptNotAwaited",
@@ -149,17 +148,6 @@ LIGHTNING_TRAINER_MISSING = groups.PROGRAM_WARNINGS.declare(
     remedy="[Keep the Trainer](../advanced/trainer-and-lightning.md), and run its script in DDP mode. Or "
     "count steps in a buffer, and move the work of the hooks into the loss.",
 )
-CLIPPING_IGNORED = groups.PROGRAM_WARNINGS.declare(
-    "ClippingIgnored",
-    "`clip_grad_norm_()` or `clip_grad_value_()` in the loop finds no gradients, because `push` has already "
-    "sent them.",
-    remedy="Use `training.clipMeanNorm` or `clipMeanValue`.",
-)
-GRAD_SCALER_IGNORED = groups.PROGRAM_WARNINGS.declare(
-    "GradScalerIgnored",
-    "The program scaled the loss with its own `GradScaler`; the unscaled loss is pushed instead.",
-    remedy="Remove the scaler.",
-)
 LOSS_DIVIDED_TWICE = groups.PROGRAM_WARNINGS.declare(
     "LossDividedTwice",
     "The program divides its loss by the number of micro-batches, which BackupSync already does, so the "
@@ -172,12 +160,6 @@ TENSOR_NOT_TRAINED = groups.PROGRAM_WARNINGS.declare(
     "That tensor is not updated.",
     remedy="Make it an `nn.Parameter` of the module that `model()` returns. Do nothing if it is an input "
     "whose derivative the loss needs.",
-)
-SYNC_BATCH_NORM_IS_LOCAL = groups.PROGRAM_WARNINGS.declare(
-    "SyncBatchNormIsLocal",
-    "`SyncBatchNorm` normalizes by the mini-batch of each worker, as `BatchNorm` does; running statistics "
-    "are averaged over workers.",
-    remedy="If the mini-batches are too small for that, raise `batchSize`.",
 )
 DATA_PARALLEL_IGNORED = groups.PROGRAM_WARNINGS.declare(
     "DataParallelIgnored",

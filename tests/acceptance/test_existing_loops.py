@@ -1,7 +1,10 @@
 """Loops ported from plain PyTorch: finishing the job, leftover code and weighted losses."""
 
+import re
+
 import pytest
 import torch
+import yaml
 from safetensors.torch import load_file
 
 from backupsync.trace import Ended, Evaluation, Noticed
@@ -22,7 +25,33 @@ def test_a_loop_that_calls_finish_ends_its_job_successfully(jobs):
     assert (ended.outcome, ended.reason) == ("Succeeded", "FinishedByProgram")
     assert ended.message.startswith("the loss is small enough")
     assert 0 < ended.iteration < 4000
-    assert {line.reason for line in job.lines(Noticed)} == {"OptimizerIgnored"}
+    assert job.lines(Noticed) == []  # its optimizer equals the manifest's
+
+
+def test_a_loop_that_clips_and_schedules_fails_until_the_manifest_does_the_same(jobs):
+    training = {"epochs": 4, "iterations": None, "batchSize": 16, "optimizer": {"name": "SGD", "lr": 0.1}}
+
+    def job_with(name):
+        program = {"entrypoint": None, "script": "clips_and_schedules.py"}
+        aggregation = {"workers": 2, "backupWorkers": 0}
+        return jobs(name).write(program=program, aggregation=aggregation, training=training)
+
+    for field in ("schedule", "clipMeanNorm"):
+        job = job_with(field.lower())
+        assert job.run() == 1
+        assert "ProgramRefused" in job.explain()
+        assert job.traced_iterations() <= 1
+        remedy = re.search(
+            rf"set spec\.training\.{field} to (\{{.*?\}}|[\d.]+)", " ".join(job.explain().split())
+        )
+        training[field] = yaml.safe_load(remedy[1])
+
+    job = job_with("remedied")
+    assert job.run() == 0, job.explain()
+    assert job.lines(Noticed) == []
+    weight = load_file(job.home.checkpoints / "model.safetensors")["weight"]
+    # A plain loop gives 0.012, and 42.8 without the clipping and the schedule.
+    assert (weight - 1).square().sum() < 0.05
 
 
 def test_a_loop_that_is_merely_left_fails_its_job_and_says_what_to_do(jobs):

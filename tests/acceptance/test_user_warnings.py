@@ -67,9 +67,8 @@ class Data(torch.utils.data.TensorDataset):
 
 class Case(Tiny):
     def dataset(self): return Data(self.x, self.y)
-    def collate_fn(self, examples): raise RuntimeError
-    def configure_optimizers(self): raise RuntimeError
-    def sampler(self): raise RuntimeError
+    def validation_step(self, batch): raise RuntimeError
+    evaluate = None
 """
 
 
@@ -79,7 +78,16 @@ def test_methods_that_never_run_get_one_warning_for_all_workers_and_restarts(job
     assert job.run() == 0, job.explain()
     assert job.joined(0, 2)
     (event,) = (event for event in read_events(job.home.events_file) if event.reason == "MethodIgnored")
-    methods = ("collate_fn", "configure_optimizers", "sampler", "set_epoch")
+    assert mentions(event.message, "validation_step", "set_epoch", "evaluate(self, model)", "epoch in loss()")
+
+
+def test_methods_that_would_change_the_model_fail_the_job_before_it_trains(jobs):
+    job = jobs("refused").write(program={"entrypoint": "case:Case"})
+    methods = ("collate_fn", "configure_optimizers", "sampler")
+    definitions = "".join(f"    def {name}(self): raise RuntimeError\n" for name in methods)
+    (job.directory / "case.py").write_text(f"from tiny import Tiny\nclass Case(Tiny):\n{definitions}")
+    assert job.run() == 1
+    assert not job.joined(0, 1)
     assert mentions(
-        event.message, *methods, "collate", "training.optimizer", "__getitem__", "epoch in loss()"
+        job.explain(), "ProgramRefused", *methods, "collate(self,", "training.optimizer", "__getitem__"
     )

@@ -1,4 +1,6 @@
-"""Training code left over from plain PyTorch is reported once and does not affect the result."""
+"""Training code left over from plain PyTorch is refused, or does not affect the result."""
+
+from contextlib import suppress
 
 import pytest
 import torch
@@ -42,7 +44,7 @@ def clean(session, model):
 
 def old(session, model):
     """A loop that keeps all the usual PyTorch training calls."""
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.1)
     scaler = torch.amp.GradScaler("cpu")
     for _ in session:
@@ -58,12 +60,37 @@ def old(session, model):
 
 
 @pytest.mark.parametrize("accumulate", [1, 4])
-def test_an_unconverted_loop_gives_the_same_gradient_and_gets_warnings(gradient_of, accumulate):
-    expected, warnings = gradient_of(clean, {"accumulate": accumulate})
+def test_an_unconverted_loop_that_equals_the_manifest_gives_the_same_gradient(gradient_of, accumulate):
+    training = {
+        "accumulate": accumulate,
+        "optimizer": {"lr": 0.1, "momentum": 0.9},
+        "schedule": {"name": "StepLR", "step_size": 2},
+        "clipMeanNorm": 1.0,
+    }
+    expected, warnings = gradient_of(clean, training)
     assert warnings == []
-    found, warnings = gradient_of(old, {"accumulate": accumulate})
+    found, warnings = gradient_of(old, training)
     assert found == expected
-    assert sorted(warnings) == ["ClippingIgnored", "GradScalerIgnored", "OptimizerIgnored"]
+    assert warnings == []
+
+
+def test_a_refusal_that_the_loop_catches_still_ends_it(aggregator, start):
+    model = nn.Linear(2, 1)
+
+    def body(session):
+        session.attach(model, line_data())
+        for _ in session:
+            with suppress(Exception):
+                session.push(square(model, session.batch()))
+                nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+
+    worker = start(model=model, body=body)
+    aggregator.welcome()
+    aggregator.receive(Ready)
+    aggregator.parameters(0)
+    aggregator.assign(0, 0)
+    with pytest.raises(ProgramError, match="clipMeanNorm"):
+        worker.join()
 
 
 def test_a_loss_divided_for_accumulation_is_reported(gradient_of):
@@ -112,16 +139,6 @@ def test_an_optimizer_of_another_model_is_not_reported(gradient_of):
 
     assert gradient_of(loop)[1] == []
     assert not torch.equal(critic.weight, before)
-
-
-def test_synchronized_batch_normalization_is_explained(aggregator, start):
-    model = nn.Sequential(nn.SyncBatchNorm(2), nn.Linear(2, 1))
-    worker = start(model=model)
-    aggregator.welcome()
-    aggregator.receive(Ready)
-    (printed,) = [m for m in aggregator.received if isinstance(m, Noticed)]
-    assert printed.reason == "SyncBatchNormIsLocal"
-    finish(aggregator, worker)
 
 
 def with_closure(session, model):

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from backupsync_worker.checks import ignored_training_code, missing_join
+from backupsync_worker.checks import missing_join
 from backupsync_worker.checks.batch_hashes import BatchFingerprints, field_hashes, fields_of
-from backupsync_worker.checks.ignored_training_code import IgnoredCodeCheck, report_missing_trainer
+from backupsync_worker.checks.ignored_training_code import report_missing_trainer
 from backupsync_worker.checks.program_arguments import is_rejection
 from backupsync_worker.tensors.model_checks import EvalModeCheck
 
@@ -61,45 +61,6 @@ def test_eval_mode_is_reported_where_it_changes_what_is_trained(layer, before_at
     exec(after_attach, {"m": model})
     check.check(model(torch.ones(3, 2)))
     assert [fact.partition(" (")[0] for fact in warnings.values()] == ([named] if named else [])
-
-
-@pytest.mark.filterwarnings("ignore:Detected call of")
-@pytest.mark.parametrize(
-    ("in_loop", "after_loop", "reported"),
-    [
-        ("plateau.step(1.0)", "", True),
-        ("steps.step()", "", True),
-        ("optimizer.param_groups[0]['lr'] /= 2", "", True),
-        ("", "steps.step()", True),
-        ("", "optimizer.state_dict()", True),
-        ("optimizer.zero_grad()", "", False),
-        ("other.param_groups[0]['lr'] /= 2; other.state_dict()", "", False),
-        (
-            "",
-            "model(torch.ones(2)).backward(); optimizer.step(); steps.step(); optimizer.state_dict()",
-            False,
-        ),
-    ],
-)
-def test_a_leftover_schedule_or_optimizer_state_is_reported(in_loop, after_loop, reported):
-    ignored_training_code.install_torch_hooks()
-    model, warnings = nn.Linear(2, 1), RecordedWarnings()
-    optimizer = torch.optim.Adam(model.parameters())
-    watcher = IgnoredCodeCheck(model, 1, 1, warnings)
-    names = {
-        "torch": torch,
-        "model": model,
-        "optimizer": optimizer,
-        "other": torch.optim.Adam(nn.Linear(2, 1).parameters()),
-        "steps": torch.optim.lr_scheduler.StepLR(optimizer, 30),
-        "plateau": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer),
-    }
-    for _ in range(2):
-        watcher.check_loss(torch.ones(()))
-        exec(in_loop, names)
-    watcher.close()
-    exec(after_loop, names)
-    assert list(warnings) == (["OptimizerIgnored"] if reported else [])
 
 
 def hashes(batch):

@@ -26,7 +26,6 @@ from backupsync_worker.checks.dataloader_seeding_and_checks import (
     seed_loaders_per_process,
     shared_loader_seed,
 )
-from backupsync_worker.checks.ignored_methods import report_ignored_methods
 from backupsync_worker.checks.missing_join import MISSING_JOIN_CHECK, USE_DDP_MODE
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT, is_rejection, set_command_line
 from backupsync_worker.connection.membership import RestartRequired, exit_code
@@ -174,8 +173,7 @@ def train(session: Session, program: Program) -> None:
     session.custom_loop = False
     evaluate = getattr(program, "evaluate", None)
     collate = getattr(program, "collate", None)
-    report_ignored_methods(program, dataset, session.notice)
-    ignored_training_code.report_kept_optimizer(program, model, session.notice)
+    session.checks.check_methods(program, model, dataset)
     model = session.attach(model, dataset, evaluate, collate, partial(example_lengths, program))
     KEPT_GENERATORS.collect(program=program)
     for _ in session:

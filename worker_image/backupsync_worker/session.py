@@ -271,7 +271,7 @@ class Session:
         """
         steps = self.steps
         self._limit_empty_loops()
-        self.checks.on_loop_start()
+        self.checks.between_steps()
         while (step := steps.begin_step()) is not None:
             try:
                 yield step
@@ -280,6 +280,7 @@ class Session:
                     steps.interrupt()
                 self.training_threads = set(threading.enumerate())
                 raise
+            self.checks.between_steps()
             if steps.step is step:
                 steps.end_step()
         self.training_threads = set(threading.enumerate())

@@ -1,38 +1,39 @@
-"""Warns about methods of a Program or its dataset that other frameworks call, but BackupSync does not."""
+"""Refuses a Program with methods that other frameworks call, but neither BackupSync nor the Program does."""
 
 import inspect
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from contextlib import suppress
+from typing import Any, Final
 
-from torch.utils.data import ChainDataset, Dataset, IterableDataset
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LambdaLR
+from torch.utils.data import ChainDataset, Dataset, IterableDataset, Sampler, default_collate
 
 from backupsync import reasons
 from backupsync.reasons import Notice
+from backupsync.spec import TrainingSpec
+from backupsync_worker.checks.bytecode_search import used_attributes
+from backupsync_worker.checks.ignored_training_code import first_rates, refusal_for
+from backupsync_worker.checks.manifest_counterparts import (
+    Counterparts,
+    Difference,
+    StandInOptimizer,
+    is_declarable,
+)
 
-
-class _Replacement(NamedTuple):
-    advice: str
-    method: str = ""
-    """The name of the Program method that BackupSync calls in place of an ignored one, if any. A Program that
-    defines it gets no warning, because it probably calls the ignored one from there."""
-
-
-_COLLATE: Final = _Replacement("define the Program's method collate(self, examples)", "collate")
-_EVALUATE: Final = _Replacement("define evaluate(self, model)", "evaluate")
-_OPTIMIZER: Final = _Replacement("set spec.training.optimizer and spec.training.schedule")
-_SCHEDULE: Final = _Replacement("set spec.training.schedule")
-_SAMPLER: Final = _Replacement("draw the examples in the dataset's __getitem__")
-PROGRAM_METHODS: Final = {
+_TRAINING_METHODS: Final = ("__init__", "__post_init__", "model", "dataset", "loss", "collate", "lengths")
+_COLLATE: Final = "define the Program's method collate(self, examples)"
+_OPTIMIZERS: Final = ("configure_optimizers", "optimizer")
+_SCHEDULERS: Final = ("scheduler", "lr_scheduler")
+_REPLACEMENTS: Final = {
     "collate_fn": _COLLATE,
-    "configure_optimizers": _OPTIMIZER,
-    "optimizer": _OPTIMIZER,
-    "scheduler": _SCHEDULE,
-    "lr_scheduler": _SCHEDULE,
-    "sampler": _SAMPLER,
-    "batch_sampler": _SAMPLER,
-    "validation_step": _EVALUATE,
-    "val_dataloader": _EVALUATE,
+    **dict.fromkeys(_OPTIMIZERS, "set spec.training.optimizer and spec.training.schedule"),
+    **dict.fromkeys(_SCHEDULERS, "set spec.training.schedule"),
+    **dict.fromkeys(("sampler", "batch_sampler"), "draw the examples in the dataset's __getitem__"),
 }
+"""The methods that would change the trained model, with what to do instead."""
+_VALIDATION_METHODS: Final = ("validation_step", "val_dataloader")
 _EPOCH_IN_DATASET: Final = (
     "use the global random generators, which are seeded anew for every mini-batch, or read "
     "backupsync.current_iteration().epoch in loss()"
@@ -40,34 +41,154 @@ _EPOCH_IN_DATASET: Final = (
 _EPOCH_IN_CHAIN: Final = "give the outermost IterableDataset a set_epoch() that calls it"
 _FRAMEWORKS: Final = ("lightning", "pytorch_lightning")
 """Packages whose base classes define methods such as `configure_optimizers` as placeholders. A Program that
-only inherits one is not warned that BackupSync ignores it."""
+only inherits one is accepted."""
 
 
-def report_ignored_methods(program: object, dataset: Any, notice: Notice) -> None:
-    """Warn of methods of a Program or its dataset that BackupSync never calls, such as `collate_fn`.
+def check_methods(
+    program: object, model: nn.Module, dataset: Any, training: TrainingSpec, notice: Notice
+) -> list[Optimizer]:
+    """Raise ProgramError if a Program has a method or an optimizer that would change the model if it ran.
 
-    One warning, sent through the callback `notice`, names all of them, and what to use instead.
+    It is accepted if the program uses it itself, or the manifest's `training` does the same. Methods that a
+    plain loop may not call either, such as `set_epoch`, get one warning through `notice`. Returns the
+    optimizers that the manifest's replaces.
     """
-    advice_by_method = dict(_ignored_methods(program, dataset))
-    if advice_by_method:
-        notice(
-            reasons.METHOD_IGNORED,
-            f"BackupSync never calls {', '.join(advice_by_method)}",
-            "; ".join(f"instead of {method}, {advice}" for method, advice in advice_by_method.items()),
-        )
+    check = _MethodCheck(program, model, dataset, training)
+    if refusal := refusal_for(check.differences(), notice):
+        raise refusal
+    if advice_by_method := dict(check.doubtful_methods()):
+        notice(reasons.METHOD_IGNORED, *_never_called(advice_by_method))
+    return check.replaced
 
 
-def _ignored_methods(program: object, dataset: Any) -> Iterator[tuple[str, str]]:
-    for name, replacement in PROGRAM_METHODS.items():
-        if _defines(program, name) and getattr(program, replacement.method, None) is None:
-            yield f"{type(program).__name__}.{name}()", replacement.advice
-    is_stream = isinstance(dataset, IterableDataset)
-    gets_epoch = is_stream and hasattr(dataset, "set_epoch")
-    for part in _with_wrapped(dataset, set()):
-        if _defines(part, "set_epoch") and not gets_epoch:
-            yield f"{type(part).__name__}.set_epoch()", _EPOCH_IN_CHAIN if is_stream else _EPOCH_IN_DATASET
-        if _defines(part, "collate_fn") and getattr(program, _COLLATE.method, None) is None:
-            yield f"{type(part).__name__}.collate_fn()", _COLLATE.advice
+def _never_called(advice_by_method: dict[str, str]) -> tuple[str, str]:
+    fact = f"BackupSync never calls {', '.join(advice_by_method)}"
+    return fact, "; ".join(f"instead of {method}, {advice}" for method, advice in advice_by_method.items())
+
+
+class _MethodCheck:
+    def __init__(self, program: object, model: nn.Module, dataset: Any, training: TrainingSpec) -> None:
+        self._program = program
+        self._name = type(program).__name__
+        self._model = model
+        self._dataset = dataset
+        self._datasets = list(_with_wrapped(dataset, set()))
+        self._training = training
+        self._counterparts = Counterparts(model, training)
+        self.replaced: list[Optimizer] = []
+
+    def _is_used(self, name: str, *, in_training: bool = False) -> bool:
+        """Whether the program's own code reads an attribute `name`; with `in_training`, not to evaluate."""
+        methods = _TRAINING_METHODS if in_training else (*_TRAINING_METHODS, "evaluate")
+        objects = [*self._model.modules(), *self._datasets]
+        unless_called = {*_REPLACEMENTS, *_VALIDATION_METHODS, "evaluate"}
+        return name in used_attributes(self._program, methods, objects, unless_called)
+
+    def _collators(self) -> Iterator[str]:
+        """Yield the names of the `collate_fn` methods of a program without `collate`, and of its datasets."""
+        if getattr(self._program, "collate", None) is None:
+            for owner in (self._program, *self._datasets):
+                if _defines(owner, "collate_fn"):
+                    yield f"{type(owner).__name__}.collate_fn()"
+
+    def differences(self) -> Iterator[Difference]:
+        """Yield what the program's unused methods, and the optimizers that it keeps, would do otherwise."""
+        ignored = {name: _COLLATE for name in self._collators() if not self._is_used("collate_fn")}
+        found: list[Difference] = []
+        for name, advice in _REPLACEMENTS.items():
+            if name == "collate_fn" or not _defines(self._program, name) or self._is_used(name):
+                continue
+            method = f"{self._name}.{name}()"
+            if (built := self._call(name)) is None:
+                ignored[method] = advice
+            else:
+                found += self._compare(f"BackupSync never calls {method}", built)
+                self.replaced += [each for each in built if isinstance(each, Optimizer)]
+        if ignored:
+            fact, remedy = _never_called(ignored)
+            yield Difference(fact, f"{remedy}. Remove or rename a method that is not meant for this job")
+        yield from found
+        for name, value in list(getattr(self._program, "__dict__", {}).items()):
+            if not self._is_for_model(value):
+                continue
+            # A differentiable inner loop, for example, takes only its settings from an optimizer.
+            is_used = self._is_used(name)
+            for difference in self._compare(f"BackupSync never steps {self._name}.{name}", [value]):
+                yield difference._replace(is_sure=difference.is_sure and not is_used)
+            if isinstance(value, Optimizer) and not is_used:
+                self.replaced.append(value)
+
+    def _call(self, name: str) -> list[Any] | None:
+        """Return the optimizers and schedulers that a method builds, or None if that cannot be found out."""
+        if name in _OPTIMIZERS:
+            attempts: list[tuple[Any, ...]] = [(), (self._model,), (self._model.parameters(),)]
+        elif name in _SCHEDULERS:
+            stand_in = StandInOptimizer(self._model.parameters(), self._training.optimizer.lr)
+            attempts = [(), (stand_in,)]
+        else:
+            return None
+        for arguments in attempts:
+            with suppress(Exception):
+                result = getattr(self._program, name)(*arguments)
+                return [] if result is None else list(_optimizers_in(result)) or None
+        return None
+
+    def _is_for_model(self, value: object) -> bool:
+        """Whether `value` is an optimizer or a scheduler for the job's model."""
+        if (optimizer := _optimizer_of(value)) is None:
+            return False
+        held = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+        return not held.isdisjoint(map(id, self._model.parameters()))
+
+    def _compare(self, context: str, built: list[Any]) -> Iterator[Difference]:
+        for difference in self._differences_of(built):
+            yield difference._replace(fact=f"{context}: {difference.fact}")
+
+    def _differences_of(self, built: list[Any]) -> Iterator[Difference]:
+        counterparts = self._counterparts
+        for value in built:
+            optimizer = _optimizer_of(value)
+            assert optimizer is not None
+            if not self._is_for_model(value):
+                yield Difference("it optimizes other parameters than those of model()", "remove it")
+            elif is_declarable(value) or isinstance(value, LambdaLR):
+                yield from counterparts.of_scheduler(value)
+            elif value is not optimizer:
+                yield counterparts.of_unknown_schedule(f"the program's {type(value).__name__}")
+            yield from counterparts.of_optimizer(optimizer, first_rates(optimizer))
+
+    def doubtful_methods(self) -> Iterator[tuple[str, str]]:
+        """Yield the methods that may be left unused on purpose, each with its replacement."""
+        for name in self._collators():
+            if not self._is_used("collate_fn", in_training=True):
+                yield name, _COLLATE
+        for name in _VALIDATION_METHODS if getattr(self._program, "evaluate", None) is None else ():
+            if _defines(self._program, name) and not self._is_used(name):
+                yield f"{self._name}.{name}()", "define evaluate(self, model)"
+        is_stream = isinstance(self._dataset, IterableDataset)
+        if not is_stream or not hasattr(self._dataset, "set_epoch"):
+            advice = _EPOCH_IN_CHAIN if is_stream else _EPOCH_IN_DATASET
+            for part in self._datasets:
+                if _defines(part, "set_epoch"):
+                    yield f"{type(part).__name__}.set_epoch()", advice
+
+
+def _optimizer_of(value: object) -> Optimizer | None:
+    """Return an optimizer itself, or that of a scheduler from any library."""
+    if isinstance(value, Optimizer):
+        return value
+    optimizer = inspect.getattr_static(value, "optimizer", None)
+    is_scheduler = isinstance(optimizer, Optimizer) and hasattr(value, "step")
+    return optimizer if is_scheduler else None
+
+
+def _optimizers_in(result: object) -> Iterator[Any]:
+    """Yield the optimizers and schedulers in any of the forms that `configure_optimizers` may return."""
+    if isinstance(result, list | tuple | dict):
+        for part in result.values() if isinstance(result, dict) else result:
+            yield from _optimizers_in(part)
+    elif _optimizer_of(result) is not None:
+        yield result
 
 
 def _defines(owner: object, name: str) -> bool:
@@ -78,6 +199,10 @@ def _defines(owner: object, name: str) -> bool:
     member = inspect.getattr_static(owner, name, None)
     if str(getattr(member, "__module__", "")).partition(".")[0] in _FRAMEWORKS:
         return False
+    if getattr(member, "__func__", member) is default_collate:
+        return False
+    if isinstance(member, Sampler):
+        return True
     is_method = inspect.isfunction(member) or isinstance(member, staticmethod | classmethod)
     return is_method or (name == "collate_fn" and callable(member))  # collators are often objects
 

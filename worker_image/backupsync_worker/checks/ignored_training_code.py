@@ -1,18 +1,19 @@
-"""Warns about training code that has no effect in a job: optimizers, schedulers, clipping, Lightning hooks.
+"""Refuses training code that a job would ignore: optimizers, schedulers, clipping and loss scaling.
 
 The manifest defines all of these. Hooks in torch detect when a program still uses its own on the attached
-model.
+model, which is accepted if the manifest does the same.
 """
 
 import functools
 import inspect
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import CodeType
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.function import BackwardCFunction
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad
 from torch.optim import lr_scheduler
@@ -22,7 +23,17 @@ from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.reasons import Notice
 from backupsync.runtime.patches import Function, Patch
+from backupsync.spec import JobSpec
 from backupsync.spec.suggestions import kept_by_ddp_mode
+from backupsync_worker.checks.bytecode_search import receivers_in_running_loops
+from backupsync_worker.checks.manifest_counterparts import (
+    KEPT,
+    Counterparts,
+    Difference,
+    is_declarable,
+    only_measures,
+)
+from backupsync_worker.tensors.model_checks import graph_leaves, graph_nodes
 
 _PACKAGES: Final = ("lightning", "pytorch_lightning")
 _COUNTERS: Final = ("global_step", "current_epoch")
@@ -42,11 +53,8 @@ _HOOKS: Final = (
 """The name prefixes of the hooks that a Lightning Trainer calls during training. A model that overrides one
 but trains without a Trainer gets a warning."""
 _NOT_TRAINING: Final = ("validation_", "test_", "predict_", "on_validation_", "on_test_", "on_predict_")
-_KEPT: Final = kept_by_ddp_mode("optimizer and scheduler")
-_USE_MANIFEST: Final = (
-    "remove the optimizer and scheduler; spec.training.optimizer and spec.training.schedule replace them"
-)
-_REMOVE_OPTIMIZER: Final = f"{_USE_MANIFEST}. {_KEPT}"
+_SCALED: Final = "backupsync_scaled"
+"""The key in the metadata of an autograd node that marks it as a GradScaler's multiplication."""
 
 
 def report_missing_trainer(model: nn.Module, notice: Notice) -> None:
@@ -81,19 +89,21 @@ def report_missing_trainer(model: nn.Module, notice: Notice) -> None:
             )
 
 
-def report_kept_optimizer(program: object, model: nn.Module, notice: Notice) -> None:
-    """Warn if a Program keeps its own optimizer or scheduler for `model`, which the job never steps."""
-    parameters = {id(parameter) for parameter in model.parameters()}
-    for name, value in getattr(program, "__dict__", {}).items():
-        optimizer = value.optimizer if isinstance(value, lr_scheduler.LRScheduler) else value
-        groups = optimizer.param_groups if isinstance(optimizer, Optimizer) else []
-        if any(id(parameter) in parameters for group in groups for parameter in group["params"]):
-            fact = (
-                f"the {type(value).__name__} in {type(program).__name__}.{name} and its settings have no "
-                "effect, because the job's optimizer applies all updates"
-            )
-            notice(reasons.OPTIMIZER_IGNORED, fact, _REMOVE_OPTIMIZER)
-            return
+def refusal_for(differences: Iterable[Difference], notice: Notice) -> ProgramError | None:
+    """Return the error for the first of `differences` that is sure. If none is, warn of the first one."""
+    doubt = None
+    for difference in differences:
+        if difference.is_sure:
+            return ProgramError(f"{difference.fact}; {difference.remedy}")
+        doubt = doubt or difference
+    if doubt is not None:
+        notice(reasons.OPTIMIZER_IGNORED, doubt.fact, doubt.remedy)
+    return None
+
+
+def first_rates(optimizer: Optimizer) -> list[float]:
+    """Return the learning rates with which an optimizer's parameter groups were created."""
+    return _optimizers.get(optimizer, [])
 
 
 def names_in(member: object) -> Iterator[str]:
@@ -107,135 +117,73 @@ def names_in(member: object) -> Iterator[str]:
 
 
 class IgnoredCodeCheck:
-    """Warns if the program uses its own optimizer, scheduler, clipping or GradScaler on the job's model.
+    """Fails the job if the program's optimizer, scheduler, clipping or GradScaler differs from the manifest.
 
-    Those have no effect in a job whose manifest defines the optimizer.
+    They have no effect on the job's model, so the job would train another model than the code describes.
     """
 
-    def __init__(self, model: nn.Module, workers: int, accumulate: int, notice: Notice) -> None:
+    def __init__(
+        self, model: nn.Module, spec: JobSpec, notice: Notice, replaced: Sequence[Optimizer] = ()
+    ) -> None:
         """Start watching for optimizers, schedulers and clipping that the program itself applies to `model`.
 
-        `workers` is the job's number of workers, `accumulate` the micro-batches per mini-batch, and `notice`
-        reports a warning. Raises ProgramError if DistributedDataParallel already averages the model's
-        gradients.
+        `notice` reports a warning. `replaced` are a Program's optimizers, which nothing steps. Raises
+        ProgramError if DistributedDataParallel already averages the model's gradients.
         """
         self._notice = notice
-        self._accumulate = accumulate
+        self._spec = spec
+        self._replaced = replaced
+        self._has_loss = False
+        self._counterparts = Counterparts(model, spec.training)
         self.closed = False
+        self._refusal: ProgramError | None = None
         self._parameters = {id(parameter): parameter for parameter in model.parameters()}
         self._rates: weakref.WeakKeyDictionary[Optimizer, list[float]] = weakref.WeakKeyDictionary()
-        """The learning rates that each of the program's optimizers had when it was first seen, to warn if
-        they change. The list is empty for an optimizer of another model."""
-        self._training = False
+        """The latest learning rates of each of the program's optimizers. The list is empty for an optimizer
+        of another model."""
+        self._compared_schedulers: dict[int, Any] = {}
+        self._reached: set[int] = set()
+        """The ids of the parameters that the latest loss depends on; empty if its graph was not searched."""
+        self._searches_graph = True
+        self._clipped_by_value: set[int] = set()
+        self.has_scaled = False
+        """Whether a GradScaler has scaled a tensor since the latest loss was checked."""
+        replicas = spec.aggregation.workers * spec.worker.process_count
+        self._synchronized_norms = {
+            name: module
+            for name, module in model.named_modules()
+            if replicas > 1 and isinstance(module, nn.SyncBatchNorm)
+        }
         self._hook = Patch.IGNORED_CODE.add_hook(register_optimizer_step_pre_hook, self._on_optimizer_step)
         _watching[:] = [*(other for other in _watching if not other.closed), self]
         report_missing_trainer(model, notice)
         if isinstance(model, DistributedDataParallel):
             self._check_ddp()
-        if workers > 1 and any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
-            self._notice(
-                reasons.SYNC_BATCH_NORM_IS_LOCAL,
-                "SyncBatchNorm acts like BatchNorm: it normalizes over each worker's own mini-batch",
-                "no action is needed if batchSize is large enough, because running statistics are averaged",
-            )
 
     def close(self) -> None:
-        """Stop warning about the program's own optimizer steps and clipping.
+        """Stop checking, because the program may train its model itself after the job's training loop.
 
-        The program may train its model itself after the job's training loop. Saving or scheduling an
-        optimizer that has never stepped still gives a warning.
+        Saving an optimizer that has never stepped still gives a warning.
         """
         self._hook.remove()
         self.closed = True
-        self._training = False
 
-    def on_scheduler_step(self, scheduler: Any) -> None:
-        """Warn that the program's scheduler has no effect, if its optimizer is for the job's model."""
-        optimizer = getattr(scheduler, "optimizer", None)
-        if (self._training and self._model_parameters_of(optimizer)) or self._is_idle(optimizer):
-            fact = f"the program's {type(scheduler).__name__}.step() does not change the job's learning rate"
-            self._notice(reasons.OPTIMIZER_IGNORED, fact, _REMOVE_OPTIMIZER)
+    def _refuse(self, differences: Iterable[Difference]) -> None:
+        self._refusal = self._refusal or refusal_for(differences, self._notice)
+        if self._refusal is not None:
+            raise self._refusal
 
-    def on_state_dict(self, optimizer: Optimizer) -> None:
-        """Warn if the program saves an optimizer that never stepped and so has no state."""
-        if self._is_idle(optimizer):
-            name = type(optimizer).__name__
-            fact = (
-                f"the program's {name}.state_dict() is empty, because the job's optimizer applies all updates"
-            )
-            self._notice(
-                reasons.OPTIMIZER_IGNORED,
-                fact,
-                f"{_USE_MANIFEST}, and the job's checkpoints contain their state. {_KEPT}",
-            )
+    def check_between_steps(self) -> None:
+        """Check what the program has done in its step, and raise any refusal again that it has caught."""
+        if self.closed:
+            return
+        self._refuse(self._changed_rates() if self._has_loss else ())
+        clipped = self._clipped_by_value
+        self._clipped_by_value = set()
+        if clipped:
+            self._check_clipped("clip_grad_value_", clipped)
 
-    def _is_idle(self, optimizer: Any) -> bool:
-        """Return whether this is the program's own optimizer for the job's model, and has never stepped.
-
-        It must have been seen during training, and counts as never stepped if it has no state.
-        """
-        return isinstance(optimizer, Optimizer) and bool(self._rates.get(optimizer)) and not optimizer.state
-
-    def _model_parameters_of(self, optimizer: Any) -> list[Tensor]:
-        """Return those of `optimizer`'s parameters that belong to the model that the job trains."""
-        groups = getattr(optimizer, "param_groups", ())
-        return [p for group in groups for p in group["params"] if id(p) in self._parameters]
-
-    def compare_rates(self) -> None:
-        """Warn if the program has changed its own optimizer's learning rate, which does not affect the job.
-
-        This catches a schedule outside `torch.optim`, such as assignments to `group["lr"]`.
-        """
-        for optimizer in list(_optimizers):
-            before = self._rates.get(optimizer)
-            if before == []:
-                continue
-            rates = [float(group.get("lr") or 0.0) for group in optimizer.param_groups]
-            if before is None:
-                self._rates[optimizer] = rates if self._model_parameters_of(optimizer) else []
-            elif rates != before:
-                name = type(optimizer).__name__
-                fact = f"the program changes the learning rate of its {name}, which does not affect the job"
-                self._notice(reasons.OPTIMIZER_IGNORED, fact, _REMOVE_OPTIMIZER)
-
-    def check_loss(self, loss: Any) -> Any:
-        """Check a loss that the program passes to `session.push`; return it without a GradScaler's scaling.
-
-        This warns of such scaling, and of a division by `spec.training.accumulate` (the number of
-        micro-batches), since the job does both itself. It also disables that GradScaler.
-        """
-        self._training = True
-        self.compare_rates()
-        scaler, unscaled = getattr(loss, "_backupsync_scaled", (None, loss))
-        if scaler is not None:
-            scaler._enabled = False  # otherwise its step() fails, because the gradients are gone
-            self._notice(
-                reasons.GRAD_SCALER_IGNORED,
-                "the program's GradScaler has no effect: the job uses the unscaled loss",
-                "remove it; spec.training.autocast scales the loss when necessary",
-            )
-        if self._accumulate > 1 and divisor_of(unscaled) == self._accumulate:
-            self._notice(
-                reasons.LOSS_DIVIDED_TWICE,
-                f"the program divides its loss by {self._accumulate}, which is the value of "
-                "spec.training.accumulate",
-                "if the division is for gradient accumulation, remove it: the job averages micro-batches "
-                "itself",
-            )
-        return unscaled
-
-    def on_clip(self, parameters: Iterable[Any], name: str) -> None:
-        """Warn that the program's gradient clipping has no effect, if it applies to the job's model.
-
-        `name` is that of the function that it has called, such as `clip_grad_norm_`.
-        """
-        if not self.closed and any(id(parameter) in self._parameters for parameter in parameters):
-            self._notice(
-                reasons.CLIPPING_IGNORED,
-                f"the program's {name}() has no effect, because session.push(loss) has already sent the "
-                "gradients",
-                "remove it and set spec.training.clipMeanNorm or clipMeanValue",
-            )
+    # ---- Optimizers and schedulers
 
     def _on_optimizer_step(
         self, optimizer: Optimizer, arguments: tuple[Any, ...], keywords: dict[str, Any]
@@ -243,20 +191,155 @@ class IgnoredCodeCheck:
         model_parameters = self._model_parameters_of(optimizer)
         if not model_parameters:
             return
-        name = type(optimizer).__name__
         closure = next(iter(arguments[1:]), None) or keywords.get("closure")  # arguments[0] is the optimizer
         if closure is not None or any(parameter.grad is not None for parameter in model_parameters):
             raise ProgramError(
-                f"{name}.step(): would change the model's parameters on this worker alone; call "
-                "session.push(loss) instead, or return the loss from a Program's loss(), and configure the "
-                "optimizer in spec.training.optimizer. That loses a closure, and any update rule that "
-                f"torch.optim lacks. {_KEPT}"
+                f"{type(optimizer).__name__}.step(): would change the model's parameters on this worker "
+                "alone; call session.push(loss) instead, or return the loss from a Program's loss(), and "
+                "configure the optimizer in spec.training.optimizer. That loses a closure, and any update "
+                f"rule that torch.optim lacks. {KEPT}"
             )
-        self._notice(
-            reasons.OPTIMIZER_IGNORED,
-            f"the program's {name}.step() has no effect, because the job's optimizer applies all updates",
-            _REMOVE_OPTIMIZER,
-        )
+        self._refuse(self._counterparts.of_optimizer(optimizer, first_rates(optimizer)))
+        if self._reached:
+            self._refuse(self._counterparts.of_coverage([optimizer, *_optimizers], self._reached))
+
+    def on_scheduler_step(self, scheduler: Any) -> None:
+        """Compare the program's scheduler with the manifest, if its optimizer is for the job's model."""
+        optimizer = getattr(scheduler, "optimizer", None)
+        is_being_created = getattr(scheduler, "last_epoch", None) == -1
+        if is_being_created or id(scheduler) in self._compared_schedulers:
+            return
+        if not self.closed and self._model_parameters_of(optimizer):
+            self._compared_schedulers[id(scheduler)] = scheduler
+            self._refuse(self._counterparts.of_scheduler(scheduler))
+        elif self._is_idle(optimizer):  # the program may now train with it, but more likely has an outer loop
+            doubts = (each._replace(is_sure=False) for each in self._counterparts.of_scheduler(scheduler))
+            refusal_for(doubts, self._notice)
+
+    def _check_first_loss(self) -> None:
+        """Compare what need not wait until it runs, such as a scheduler that steps only after an epoch."""
+        if self._replaced:
+            self._refuse(self._counterparts.of_coverage(self._replaced, self._reached))
+        if any(self._rates.values()):
+            for receiver in receivers_in_running_loops("step"):
+                if isinstance(receiver, lr_scheduler.LRScheduler):
+                    self.on_scheduler_step(receiver)
+
+    def _is_idle(self, optimizer: Any) -> bool:
+        """Whether this optimizer for the job's model has existed during training, and has no state."""
+        return isinstance(optimizer, Optimizer) and bool(self._rates.get(optimizer)) and not optimizer.state
+
+    def _changed_rates(self) -> Iterator[Difference]:
+        """Compare the changes of learning rates that no scheduler explains, as through `group["lr"]`."""
+        explained = [each.optimizer for each in self._compared_schedulers.values() if is_declarable(each)]
+        for optimizer in list(_optimizers):
+            before = self._rates.get(optimizer)
+            if before == []:
+                continue
+            rates = _rates_of(optimizer.param_groups)
+            self._rates[optimizer] = rates if before or self._model_parameters_of(optimizer) else []
+            if before and optimizer not in explained:
+                what = f"the code that changes the learning rate of the program's {type(optimizer).__name__}"
+                for change in zip(before, rates, strict=False):
+                    yield from self._counterparts.of_rates(what, change)
+
+    def on_state_dict(self, optimizer: Optimizer) -> None:
+        """Warn if the program saves an optimizer for the job's model that has no state."""
+        if self._is_idle(optimizer):
+            self._notice(
+                reasons.OPTIMIZER_IGNORED,
+                f"the program's {type(optimizer).__name__}.state_dict() is empty, because the job's "
+                "optimizer applies all updates",
+                f"remove it; the job's checkpoints have the state of spec.training.optimizer. {KEPT}",
+            )
+
+    def _model_parameters_of(self, optimizer: Any) -> list[Tensor]:
+        """Return those of `optimizer`'s parameters that belong to the model that the job trains."""
+        groups = getattr(optimizer, "param_groups", ())
+        return [p for group in groups for p in group["params"] if id(p) in self._parameters]
+
+    # ---- Clipping
+
+    def on_clip(self, function: str, parameters: list[Tensor], limit: float, norm_type: float | None) -> None:
+        """Compare a call of `function` with the manifest, if it would clip the job's gradients to `limit`.
+
+        `norm_type` is None for clipping by value. Gradients that exist are from the program's own backward
+        pass, so clipping them has its effect.
+        """
+        own = [each for each in parameters if id(each) in self._parameters and each.requires_grad]
+        if self.closed or not own or only_measures(limit) or any(each.grad is not None for each in own):
+            return
+        self._refuse(self._counterparts.of_clipping(function, limit, norm_type))
+        if norm_type is None:  # several calls have the effect of one
+            self._clipped_by_value.update(map(id, own))
+        else:
+            self._check_clipped(function, set(map(id, own)))
+
+    def _check_clipped(self, function: str, clipped: set[int]) -> None:
+        if len(clipped) < sum(parameter.requires_grad for parameter in self._parameters.values()):
+            self._searches_graph = True
+            self._refuse(self._counterparts.of_partial_clipping(function, self._reached - clipped))
+
+    # ---- The loss
+
+    def check_loss(self, loss: Any) -> Any:
+        """Check a loss that the program passes to `session.push`; return it without a GradScaler's scaling.
+
+        This warns of a division by `spec.training.accumulate`, which the job does itself.
+        """
+        self._refuse(self._changed_rates())
+        self._refuse(self._local_norms())
+        self._reached = set()
+        if not isinstance(loss, Tensor):
+            return loss
+        if self._searches_graph:
+            self._searches_graph = False
+            self._reached = set(map(id, graph_leaves(loss)))
+        if not self._has_loss:
+            self._has_loss = True
+            self._check_first_loss()
+        unscaled = self._unscale(loss) if self.has_scaled else loss
+        accumulate = self._spec.training.accumulate
+        if accumulate > 1 and divisor_of(unscaled) == accumulate:
+            self._notice(
+                reasons.LOSS_DIVIDED_TWICE,
+                f"the program divides its loss by {accumulate}, which is the value of "
+                "spec.training.accumulate",
+                "if the division is for gradient accumulation, remove it: the job averages micro-batches "
+                "itself",
+            )
+        return unscaled
+
+    def _unscale(self, loss: Tensor) -> Tensor:
+        """Return `loss` as it was before a GradScaler scaled it, and disable that scaler."""
+        self.has_scaled = False
+        scaler, unscaled = getattr(loss, "_backupsync_scaled", (None, loss))
+        if any(_SCALED in node.metadata for node in graph_nodes(unscaled)):
+            fact = "the loss is computed from a result of GradScaler.scale(), so the job cannot unscale it"
+            remedy = "remove the scaler; spec.training.autocast: float16 scales the loss"
+            self._refuse([Difference(fact, remedy)])
+        if scaler is None:
+            return loss
+        autocast = self._spec.training.autocast
+        if autocast != "float16" and _may_use_float16(unscaled, autocast):
+            fact = (
+                "the program's GradScaler has no effect, so small float16 gradients would become zero, as "
+                f"spec.training.autocast is {autocast}"
+            )
+            remedy = "set spec.training.autocast to float16, which scales the loss, or remove the scaler"
+            self._refuse([Difference(fact, remedy)])
+        scaler._enabled = False  # otherwise its step() fails, because the gradients are gone
+        return unscaled
+
+    def _local_norms(self) -> Iterator[Difference]:
+        for name, module in self._synchronized_norms.items():
+            if module.training or not module.track_running_stats:
+                yield Difference(
+                    f"module {name!r}: is a SyncBatchNorm, but the job's processes share no activations, so "
+                    "it would normalize over each one's own mini-batch",
+                    "use BatchNorm to accept that, as by removing convert_sync_batchnorm(); its running "
+                    f"statistics are averaged. {kept_by_ddp_mode('SyncBatchNorm')}",
+                )
 
     def _check_ddp(self) -> None:
         if torch.distributed.get_world_size() > 1:
@@ -272,12 +355,13 @@ class IgnoredCodeCheck:
 
 
 _watching: list[IgnoredCodeCheck] = []
-_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+_optimizers: weakref.WeakKeyDictionary[Optimizer, list[float]] = weakref.WeakKeyDictionary()
+"""All of the program's optimizers, with the learning rates that their groups were created with."""
 
 
 @functools.cache
 def install_torch_hooks() -> None:
-    """Patch torch's optimizers, schedulers, GradScaler and clipping, to warn that a job ignores them.
+    """Patch torch's optimizers, schedulers, GradScaler and clipping, to notice that a job ignores them.
 
     Call this before the program imports those functions by name.
     """
@@ -291,6 +375,7 @@ def install_torch_hooks() -> None:
     for module in (clip_grad, nn.utils):
         wrap(module, "clip_grad_norm_", _hook_clipping)
         wrap(module, "clip_grad_value_", _hook_clipping)
+    wrap(nn.utils, "clip_grads_with_norm_", _hook_clipping)
 
 
 def divisor_of(loss: Any) -> float | None:
@@ -302,11 +387,28 @@ def divisor_of(loss: Any) -> float | None:
     return float(divisor) if isinstance(divisor, Tensor) and divisor.numel() == 1 else None
 
 
+def _may_use_float16(loss: Tensor, autocast: str) -> bool:
+    """Whether the backward pass of `loss` may compute in float16, the only dtype that needs loss scaling."""
+    nodes = list(graph_nodes(loss))
+    dtypes = {metadata.dtype for node in nodes for metadata in node._input_metadata}
+    hides_operations = any(isinstance(node, BackwardCFunction) for node in nodes)  # as compiled code does
+    uses_bfloat16 = autocast == "bfloat16" or torch.bfloat16 in dtypes
+    return torch.float16 in dtypes or (hides_operations and not uses_bfloat16)
+
+
+def _rates_of(groups: Iterable[dict[str, Any]]) -> list[float]:
+    return [float(group.get("lr") or 0.0) for group in groups]
+
+
 def _hook_scale(original: Function) -> Function:
     def scale(scaler: torch.amp.GradScaler, outputs: Any) -> Any:
         scaled = original(scaler, outputs)
         if isinstance(scaled, Tensor) and scaled is not outputs:
             scaled._backupsync_scaled = scaler, outputs  # type: ignore[attr-defined]
+            if scaled.grad_fn is not None:
+                scaled.grad_fn.metadata[_SCALED] = True  # type: ignore[index]
+            for check in _watching:
+                check.has_scaled = True
         return scaled
 
     return scale
@@ -315,7 +417,7 @@ def _hook_scale(original: Function) -> Function:
 def _hook_add_group(original: Function) -> Function:
     def add_group(optimizer: Optimizer, param_group: dict[str, Any]) -> None:
         original(optimizer, param_group)
-        _optimizers.add(optimizer)
+        _optimizers.setdefault(optimizer, []).extend(_rates_of([param_group]))
 
     return add_group
 
@@ -330,10 +432,19 @@ def _notify_first(notify: Callable[[IgnoredCodeCheck, Any], None], original: Fun
 
 
 def _hook_clipping(original: Function) -> Function:
+    signature = inspect.signature(original)
+    name = original.__name__.lstrip("_")
+
     def clip(parameters: Any, *arguments: Any, **keywords: Any) -> Any:
         tensors = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+        given = signature.bind(tensors, *arguments, **keywords).arguments
+        by_value = "clip_value" in given
+        limit = float(given["clip_value" if by_value else "max_norm"])
+        norm_type = None if by_value else float(given.get("norm_type", 2))
         for check in _watching:
-            check.on_clip(tensors, original.__name__)
+            check.on_clip(name, tensors, limit, norm_type)
+        if by_value and all(tensor.grad is None for tensor in tensors):
+            return None  # torch would raise an error
         return original(tensors, *arguments, **keywords)
 
     return clip

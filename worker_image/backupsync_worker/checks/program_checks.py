@@ -2,11 +2,13 @@
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from backupsync.reasons import Notice
 from backupsync.runtime.inherited_attributes import ASSIGNMENTS
 from backupsync.runtime.tested_torch import untested_torch_warning
 from backupsync.spec import JobSpec
+from backupsync_worker.checks.ignored_methods import check_methods
 from backupsync_worker.checks.ignored_training_code import IgnoredCodeCheck, install_torch_hooks
 from backupsync_worker.checks.missing_join import MISSING_JOIN_CHECK
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT, UnreadArgumentsCheck
@@ -29,13 +31,13 @@ class ProgramChecks:
         self.random_frozen = RandomFrozenParametersCheck(spec.training, notice)
         self.has_pushed = False
         self._ignored_code: IgnoredCodeCheck | None = None
+        self._replaced_optimizers: list[Optimizer] = []
 
     def on_attach(self, model: nn.Module) -> None:
         """Begin to check the user's training code for mistakes, once it has passed its model to the session.
 
         This also ends the checks of the program's start-up, such as whether it joins the job at all.
         """
-        spec = self._spec
         warn_of_compiled_keys(model, self._notice)
         self.random_frozen.report(model)
         if warning := untested_torch_warning(torch.__version__):
@@ -45,16 +47,16 @@ class ProgramChecks:
         self._eval_mode = EvalModeCheck(model, self._notice)
         install_torch_hooks()
         ASSIGNMENTS.report_to(self._notice)
-        replicas = spec.aggregation.workers * spec.worker.process_count
-        self._ignored_code = IgnoredCodeCheck(model, replicas, spec.training.accumulate, self._notice)
+        self._ignored_code = IgnoredCodeCheck(model, self._spec, self._notice, self._replaced_optimizers)
 
-    def on_loop_start(self) -> None:
-        """When a loop over the session begins, warn if the program has changed its own learning rate.
+    def check_methods(self, program: object, model: nn.Module, dataset: object) -> None:
+        """Raise ProgramError if a Program has code that the job would ignore, such as `collate_fn`."""
+        self._replaced_optimizers = check_methods(program, model, dataset, self._spec.training, self._notice)
 
-        Such a change, as between epochs, does not affect the job's optimizer.
-        """
+    def between_steps(self) -> None:
+        """Before a loop over the session and after each step, refuse code that the job has ignored."""
         assert self._ignored_code is not None
-        self._ignored_code.compare_rates()
+        self._ignored_code.check_between_steps()
 
     def on_push(self, loss: Tensor) -> Tensor:
         """Check for mistakes when the user's program submits a `loss` with `session.push()`.
@@ -70,7 +72,7 @@ class ProgramChecks:
         return unscaled
 
     def close(self) -> None:
-        """After the job's training loop, stop warning if the user's program steps an optimizer of its own.
+        """After the job's training loop, stop checking whether the program steps an optimizer of its own.
 
         From then on, it may train its model by itself.
         """

@@ -75,8 +75,8 @@ class UnregisteredParameterCheck:
         self._seen = [weakref.ref(leaf) for leaf in outside]
 
 
-def graph_leaves(loss: Tensor) -> Iterator[Tensor]:
-    """Yield the leaf tensors that backward of `loss` would reach."""
+def graph_nodes(loss: Tensor) -> Iterator[Any]:
+    """Yield the autograd nodes that backward of `loss` would run."""
     waiting: list[Any] = [loss.grad_fn]
     seen: set[Any] = set()
     while waiting:
@@ -84,9 +84,15 @@ def graph_leaves(loss: Tensor) -> Iterator[Tensor]:
         if node is None or node in seen:
             continue
         seen.add(node)
+        yield node
+        waiting += [following for following, _ in node.next_functions]
+
+
+def graph_leaves(loss: Tensor) -> Iterator[Tensor]:
+    """Yield the leaf tensors that backward of `loss` would reach."""
+    for node in graph_nodes(loss):
         if (leaf := getattr(node, "variable", None)) is not None:
             yield leaf
-        waiting += [following for following, _ in node.next_functions]
 
 
 def name_of(tensor: Tensor) -> str:

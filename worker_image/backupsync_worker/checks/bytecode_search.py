@@ -1,0 +1,136 @@
+"""Finds out from a program's bytecode what it is going to call, before it has done so."""
+
+import dis
+import inspect
+import sys
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from functools import cached_property, partial
+from pathlib import Path
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, Final
+
+from backupsync_worker.runtime.program_digests import is_user_file
+
+_READS: Final = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
+_VARIABLE_LOADS: Final = ("LOAD_FAST", "LOAD_NAME", "LOAD_GLOBAL", "LOAD_DEREF")
+_FRAMEWORKS: Final = frozenset({"torch", "lightning", "pytorch_lightning", "backupsync_worker"})
+
+
+def used_attributes(
+    program: object, methods: Iterable[str], objects: Iterable[object], unless_called: Collection[str]
+) -> set[str]:
+    """Return the attribute names that are read by `methods` of `program`, and by all code that they reach.
+
+    Every method of `objects` and of a class that is reached counts as called, except those that
+    `unless_called` names. Other installed packages than those of the program and `objects` are not searched.
+    """
+    kinds = {type(each) for each in objects}
+    packages = {
+        base.__module__.partition(".")[0] for kind in (type(program), *kinds) for base in kind.__mro__
+    }
+    packages -= _FRAMEWORKS | sys.stdlib_module_names
+    names: set[str] = set()
+    waiting: list[Any] = [*kinds, *(member for name in methods for member in _members(program, name))]
+    seen: dict[int, object] = {}
+    while waiting:
+        value = waiting.pop()
+        if id(value) in seen:
+            continue
+        seen[id(value)] = value
+        waiting += _inner_values(value, unless_called)
+        if isinstance(value, FunctionType) and _is_searched(value, packages):
+            read, referenced = _references(value)
+            waiting += referenced
+            waiting += [member for name in read - names for member in _members(program, name)]
+            names |= read
+    return names
+
+
+def _members(program: object, name: str) -> list[object]:
+    """Return all definitions of an attribute, because a method may call the one that it overrides."""
+    holders = [getattr(program, "__dict__", {}), *map(vars, type(program).__mro__)]
+    return [holder[name] for holder in holders if name in holder]
+
+
+def _is_searched(function: FunctionType, packages: set[str]) -> bool:
+    package = str(function.__module__).partition(".")[0]
+    return package in packages or is_user_file(Path(function.__code__.co_filename))
+
+
+def _inner_values(value: Any, unless_called: Collection[str]) -> Iterator[object]:
+    """Yield the methods of a class, or the functions within a descriptor or a decorator."""
+    if isinstance(value, type):
+        for base in value.__mro__:
+            yield from (member for name, member in vars(base).items() if name not in unless_called)
+    elif isinstance(value, property):
+        yield value.fget
+    elif isinstance(value, partial | cached_property):
+        yield value.func
+    elif isinstance(value, staticmethod | classmethod) or inspect.ismethod(value):
+        yield value.__func__
+    elif callable(value):
+        yield inspect.getattr_static(value, "__wrapped__", None)
+        if not isinstance(value, FunctionType):
+            yield type(value)
+
+
+def _references(function: FunctionType) -> tuple[set[str], list[object]]:
+    """Return the attributes that a function reads, and the outer variables that it uses.
+
+    A member of a module, such as `optim.lr_scheduler`, counts as a variable.
+    """
+    read: set[str] = set()
+    referenced: list[object] = []
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # it is still empty
+            referenced.append(cell.cell_contents)
+    codes = [function.__code__]
+    while codes:
+        code = codes.pop()
+        codes += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+        if "getattr" in code.co_names:
+            read.update(constant for constant in code.co_consts if isinstance(constant, str))
+        imported = [vars(sys.modules[name]) for name in code.co_names if sys.modules.get(name)]
+        referenced += [members[name] for members in imported for name in code.co_names if name in members]
+        latest: object = None
+        for step in dis.get_instructions(code):
+            if step.opname == "LOAD_GLOBAL":
+                latest = function.__globals__.get(step.argval)
+            elif step.opname in _READS and isinstance(latest, ModuleType):
+                latest = vars(latest).get(step.argval)
+            elif step.opname != "EXTENDED_ARG":
+                latest = None
+                if step.opname in _READS:
+                    read.add(step.argval)
+            referenced.append(latest)
+    return read, referenced
+
+
+def receivers_in_running_loops(method: str) -> Iterator[object]:
+    """Yield the objects whose `method` is called in any `for` loop that this thread is now running."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        steps = list(dis.get_instructions(frame.f_code)) if method in frame.f_code.co_names else []
+        position = frame.f_lasti
+        loops = (
+            each for each in steps if each.opname == "FOR_ITER" and each.offset <= position < each.argval
+        )
+        if outermost := next(loops, None):
+            body = [each for each in steps if outermost.offset <= each.offset < outermost.argval]
+            yield from _receivers(body, method, {**frame.f_globals, **frame.f_locals})
+        frame = frame.f_back
+
+
+def _receivers(steps: list[dis.Instruction], method: str, variables: dict[str, object]) -> Iterator[object]:
+    latest: object = None
+    for step in steps:
+        if step.opname in _READS:
+            if step.argval == method:
+                yield latest
+            latest = inspect.getattr_static(latest, step.argval, None)
+        elif any(load in step.opname for load in _VARIABLE_LOADS):
+            # One instruction may name two variables, and leaves the second on top of the stack.
+            latest = variables.get(step.argval[-1] if isinstance(step.argval, tuple) else step.argval)
+        elif step.opname != "EXTENDED_ARG":
+            latest = None
