@@ -5,14 +5,17 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from backupsync.checkpoints.layout import ITERATION_KEY
-from backupsync.wire.messages import LOCAL_PARAMETERS
+from backupsync.wire.messages import LOCAL_PARAMETER_SUMS, LOCAL_PARAMETERS
 
 SEED_KEY: Final = "backupsync.seed"
 """The key for the job's `training.seed` in a model file's metadata. Stored files have it, so it must not
 change."""
-FROZEN_DIGEST_KEY: Final = "backupsync.frozen"
-"""The key in a model file's metadata for the digest of the frozen parameters, which the file does not
-contain. Stored files have it, so it must not change."""
+_FROZEN_KEYS: Final = {
+    LOCAL_PARAMETERS: "backupsync.frozenInOrder",
+    LOCAL_PARAMETER_SUMS: "backupsync.frozen",
+}
+"""The keys in a model file's metadata for each kind of digest of the frozen parameters, which the file does
+not contain. Stored files have them, so they must not change. Older ones have only the second."""
 RUN_KEY: Final = "backupsync.run"
 """The key in a model file's metadata for the UID of the job that began the training. Stored files have it, so
 it must not change. Those of f588b6e8 and earlier lack it."""
@@ -21,13 +24,18 @@ RUN: Final = "run"
 
 
 def origin_metadata(progress: Mapping[str, Any]) -> dict[str, str]:
-    """Return the run, the seed and the frozen parameters' digest, as far as a checkpoint has them."""
+    """Return the run, the seed and the frozen parameters' digests, as far as a checkpoint has them."""
     values = {
         RUN_KEY: progress.get(RUN),
         SEED_KEY: progress.get("settings", {}).get("seed"),
-        FROZEN_DIGEST_KEY: progress.get("program", {}).get(LOCAL_PARAMETERS),
+        **{key: progress.get("program", {}).get(kind) for kind, key in _FROZEN_KEYS.items()},
     }
     return {key: str(value) for key, value in values.items() if value is not None}
+
+
+def frozen_digests_in(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Return the digests of the frozen parameters that a model file's `metadata` has, by kind."""
+    return {kind: metadata[key] for kind, key in _FROZEN_KEYS.items() if key in metadata}
 
 
 def iteration_in(head: bytes) -> int | None:

@@ -17,19 +17,10 @@ COMPILED_KEYS = groups.PROGRAM_WARNINGS.declare(
 )
 FROZEN_PARAMETERS_DIFFER = groups.PROGRAM_WARNINGS.declare(
     "FrozenParametersDiffer",
-    "With `training.frozenParameters: Local`, a worker has loaded other frozen weights than another, than "
-    "the job had before it resumed, or than its starting weights were trained with.",
+    "With `training.frozenParameters: Local`, a worker has loaded other frozen weights than another, or "
+    "than the job had before it resumed.",
     remedy="Make every process load the same base model, for example by pinning its revision, and train "
     "again.",
-)
-RANDOM_FROZEN_PARAMETERS = groups.PROGRAM_WARNINGS.declare(
-    "RandomFrozenParameters",
-    "With `training.frozenParameters: Local`, `model()` has frozen parameters at random values, such as a "
-    "new head under LoRA. No file of the job holds them, and the trained parameters fit only those values. "
-    "The job recognizes the usual initializations in `model()`, but not those in the program's constructor.",
-    remedy="Train a new head, with PEFT by setting `task_type` or `modules_to_save`. If the values are meant "
-    "to be random, load the result with [`backupsync.load_model`](../advanced/fine-tune.md#load-the-result), "
-    "which draws them again. Do nothing if the model does not use these parameters.",
 )
 PROGRAM_DIFFERS = groups.PROGRAM_WARNINGS.declare(
     "ProgramDiffers",

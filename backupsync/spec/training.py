@@ -198,7 +198,8 @@ class TrainingSpec(SpecModel):
     frozen_parameters: Literal["Synchronized", "Local"] | None = None
     """Where the parameters that are frozen at the start are kept. Synchronized, the default, sends them to
     the aggregator, and saves them in checkpoints and model files. With Local, every worker loads them itself
-    and they are neither sent nor saved, as suits the base model of LoRA; the program must not change them."""
+    and only random ones are sent and saved, as suits the base model of LoRA; the program must not change
+    them."""
     batch_size: int = Field(ge=1)
     """Number of examples in the mini-batch of one worker."""
     min_batch_size: int | None = Field(default=None, ge=1)

@@ -14,7 +14,7 @@ from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.busy_threads import ThreadLoad
 from backupsync.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES
 
-PROTOCOL: Final = 20
+PROTOCOL: Final = 21
 """The version of the messages between all processes of a job: the aggregator, workers, shards and DDP ranks.
 Any change of a message needs a new one."""
 
@@ -22,9 +22,11 @@ MAX_STREAM_STATE_BYTES: Final = 1 << 20
 MAX_THREADS: Final = 16
 WEIGHTS_CHUNK_BYTES: Final = 2 * 1024 * 1024
 MAX_PROGRAM_FILES: Final = 4096
-LOCAL_PARAMETERS: Final = "<frozen parameters>"
+LOCAL_PARAMETERS: Final = "<frozen parameters in order>"
 """The pseudo file name under which a `ProgramDigests` message reports the hash of the frozen parameters that
-every worker loads itself."""
+every worker loads itself. Checkpoints store it, so it must not change."""
+LOCAL_PARAMETER_SUMS: Final = "<frozen parameters>"
+"""The same for a hash that ignores the order of their values, which is all that older checkpoints have."""
 EXAMPLE_LENGTHS: Final = "<example lengths>"
 """The pseudo file name under which a `ProgramDigests` message reports the hash of the example lengths that a
 worker uses for `groupByLength`."""
@@ -670,6 +672,11 @@ class WeightsHeader(Message, tag="weights", frozen=True):
     metadata: str | None = None
     """The `_metadata` of the starting weights' `state_dict`, as JSON. If it is None, the worker uses that of
     its own model."""
+    frozen_digests: Annotated[dict[Short, Short], Meta(max_length=2)] = {}
+    """The hex digests of the frozen parameters that the starting weights were trained with and leave out, by
+    their names in `ProgramDigests`. Empty once the job has begun."""
+    job_tensors: Annotated[tuple[Short, ...], Meta(max_length=100_000)] | None = None
+    """The names of the tensors that the job synchronizes; None until it has begun."""
 
 
 class WeightsChunk(Message, tag="weights-chunk", frozen=True):

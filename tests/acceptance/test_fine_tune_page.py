@@ -11,10 +11,12 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
+from safetensors.torch import load_file
 
 from backupsync import load_model
 from backupsync.spec import load_manifest
 from backupsync_client.cli.commands.init import Template, init
+from backupsync_worker.tensors.random_tensors import RandomTensors
 
 pytestmark = [
     pytest.mark.frameworks,
@@ -30,6 +32,11 @@ def block(language, word):
     blocks = re.findall(rf"```{language}\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
     (found,) = (text for text in blocks if word in text)
     return found
+
+
+def saved_keys(job):
+    (file,) = (job.directory / "out").rglob("model.safetensors")
+    return load_file(file).keys()
 
 
 def reasons_of(job):
@@ -65,7 +72,7 @@ def test_from_pretrained_gives_the_result_of_the_jobs_evaluation(jobs, monkeypat
     Path("export.py").write_text(block("python", "load_model"), encoding="utf-8")
 
     assert job.run() == 0, job.explain()
-    assert "RandomFrozenParameters" not in reasons_of(job)
+    assert all("lora_" in key for key in saved_keys(job))
     assert job.updates()[-1].examples == 128
     assert 11 <= len(job.updates()) <= 16
     checkpoint = max(Path("out/lora").glob("checkpoint-*"))
@@ -157,10 +164,23 @@ def test_the_classifiers_adapters_include_its_head(jobs):
     assert not reasons_of(job)
 
 
-def test_without_the_task_type_the_job_warns_and_only_load_model_has_the_head(jobs):
+def test_without_the_task_type_the_jobs_file_has_the_head_but_the_adapters_do_not(jobs):
     job = jobs("frozen-head")
     loaded, saved = train_classifier(job, block("python", "SEQ_CLS").replace('task_type="SEQ_CLS", ', ""))
     assert loaded == pytest.approx(job.report["final"]["test_loss"], rel=1e-5)
     assert saved != pytest.approx(loaded, rel=1e-3)
-    assert reasons_of(job) == {"RandomFrozenParameters"}
-    assert "classifier.weight" in str(job.report["remarks"])
+    assert not reasons_of(job)
+    frozen = {key for key in saved_keys(job) if "lora_" not in key}
+    assert frozen == {"base_model.model.classifier.weight"}
+
+
+@pytest.mark.parametrize("mean_resizing", [True, False])
+def test_only_the_embedding_is_random_after_transformers_has_added_tokens(tmp_path, mean_resizing):
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    GPT2LMHeadModel(GPT2Config(vocab_size=64, n_embd=16, n_layer=1, n_head=1)).save_pretrained(tmp_path)
+    tensors = RandomTensors()
+    with tensors.watching():
+        model = GPT2LMHeadModel.from_pretrained(tmp_path).requires_grad_(False)
+        model.resize_token_embeddings(65, mean_resizing=mean_resizing)
+    assert tensors.take_frozen(model) == {"transformer.wte.weight", "lm_head.weight"}

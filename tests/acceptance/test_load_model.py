@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from message_facts import mentions
+from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file, save_file
 
 from backupsync import load_model
@@ -56,7 +57,8 @@ class Everything(Program):
 
     def model(self):
         net = Net(self.width, self.tied, self.offset)
-        net.base.weight.mul_(self.base)
+        loaded = torch.Generator().manual_seed(1)  # stands for a file; the bias stays random
+        net.base.weight.copy_(torch.randn(self.width, 4, generator=loaded) * self.base)
         net.scale = torch.ones(self.scale)
         return net
 
@@ -82,7 +84,7 @@ def evaluated(job):
     return pytest.approx(job.report["final"]["output"], rel=1e-6)
 
 
-def train(job, args=None, aggregation=None, checkpoint=None, **training):
+def train(job, args=None, aggregation=None, checkpoint=None, exit_code=0, **training):
     (job.directory / "everything.py").write_text(PROGRAM)
     job.write(
         program={"entrypoint": "everything:Everything", "args": {"width": 5, **(args or {})}},
@@ -90,7 +92,7 @@ def train(job, args=None, aggregation=None, checkpoint=None, **training):
         training={"iterations": 10, "optimizer": {"name": "SGD", "lr": 0.01}, **training},
         checkpoint={"path": str(job.directory / "out"), **(checkpoint or {})},
     )
-    assert job.run() == 0, job.explain()
+    assert job.run() == exit_code, job.explain()
     return job
 
 
@@ -152,8 +154,9 @@ def test_the_files_of_a_job_with_shards_and_a_model_from_its_checkpoint_are_chec
         assert "other frozen parameters" in refusal(job.manifest, file, settings={"program.args.base": 2})
 
 
-def test_the_job_warns_of_its_random_frozen_parameters(local):
-    assert mentions(str(local.report), "RandomFrozenParameters", "base.weight, base.bias", "load_model")
+@pytest.mark.parametrize("name", [MODEL, AVERAGED, BEST])
+def test_a_file_has_only_the_frozen_parameters_that_are_random(local, name):
+    assert [key for key in load_file(file_of(local, name)) if key.startswith("base.")] == ["base.bias"]
 
 
 def test_the_file_knows_a_seed_that_the_manifest_lacks(local):
@@ -233,12 +236,21 @@ def test_a_parameter_that_was_unfrozen_later_is_loaded_in_a_job_without_a_seed(j
     assert output(load_model(job.manifest, tmp_path / "older.safetensors")) == evaluated(job)
 
 
-@pytest.mark.parametrize(("source", "base"), [("file", 1.0), ("file", 2.0), ("checkpoint", 2.0)])
-def test_a_warm_start_warns_only_if_its_weights_were_trained_on_another_base(jobs, source, base):
-    first = train(jobs("first"), frozenParameters="Local")
-    path = file_of(first) if source == "file" else file_of(first).parent
-    second = train(jobs("second"), {"base": base, "scale": 2}, frozenParameters="Local", initFrom=str(path))
-    assert ("FrozenParametersDiffer" in str(second.report)) == (base != 1.0)
+@pytest.mark.parametrize("source", ["file", "checkpoint"])
+def test_a_warm_start_is_refused_if_its_weights_were_trained_on_another_base(jobs, local, source):
+    path = file_of(local) if source == "file" else file_of(local).parent
+    job = train(
+        jobs("other"), {"base": 2, "scale": 2}, exit_code=1, frozenParameters="Local", initFrom=str(path)
+    )
+    assert mentions(
+        failed_with(job)[1], "spec.training.initFrom", "other frozen parameters", "load the base model"
+    )
+    assert not list(file_of(job).parent.glob("checkpoint-*"))
+
+
+def test_a_warm_start_with_another_seed_takes_the_random_frozen_parameters_and_saves_them(jobs, local):
+    job = train(jobs("second"), {"scale": 2}, frozenParameters="Local", initFrom=str(file_of(local)), seed=8)
+    assert torch.equal(load_file(file_of(job))["base.bias"], load_file(file_of(local))["base.bias"])
 
 
 def test_frozen_parameters_from_the_starting_weights_are_loaded(jobs, tmp_path):
@@ -246,7 +258,7 @@ def test_frozen_parameters_from_the_starting_weights_are_loaded(jobs, tmp_path):
     start = tmp_path / "start.safetensors"
     save_file(load_file(pretrained) | {"scale": torch.ones(0)}, start)
     job = train(jobs("adapted"), frozenParameters="Local", initFrom=str(start))
-    assert "RandomFrozenParameters" not in str(job.report)
+    assert not any(key.startswith("base.") for key in load_file(file_of(job)))
     fetched = shutil.copy(file_of(job), tmp_path / MODEL)
 
     assert output(load_model(job.manifest, fetched)) == evaluated(job)
@@ -277,4 +289,8 @@ def test_a_job_without_a_program_is_refused(tmp_path, program, remedy):
 
 def test_the_digest_that_files_store_does_not_change():
     frozen = {"weight": torch.arange(5.0), "bias": torch.ones(3, dtype=torch.bfloat16)}
-    assert LocalParameters(frozen).digest.hex()[:16] == "243871a60653f086"
+    digests = {kind: digest.hex()[:16] for kind, digest in LocalParameters(frozen).digests().items()}
+    assert digests == {
+        "<frozen parameters>": "243871a60653f086",
+        "<frozen parameters in order>": "eb47ccf3a94120aa",
+    }

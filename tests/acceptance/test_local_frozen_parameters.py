@@ -17,7 +17,7 @@ class Adapter(Tiny):
 
     def model(self):
         base = torch.nn.Linear(4, 4).requires_grad_(False)
-        base.weight.mul_(self.base)
+        base.load_state_dict({"weight": self.base * torch.eye(4), "bias": torch.ones(4)})
         return torch.nn.Sequential(base, torch.nn.Linear(4, 1))
 
     def loss(self, model, batch):
@@ -80,3 +80,62 @@ def test_unfreezing_is_an_error_that_names_the_remedy(job):
     assert write(job, args={"unfreezes": True}).run() == 1
     assert "'0.bias': was unfrozen" in failed_with(job)[1]
     assert "set frozenParameters to Synchronized" in failed_with(job)[1]
+
+
+NEW_TOKENS = """
+import os, pathlib, torch
+from backupsync import Program, join
+
+
+class Tokens(Program):
+    def __init__(self):
+        torch.manual_seed(os.getpid())
+        self.vocabulary = torch.nn.Embedding(100, 16).requires_grad_(False)
+        self.vocabulary.weight[:92] = torch.arange(92 * 16).view(92, 16).sin()
+
+    def model(self):
+        pretrained = torch.nn.Linear(16, 16, bias=False).requires_grad_(False)
+        pretrained.weight.copy_(torch.eye(16))
+        return torch.nn.Sequential(self.vocabulary, pretrained, torch.nn.Linear(16, 8))
+
+    def dataset(self):
+        return list(range(92, 100)) * 4
+
+    def loss(self, model, batch):
+        torch.save(model[0].weight.data, pathlib.Path(__file__).with_name(f"seen-{os.getpid()}"))
+        return torch.nn.functional.cross_entropy(model(batch), batch - 92)
+
+
+if __name__ == "__main__":
+    program = Tokens()
+    model = program.model()
+    with join() as session:
+        session.attach(model, program.dataset())
+        for _ in session:
+            session.push(program.loss(model, session.batch()))
+"""
+
+
+@pytest.mark.parametrize(
+    ("program", "aggregation", "processes"),
+    [
+        ({"entrypoint": "tokens:Tokens"}, {"workers": 2, "shards": 2}, 1),
+        ({"entrypoint": None, "script": "tokens.py"}, {"workers": 1}, 2),
+    ],
+    ids=["program", "script"],
+)
+def test_random_rows_of_new_tokens_are_the_same_everywhere_and_saved(job, program, aggregation, processes):
+    (job.directory / "tokens.py").write_text(NEW_TOKENS)
+    for iterations in (3, 6):
+        job.write(
+            program=program,
+            aggregation=aggregation,
+            worker={"processes": processes},
+            training={"frozenParameters": "Local", "iterations": iterations},
+            checkpoint={"path": str(job.directory / "out")},
+        )
+        assert job.run(resume=iterations > 3) == 0, job.explain()
+    saved = weights(job)
+    assert saved.keys() == {"0.weight", "2.weight", "2.bias"}
+    seen = [torch.load(file) for file in job.directory.glob("seen-*")]
+    assert [torch.equal(table, saved["0.weight"]) for table in seen] == [True] * 4

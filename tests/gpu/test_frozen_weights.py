@@ -8,6 +8,8 @@ import torch
 from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
 
+from backupsync_worker.tensors.tensor_memory import ordered_digests
+
 LAYERS = 14
 FROZEN_BYTES = LAYERS * 2**20
 PROGRAM = f"""
@@ -96,3 +98,10 @@ def test_an_evaluation_that_merges_into_the_frozen_weights_does_not_affect_train
 def test_such_an_evaluation_is_an_error_if_the_job_has_no_copy_to_restore(job, mock_cuda):
     train(job, {"merges": True}, frozenParameters="Local")
     assert "'0.weight': was modified by the program" in failed_with(job)[1]
+
+
+def test_the_digest_of_frozen_weights_is_the_same_as_on_the_cpu():
+    tensors = {str(size): torch.randn(size).bfloat16() for size in (0, 3, 2**14, 2**22 + 1)}
+    assert ordered_digests({name: tensor.cuda() for name, tensor in tensors.items()}) == ordered_digests(
+        tensors
+    )

@@ -4,6 +4,7 @@ import logging
 import re
 import sys
 import traceback
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -45,6 +46,7 @@ from backupsync_worker.session import Session, current, join
 from backupsync_worker.tensors.device_selection import GpuUnusableError, set_up_device
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.model_checks import to_training
+from backupsync_worker.tensors.random_tensors import RANDOM_TENSORS
 from backupsync_worker.tensors.seeding import seed_script
 from backupsync_worker.training.forward_overlap import ForwardAbandoned
 from backupsync_worker.training.loss_weights import loss_and_weight
@@ -91,7 +93,8 @@ def _run_worker(launch: WorkerLaunch) -> int:
         STARTUP_OUTPUT.record(program)
         if not local_rank.process:
             PROGRAM_FILES.watch(launch.program_directory, program.entrypoint)
-        with quitting_pdb_raises():
+        is_local = spec.training.frozen_parameters == "Local"
+        with quitting_pdb_raises(), RANDOM_TENSORS.watching() if is_local else nullcontext():
             return run_user_code(launch, spec, local_rank)
     except BaseException as error:
         DEBUGGING.exit_if_breakpoint(error)
@@ -167,8 +170,8 @@ def train(session: Session, program: Program) -> None:
     It makes the same calls on `session`, the worker's connection to the job, as a training script would.
     """
     with shared_loader_seed():
-        model = session.checks.random_frozen.watch(partial(build_model, program, session.seed))
-        model = to_training(model)
+        model = to_training(build_model(program, session.seed))
+        RANDOM_TENSORS.stop()  # it would slow down the creation of the dataset
         dataset = build_dataset(program)
     session.custom_loop = False
     evaluate = getattr(program, "evaluate", None)

@@ -15,7 +15,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from backupsync.checkpoints.layout import INITIAL, MODEL, STATE
-from backupsync.checkpoints.model_metadata import FROZEN_DIGEST_KEY, SEED_KEY
+from backupsync.checkpoints.model_metadata import SEED_KEY, frozen_digests_in
 from backupsync.checkpoints.state_dict_keys import KeyTranslator, source_field
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.file_status import is_file
@@ -25,12 +25,12 @@ from backupsync.spec.overrides import Override, Overrides
 from backupsync_worker.checks.program_arguments import set_command_line
 from backupsync_worker.program import build_model, load_program
 from backupsync_worker.runtime.program_digests import is_user_file
-from backupsync_worker.tensors.local_parameters import digest_of
+from backupsync_worker.tensors.local_parameters import have_digests
 from backupsync_worker.tensors.model_checks import to_training
 from backupsync_worker.tensors.model_layout import TensorRef, tensor_refs
 from backupsync_worker.tensors.seeding import seeded_as_at_start
 from backupsync_worker.tensors.starting_weights import load_saved_weights
-from backupsync_worker.tensors.tensor_memory import fingerprints
+from backupsync_worker.tensors.tensor_memory import ordered_digests
 
 _SHOWN_PROBLEMS: Final = 3
 _SAME_PROGRAM: Final = (
@@ -47,8 +47,8 @@ def load_model(
 ) -> nn.Module:
     """Build the model of a job's `Program` as the job did, and load one of the job's model files into it.
 
-    The program is created with `program.args` and the job's seed, so frozen weights that are random get the
-    values that they had in the job. Its `dataset()` is not called, and your own random state is left alone.
+    The program is created with `program.args` and the job's seed, so random values that the file lacks
+    are drawn as in the job. Its `dataset()` is not called, and your own random state is left alone.
 
     As in a worker, the program's files in the manifest's directory are imported anew. If you have imported
     them too, the model's classes are therefore other objects than yours, which `isinstance` and `pickle`
@@ -77,7 +77,7 @@ def load_model(
     directory = program_directory_of(Path(manifest))
     with _fresh_imports(spec.program, directory), seeded_as_at_start(seed):
         model = to_training(build_model(load_program(spec.program, directory), seed))
-        _load_weights(model, spec, file, tensors, metadata.get(FROZEN_DIGEST_KEY))
+        _load_weights(model, spec, file, tensors, frozen_digests_in(metadata))
         model.eval()
     return model
 
@@ -172,37 +172,38 @@ def _shadows(name: str, module: ModuleType, directory: Path) -> bool:
 
 
 def _load_weights(
-    model: nn.Module, spec: JobSpec, file: Path, saved: Mapping[str, Tensor], frozen_digest: str | None
+    model: nn.Module, spec: JobSpec, file: Path, saved: Mapping[str, Tensor], digests: Mapping[str, str]
 ) -> None:
     """Load the `saved` tensors of a job's model file into the model.
 
-    If the file leaves out the frozen parameters, the model's own are checked against `frozen_digest`, the
-    hash of those that the job trained with (None if the file has none), and loaded from the job's starting
+    If the file leaves out the frozen parameters, the model's own are checked against the `digests` of
+    those that the job trained with (empty if the file has none), and loaded from the job's starting
     weights if necessary. Raises CheckpointError if the file does not fit the model.
     """
     places = tensor_refs(model)
     tensors = KeyTranslator(name for place in places for name in place.names).translate(saved)
     local = []
-    if frozen_digest is not None or spec.training.frozen_parameters == "Local":
+    if digests or spec.training.frozen_parameters == "Local":
         local = [p for p in places if p.role == "frozen" and tensors.keys().isdisjoint(p.names)]
     local_names = [place.names[0] for place in local]
     stored = [place for place in places if place.names[0] not in local_names]
     _require_fit(file, stored, tensors)
-    if local and _digest(local) != frozen_digest:
+    is_same = bool(digests) and _match(local, digests)
+    if local and not is_same:
         _load_starting_weights(model, spec, file)
-    if frozen_digest is not None and _digest(local) != frozen_digest:
+    if digests and not (is_same or _match(local, digests)):
         raise CheckpointError(
             f"{file}: the job trained with other frozen parameters than {spec.program.entrypoint} builds "
             "here, and with spec.training.frozenParameters = Local the file does not hold them; load the "
-            "same revision of the base model in the same dtype, draw random weights with the same version of "
-            f"torch on the same kind of device, {_SAME_PROGRAM}"
+            "same revision of the base model in the same dtype and order, draw random weights with the same "
+            f"version of torch on the same kind of device, {_SAME_PROGRAM}"
         )
     for place in stored:
         _copy(next(tensors[name] for name in place.names if name in tensors), place)
 
 
-def _digest(places: Collection[TensorRef]) -> str:
-    return digest_of(fingerprints({place.names[0]: place.tensors()[0] for place in places})).hex()
+def _match(places: Collection[TensorRef], digests: Mapping[str, str]) -> bool:
+    return have_digests({place.names[0]: place.tensors()[0] for place in places}, digests)
 
 
 def _require_fit(file: Path, places: Collection[TensorRef], tensors: Mapping[str, Tensor]) -> None:
@@ -230,7 +231,7 @@ def _misfit(place: TensorRef, tensors: Mapping[str, Tensor]) -> str:
     if place.role != "buffer" and value.shape != place.first.shape:  # training may reshape a buffer
         return f"{names[0]} has the shape {list(value.shape)} instead of {list(place.first.shape)}"
     # Checksums, because NaN does not equal itself.
-    if len(names) > 1 and len(set(fingerprints({name: tensors[name] for name in names}).values())) > 1:
+    if len(names) > 1 and len(set(ordered_digests({name: tensors[name] for name in names}).values())) > 1:
         return f"the model ties {' and '.join(names)}, which differ in the file"
     return ""
 

@@ -37,7 +37,9 @@ from backupsync_worker.telemetry.metrics import MetricsServer, WorkerMetrics
 from backupsync_worker.tensors.device_selection import describe_devices, device, move_model, set_up_device
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
-from backupsync_worker.tensors.model_layout import local_parameter_names, warn_of_rounding
+from backupsync_worker.tensors.local_parameters import local_parameter_names
+from backupsync_worker.tensors.model_layout import warn_of_rounding
+from backupsync_worker.tensors.random_tensors import RANDOM_TENSORS
 from backupsync_worker.tensors.seeding import seed_everything
 from backupsync_worker.tensors.starting_weights import load_starting_weights, warn_of_missing_weights
 from backupsync_worker.training.evaluation import Evaluator
@@ -210,16 +212,18 @@ class Session:
                 "and pass attach() a function lengths(dataset) that returns one number for each example, or "
                 "remove groupByLength"
             )
+        random_paths = RANDOM_TENSORS.take_frozen(model)
+        local = []
         # A meta tensor cannot be moved; FlatModel reports it by name.
         if not any(tensor.is_meta for tensor in (*model.parameters(), *model.buffers())):
             model = move_model(model, self.device, self.processes)
-            self._load_starting_weights(model)
+            local = self._load_starting_weights(model, random_paths)
         self.checks.on_attach(model)
         self.loader_check.attached_dataset = dataset
         self.loader_check.validation.model = model
         script = sys.modules.get("__main__") if self.custom_loop else None
         KEPT_GENERATORS.collect(model=model, evaluate=evaluate, script=script)
-        loop = self._create_loop(model, evaluate, collate)
+        loop = self._create_loop(model, local, evaluate, collate)
         if training.loader.group_by_length:
             loop.lengths_of = lengths
         if dataset is not None:
@@ -230,12 +234,12 @@ class Session:
     def _create_loop(
         self,
         model: nn.Module,
+        local: list[str],
         evaluate: Callable[[nn.Module], Mapping[str, Any]] | None,
         collate: Callable[[list[Any]], Any] | None,
     ) -> WorkerLoop:
         wire = self._spec.aggregation.wire
         has_local_steps = self._spec.aggregation.steps > 1
-        local = local_parameter_names(model, self._spec.training)
         flat = FlatModel(model, wire.gradient_dtype, wire.chunk_bytes, steps=has_local_steps, local=local)
         warn_of_rounding(model, self._spec, self.notice)
         if flat.changes is not None:
@@ -455,19 +459,22 @@ class Session:
         """Whether this worker has sent a complete gradient yet, which shows that the program can train."""
         return self._steps is not None and self._steps.computed
 
-    def _load_starting_weights(self, model: nn.Module) -> None:
-        if (field := source_field(self._spec)) is None:
-            return
+    def _load_starting_weights(self, model: nn.Module, random_paths: set[str]) -> list[str]:
+        """Load the job's starting weights, if any, and return the parameters that it does not synchronize."""
+        field = source_field(self._spec)
+        is_local = self._spec.training.frozen_parameters == "Local"
+        if field is None and not is_local:
+            return []
         try:
             fetched = self._member.fetch_weights()
         except Stopped:
             self._exit_before_joining = Exit.SUCCESS
             raise SystemExit(Exit.SUCCESS) from None
-        if fetched is not None:
-            may_lack_frozen = self._spec.training.frozen_parameters == "Local"
-            load_starting_weights(model, fetched, field, self.notice, may_lack_frozen=may_lack_frozen)
-        elif self.custom_loop:
+        if field is not None and fetched.data:
+            load_starting_weights(model, fetched, field, self.notice, may_lack_frozen=is_local)
+        elif field is not None and self.custom_loop:
             warn_of_missing_weights(field, self.notice)
+        return local_parameter_names(model, random_paths, fetched.header) if is_local else []
 
     def _limit_empty_loops(self) -> None:
         """Count the loops over the session after the job has ended, and raise SystemExit after too many.

@@ -20,7 +20,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file
 
 from backupsync.checkpoints.background_write import current_cancellation
-from backupsync.checkpoints.model_metadata import FROZEN_DIGEST_KEY
+from backupsync.checkpoints.model_metadata import frozen_digests_in
 from backupsync.checkpoints.shard_files import in_aligned_order, safetensors_header
 from backupsync.errors import CheckpointError
 from backupsync.wire.frames import Buffer
@@ -132,9 +132,9 @@ class StateDict(NamedTuple):
     """The `_metadata` that torch keeps in a `state_dict`, as JSON: the version of each module."""
     has_optimizer: bool = False
     """Whether the file also holds the state of an optimizer."""
-    frozen_digest: str | None = None
-    """The digest of the frozen parameters that the file omits, because the workers of the job that wrote it
-    loaded those themselves. None for any other file."""
+    frozen_digests: Mapping[str, str] = {}
+    """The digests of the frozen parameters that the file omits, because the workers of the job that wrote it
+    loaded those themselves. Empty for any other file."""
 
 
 def read_state_dict(file: Path) -> StateDict:
@@ -168,7 +168,7 @@ def shard_names(index: Path) -> list[str]:
 
 
 def _read_file(file: Path) -> StateDict:
-    frozen_digest = None
+    frozen_digests = {}
     try:
         with file.open("rb") as opened:
             if opened.read(9)[8:] == b"{":
@@ -176,7 +176,7 @@ def _read_file(file: Path) -> StateDict:
                 same_file = f"/proc/self/fd/{opened.fileno()}"
                 saved: Any = load_file(same_file)
                 with safe_open(same_file, "pt") as header:
-                    frozen_digest = (header.metadata() or {}).get(FROZEN_DIGEST_KEY)
+                    frozen_digests = frozen_digests_in(header.metadata() or {})
             else:
                 saved = _unpickled(file)
     except SafetensorError as error:
@@ -188,7 +188,7 @@ def _read_file(file: Path) -> StateDict:
         for path, entries in getattr(state_dict, "_metadata", {}).items()
     }
     tensors = {str(name): _checked(str(name), tensor, file) for name, tensor in state_dict.items()}
-    return StateDict(tensors, json.dumps(metadata, default=str), has_optimizer, frozen_digest)
+    return StateDict(tensors, json.dumps(metadata, default=str), has_optimizer, frozen_digests)
 
 
 class _Skipped:

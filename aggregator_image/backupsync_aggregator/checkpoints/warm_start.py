@@ -30,7 +30,7 @@ from backupsync.checkpoints.layout import (
     checkpoint_files,
     complete_checkpoints,
 )
-from backupsync.checkpoints.model_metadata import FROZEN_DIGEST_KEY, iteration_in, origin_metadata
+from backupsync.checkpoints.model_metadata import frozen_digests_in, iteration_in, origin_metadata
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.state_dict_keys import source_field
 from backupsync.errors import CheckpointError
@@ -39,6 +39,7 @@ from backupsync.spec import JobSpec
 from backupsync.spec.store_urls import is_store_url
 from backupsync.trace import Noticed
 from backupsync.wire.messages import WeightsHeader
+from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.directory import DamagedCheckpoint, read_checkpoint
 from backupsync_aggregator.checkpoints.file_sizes import weights_file_bytes
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES
@@ -89,9 +90,9 @@ class WarmStartSource:
     choice: str = ""
     """Why this file was chosen for the warm start, for a warning. Empty unless the choice may surprise the
     user, as when a newer checkpoint is damaged."""
-    frozen_digest: str | None = None
-    """If the file omits the model's frozen parameters, the digest of those that its weights were trained
-    with; otherwise None."""
+    frozen_digests: Mapping[str, str] | None = None
+    """If the file omits the model's frozen parameters, the digests of those that its weights were trained
+    with."""
 
 
 def load_warm_start(spec: JobSpec, own_location: str | None) -> WarmStartSource | None:
@@ -293,7 +294,7 @@ def _read_model(file: Path) -> WarmStartSource:
         state_dict.tensors,
         metadata=state_dict.metadata,
         foreign_optimizer=state_dict.has_optimizer,
-        frozen_digest=state_dict.frozen_digest,
+        frozen_digests=state_dict.frozen_digests,
     )
 
 
@@ -310,9 +311,9 @@ def _read_checkpoint(folder: Path) -> WarmStartSource:
             position, _, key = rest.partition(".")
             state.setdefault(trainable[int(position)], {})[key] = tensor
     scalars = {trainable[int(position)]: values for position, values in document["optimizer_scalars"].items()}
-    frozen_digest = origin_metadata(document.get("progress", {})).get(FROZEN_DIGEST_KEY)
+    frozen_digests = frozen_digests_in(origin_metadata(document.get("progress", {})))
     return WarmStartSource(
-        folder, tensors, document["optimizer"], state, scalars, frozen_digest=frozen_digest
+        folder, tensors, document["optimizer"], state, scalars, frozen_digests=frozen_digests
     )
 
 
@@ -332,7 +333,10 @@ class StartingWeights:
         self._directory = directory
         self._tensors: Mapping[str, torch.Tensor] = {}
         self._metadata: dict[str, Any] = {}
+        self._frozen_digests: dict[str, str] = {}
+        self._job_tensors: tuple[str, ...] | None = None
         if source is not None:
+            self._frozen_digests = dict(source.frozen_digests or {})
             self._tensors = source.tensors
             self._metadata = {"source": _printable(source.path), "metadata": source.metadata}
         elif source_field(spec) is not None:
@@ -352,6 +356,11 @@ class StartingWeights:
             self._directory.save_files(self._write)
             self._map_saved()
 
+    def begin(self, schema: Schema) -> None:
+        """Tell the workers that ask from now on that the job synchronizes the tensors of `schema`."""
+        self._job_tensors = tuple(entry.name for entry in schema.entries)
+        self._frozen_digests = {}
+
     def message(self, mac: bytes) -> tuple[WeightsHeader, list[memoryview]]:
         """Return the header of the reply to a worker that asks for the warm-start weights, and their bytes.
 
@@ -359,7 +368,13 @@ class StartingWeights:
         header's order.
         """
         entries = tuple(entry_of(name, tensor.dtype, tensor.shape) for name, tensor in self._tensors.items())
-        header = WeightsHeader(mac, tensors=entries, **self._metadata)
+        header = WeightsHeader(
+            mac,
+            tensors=entries,
+            frozen_digests=self._frozen_digests,
+            job_tensors=self._job_tensors,
+            **self._metadata,
+        )
         return header, [bytes_of(tensor) for tensor in self._tensors.values()]
 
     def _write(self, folder: Path) -> list[str]:

@@ -26,24 +26,13 @@ _SAME_GRADIENTS: Final = (
 _SAME_GRADIENTS_REMEDY: Final = (
     "use session.batch(dataset), shuffle without a seeded generator, or add session.rank to the seed"
 )
-_OTHER_BASE_THAN_STARTING_WEIGHTS: Final = Remark(
-    reasons.FROZEN_PARAMETERS_DIFFER,
-    "the starting weights were trained with other frozen parameters than the program builds now, and with "
-    "spec.training.frozenParameters = Local their file does not hold those",
-    "unless that is intended, let model() load the base model of the earlier job, also if that job had it "
-    "from its own starting weights, and retrain",
-)
 
 
 class ProgramVersions:
     """Compares the digests of the program's files between workers, and with a resumed checkpoint's."""
 
-    def __init__(
-        self, before: Mapping[str, str], resumed_at: int, starting_frozen_digest: str | None = None
-    ) -> None:
+    def __init__(self, before: Mapping[str, str], resumed_at: int) -> None:
         self._before = dict(before)
-        self._starting_frozen_digest = starting_frozen_digest
-        """The digest of the frozen parameters that the job's starting weights were trained with, if known."""
         self._resumed_at = resumed_at
         """The iteration at which the job resumed. A warning about changed code or data names it, because the
         warning stays in the status after later resumes."""
@@ -74,19 +63,14 @@ class ProgramVersions:
         changed = [name for name, digest in new.items() if self._before.get(name, digest) != digest]
         first_worker = self._first.get(wire.LOCAL_PARAMETERS, ("", ""))[1]
         for names, other in ((differing, first_worker), (changed, "the job had before it resumed")):
-            if wire.LOCAL_PARAMETERS in names:
-                names.remove(wire.LOCAL_PARAMETERS)
+            if frozen := {wire.LOCAL_PARAMETERS, wire.LOCAL_PARAMETER_SUMS}.intersection(names):
+                names[:] = [name for name in names if name not in frozen]
                 yield Remark(
                     reasons.FROZEN_PARAMETERS_DIFFER,
                     f"{worker} has loaded different frozen parameters than {other}",
                     "make every process load the same base model, for example by pinning its revision, and "
                     "retrain; or set spec.training.frozenParameters to Synchronized",
                 )
-        if wire.LOCAL_PARAMETERS in new and self._starting_frozen_digest not in (
-            None,
-            new[wire.LOCAL_PARAMETERS],
-        ):
-            yield _OTHER_BASE_THAN_STARTING_WEIGHTS
         if wire.EXAMPLE_LENGTHS in differing:
             differing.remove(wire.EXAMPLE_LENGTHS)
             yield Remark(

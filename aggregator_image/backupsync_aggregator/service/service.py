@@ -175,7 +175,6 @@ class Service:
         self._program = ProgramVersions(
             progress.get("program", {}),
             resumed_at=progress.get("iteration", 0),
-            starting_frozen_digest=None if self._source is None else self._source.frozen_digest,
         )
         self._schedule = SchedulePosition(spec, progress, launch.replay_file, self._current_batches)
         grouping = choose_grouping(spec, progress, replayed_header(launch) or earlier_header(launch))
@@ -473,6 +472,7 @@ class Service:
             sizes = file_sizes(self._spec, store.parameters.schema)
             self._saver.growth_after_first = sizes.checkpoint / sizes.first_checkpoint
         self._write_first_files(store)
+        self._weights.begin(store.parameters.schema)
         self._open_trace()
         for notice in filter(None, notices):
             self._recorder.write(notice)
@@ -506,6 +506,7 @@ class Service:
     def _resume(self, loaded: LoadedCheckpoint) -> None:
         """Resume from a checkpoint."""
         self._saver.resumed_from(loaded.iteration)
+        self._weights.begin(loaded.model_state.schema)
         store = self._stores.from_checkpoint(loaded)
         self._schedule.configure(store, self._batches_per_epoch)
         self._check_volume(store)

@@ -1728,8 +1728,8 @@ spec:
                     description: >-
                       Where the parameters that are frozen at the start are kept. Synchronized, the default,
                       sends them to the aggregator, and saves them in checkpoints and model files. With
-                      Local, every worker loads them itself and they are neither sent nor saved, as suits
-                      the base model of LoRA; the program must not change them.
+                      Local, every worker loads them itself and only random ones are sent and saved, as
+                      suits the base model of LoRA; the program must not change them.
                     type: string
                     enum:
                     - Synchronized

@@ -162,6 +162,7 @@ FROM_AGGREGATOR: dict[str, FromAggregator] = {
         mac=digest(192), source="start.pt", tensors=TENSORS[3:], metadata='{"": {"version": 1}}'
     ),
     "weights/none": WeightsHeader(mac=digest(192)),
+    "weights/local": WeightsHeader(mac=digest(192), frozen_digests={"<frozen>": "0f"}, job_tensors=("w",)),
     "weights-chunk": WeightsChunk(index=3, offset=2097152),
     "refused": Refused(code=RefusalCode.NOT_A_MEMBER, detail="rank 3 attempt 1 was replaced"),
     "layout": Layout(schema=GROWN),

@@ -12,7 +12,6 @@ from backupsync_worker.checks.ignored_methods import check_methods
 from backupsync_worker.checks.ignored_training_code import IgnoredCodeCheck, install_torch_hooks
 from backupsync_worker.checks.missing_join import MISSING_JOIN_CHECK
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT, UnreadArgumentsCheck
-from backupsync_worker.checks.random_frozen_parameters import RandomFrozenParametersCheck
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.tensors.model_checks import EvalModeCheck
 from backupsync_worker.tensors.starting_weights import warn_of_compiled_keys
@@ -28,7 +27,6 @@ class ProgramChecks:
         self._spec = spec
         self._notice = notice
         self.arguments = UnreadArgumentsCheck(spec, directory, notice)
-        self.random_frozen = RandomFrozenParametersCheck(spec.training, notice)
         self.has_pushed = False
         self._ignored_code: IgnoredCodeCheck | None = None
         self._replaced_optimizers: list[Optimizer] = []
@@ -39,7 +37,6 @@ class ProgramChecks:
         This also ends the checks of the program's start-up, such as whether it joins the job at all.
         """
         warn_of_compiled_keys(model, self._notice)
-        self.random_frozen.report(model)
         if warning := untested_torch_warning(torch.__version__):
             NOTE_SENDER.send(warning.reason, warning.fact, warning.remedy)  # `notice` logs in every process
         MISSING_JOIN_CHECK.stop()

@@ -92,8 +92,8 @@ class Joiner:
         """
         return self._until_done(lambda: self._attempt(schema, max_payload, check), check)
 
-    def fetch_weights(self, check: Callable[[], None]) -> FetchedWeights | None:
-        """Fetch the job's starting weights from the aggregator; None if it has none. Raises errors.Refused.
+    def fetch_weights(self, check: Callable[[], None]) -> FetchedWeights:
+        """Fetch the job's starting weights, if any, from the aggregator. Raises errors.Refused.
 
         This happens before the worker joins the job, because loading them may change the model's shapes.
         `check` is called often, and may raise to cancel.
@@ -160,7 +160,7 @@ class Joiner:
         self._has_joined = True
         return JoinedConnection(link, welcome)
 
-    def _fetch(self, check: Callable[[], None]) -> FetchedWeights | None:
+    def _fetch(self, check: Callable[[], None]) -> FetchedWeights:
         hello = self.hello(Schema(()))
         link, header = self._connector.connect(hello, FetchWeights, WeightsHeader, WEIGHTS_CHUNK_BYTES, check)
         with closing(link):
@@ -171,7 +171,7 @@ class Joiner:
                     if message != WeightsChunk(index, offset) or payload is None or len(payload) != size:
                         raise ConnectionLost("the parts of the model's starting weights arrived out of order")
                     tensor[offset : offset + size] = payload
-        return FetchedWeights(header, data) if data else None
+        return FetchedWeights(header, data)
 
     def _pause(self, check: Callable[[], None]) -> None:
         end = time.monotonic() + self._backoff_seconds * self._jitter.uniform(0.5, 1.0)

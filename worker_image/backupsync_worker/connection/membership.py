@@ -203,8 +203,8 @@ class Membership:
         self.outside_loop = False
         self.progress += 1
 
-    def fetch_weights(self) -> FetchedWeights | None:
-        """Fetch the job's starting weights for the caller to load; None if the aggregator has none.
+    def fetch_weights(self) -> FetchedWeights:
+        """Fetch the job's starting weights, if any, for the caller to load.
 
         Raises errors.Refused or Stopped.
         """

@@ -1,13 +1,16 @@
 """Frozen parameters that every process loads itself and that never reach the aggregator."""
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import Final
 
-from torch import Tensor
+from torch import Tensor, nn
 
+from backupsync.checkpoints.state_dict_keys import KeyTranslator
 from backupsync.errors import ProgramError
-from backupsync_worker.tensors.tensor_memory import fingerprints
+from backupsync.wire.messages import LOCAL_PARAMETER_SUMS, LOCAL_PARAMETERS, WeightsHeader
+from backupsync_worker.tensors.model_layout import tensor_refs
+from backupsync_worker.tensors.tensor_memory import fingerprints, ordered_digests
 from backupsync_worker.tensors.write_detection import WriteDetector
 
 _REMEDY: Final = (
@@ -16,12 +19,46 @@ _REMEDY: Final = (
 )
 
 
-def digest_of(checksums: Mapping[str, int]) -> bytes:
-    """Combine the checksums of the frozen parameters, by name, into one hash.
+def local_parameter_names(model: nn.Module, random_paths: Set[str], weights: WeightsHeader) -> list[str]:
+    """Return the frozen parameters that each process loads itself, with `frozenParameters: Local`.
 
-    Model files store that hash, so its formula must not change.
+    A job that has begun keeps its choice. A new one leaves out those at `random_paths` in the model, unless
+    its starting `weights` have replaced them, and those that an earlier job had to save in these weights.
+    Raises ProgramError for an unsupported model.
     """
-    return hashlib.sha256(repr(sorted(checksums.items())).encode()).digest()
+    places = tensor_refs(model)
+    frozen = [place for place in places if place.role == "frozen"]
+    if weights.job_tensors is not None:
+        synchronized = set(weights.job_tensors)
+    else:
+        translator = KeyTranslator(name for place in places for name in place.names)
+        given = translator.translate({entry.name: entry for entry in weights.tensors}).keys()
+        loaded = {place.names[0] for place in frozen if not given.isdisjoint(place.names)}
+        synchronized = {place.names[0] for place in frozen if place.paths[0] in random_paths} - loaded
+        if weights.frozen_digests:
+            synchronized |= loaded
+    return [place.names[0] for place in frozen if place.names[0] not in synchronized]
+
+
+def have_digests(tensors: Mapping[str, Tensor], stored: Mapping[str, str]) -> bool:
+    """Whether the frozen `tensors` have the hex digests that a file has `stored`, by their kind."""
+    digests = _digests_of(tensors, ordered_digests(tensors))
+    return all(digests[kind].hex() == digest for kind, digest in stored.items())
+
+
+def _digests_of(tensors: Mapping[str, Tensor], ordered: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return both kinds of digest of the frozen `tensors`, whose `ordered_digests` are `ordered`.
+
+    Model files and checkpoints store them, so their formulas must not change.
+    """
+    checksums: dict[str, Mapping[str, str | int]] = {
+        LOCAL_PARAMETERS: {name: digest.hex() for name, digest in ordered.items()},
+        LOCAL_PARAMETER_SUMS: fingerprints(tensors),
+    }
+    return {
+        kind: hashlib.sha256(repr(sorted(by_name.items())).encode()).digest()
+        for kind, by_name in checksums.items()
+    }
 
 
 class LocalParameters:
@@ -32,13 +69,12 @@ class LocalParameters:
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
         self._tensors = dict(tensors)
-        self._fingerprints = fingerprints(self._tensors)
+        self._checksums = ordered_digests(self._tensors)
         self._detector = WriteDetector(self._tensors)
 
-    @property
-    def digest(self) -> bytes:
-        """A hash of the parameters' names and values, to compare between workers and with a checkpoint."""
-        return digest_of(self._fingerprints)
+    def digests(self) -> dict[str, bytes]:
+        """Return hashes of the names and values, by kind, to compare between workers and with checkpoints."""
+        return _digests_of(self._tensors, self._checksums)
 
     def check(self, *, thorough: bool) -> None:
         """Raise ProgramError if the program has unfrozen or written any of these frozen parameters.
@@ -51,7 +87,7 @@ class LocalParameters:
         suspects = list(self._tensors) if thorough else self._detector.written()
         if not suspects:
             return
-        for name, fingerprint in fingerprints({name: self._tensors[name] for name in suspects}).items():
-            if fingerprint != self._fingerprints[name]:
+        for name, checksum in ordered_digests({name: self._tensors[name] for name in suspects}).items():
+            if checksum != self._checksums[name]:
                 raise ProgramError(f"parameter {name!r}: was modified by the program, but {_REMEDY}")
         self._detector.snapshot()

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
-from backupsync.spec import JobSpec, TrainingSpec, suggestions
+from backupsync.spec import JobSpec, suggestions
 from backupsync.wire.messages import Role, TensorEntry
 from backupsync.wire.schema import TRAINED, Schema, Slot
 from backupsync_worker.tensors.device import DTYPES
@@ -141,17 +141,6 @@ class ModelLayout:
                     "change"
                 )
         return tensors
-
-
-def local_parameter_names(model: nn.Module, training: TrainingSpec) -> list[str]:
-    """Return the names of the parameters that each process loads itself, and that are never sent.
-
-    These are the frozen ones with `frozenParameters: Local`, and otherwise none. Raises ProgramError for an
-    unsupported model.
-    """
-    if training.frozen_parameters != "Local":
-        return []
-    return [place.names[0] for place in tensor_refs(model) if place.role == "frozen"]
 
 
 def tensor_refs(model: nn.Module) -> list[TensorRef]:

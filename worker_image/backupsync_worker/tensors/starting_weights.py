@@ -17,6 +17,7 @@ from backupsync.reasons import Notice
 from backupsync.wire.messages import TensorEntry
 from backupsync_worker.connection.join import FetchedWeights
 from backupsync_worker.tensors.device import DTYPES
+from backupsync_worker.tensors.local_parameters import have_digests
 from backupsync_worker.tensors.model_layout import tensor_refs
 
 _SHOWN_LINES = 4
@@ -31,7 +32,7 @@ def load_starting_weights(
 
     `field` is the manifest's field that names the weights, for messages, and `notice` reports the warning.
     With `may_lack_frozen`, frozen parameters that the weights lack keep their values. Raises ProgramError
-    with torch's reason if the weights do not fit.
+    if the weights do not fit, or were trained with other frozen parameters.
     """
     copies = _copies_of(model)
     header = fetched.header
@@ -40,6 +41,13 @@ def load_starting_weights(
     }
     source = f"{field}: {header.source}"
     load_saved_weights(model, saved, header.metadata, source, may_lack_frozen=may_lack_frozen)
+    if header.frozen_digests and not _has_same_base(model, saved, header.frozen_digests):
+        raise ProgramError(
+            f"{source} was trained with other frozen parameters than the program builds now, and with "
+            "spec.training.frozenParameters = Local it does not hold them; load the base model of the "
+            "earlier job in the same dtype, also if that job had it from its own starting weights; to change "
+            f"the frozen parameters on purpose, remove {field} and load the trained tensors in the program"
+        )
     if any(not torch.equal(own.cpu(), copy.cpu()) for own, copy in copies):
         notice(
             reasons.COPY_LACKS_STARTING_WEIGHTS,
@@ -48,6 +56,17 @@ def load_starting_weights(
             "if the copy needs them, create it after attach() in a script, or load the weights in the "
             "program",
         )
+
+
+def _has_same_base(model: nn.Module, saved: Mapping[str, Tensor], digests: Mapping[str, str]) -> bool:
+    """Whether the frozen parameters that `saved` leaves out, if it does, have its `digests` in `model`."""
+    tensors = KeyTranslator(model.state_dict(keep_vars=True)).translate(saved)
+    return have_digests({}, digests) or have_digests(_lacking_frozen(model, tensors), digests)
+
+
+def _lacking_frozen(model: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    lacking = (p for p in tensor_refs(model) if p.role == "frozen" and tensors.keys().isdisjoint(p.names))
+    return {place.names[0]: place.first.detach() for place in lacking}
 
 
 def _copies_of(model: nn.Module) -> list[tuple[Tensor, Tensor]]:
@@ -99,8 +118,7 @@ def load_saved_weights(
     translator = KeyTranslator(model_state)
     tensors = translator.translate(saved)
     if may_lack_frozen:
-        lacking = (p for p in tensor_refs(model) if p.role == "frozen" and tensors.keys().isdisjoint(p.names))
-        tensors = {**tensors, **{place.names[0]: place.first.detach() for place in lacking}}
+        tensors = {**tensors, **_lacking_frozen(model, tensors)}
     # A checkpoint holds the raw parameters, not the output of the model's `state_dict` hooks.
     if module_versions is None and _copy_by_name(model, tensors):
         return

@@ -1,10 +1,12 @@
 """Copies and compares the raw memory of tensors."""
 
 import ctypes
+import hashlib
 from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Final
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -14,6 +16,12 @@ from backupsync_worker.tensors.device import DTYPES, Bytes, bytes_of
 
 _UNSHARED_USE_COUNT: Final = 2
 """Use count of an unshared storage: its tensor, and the Python object that we query."""
+_ROW_WORDS: Final = 8192
+"""How many 32-bit words `ordered_digests` reduces to one number. Stored digests depend on it."""
+_PIECES: Final = 64
+"""On a GPU, it multiplies at most this fraction of its tensors at once, to need little extra memory."""
+_PIECE_ROWS: Final = 512
+"""Nor does it multiply more rows than these, whose 16 MiB keep a GPU busy."""
 
 
 def fill(target: Bytes, source: ChunkedArray[Bytes], begin: int) -> None:
@@ -60,11 +68,51 @@ def fingerprint(tensor: Tensor) -> Tensor:
     """
     if not tensor.numel():
         return tensor.new_zeros((), dtype=torch.int64)
-    data = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
-    if data.storage_offset() % 8:
-        data = data.clone()
+    data = _aligned_bytes(tensor)
     word_bytes = len(data) // 8 * 8
     return data[:word_bytes].view(torch.int64).sum() + data[word_bytes:].sum()
+
+
+def ordered_digests(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
+    """Return a hash of each tensor's dtype, shape and bits, which also depends on the order of its values.
+
+    On the tensor's device, each row of words is multiplied with fixed random keys and summed modulo 2**64.
+    Two different rows have the same sum with a probability of at most 2**-32. Only the sums reach SHA-256.
+    Model files store these hashes, so their formula must not change.
+    """
+    total_rows = sum(tensor.nbytes for tensor in tensors.values()) // (4 * _ROW_WORDS)
+    step = min(max(1, total_rows // _PIECES), _PIECE_ROWS)
+    keys = {device: _keys().to(device) for device in {tensor.device for tensor in tensors.values()}}
+    return {name: _ordered_digest(tensor, keys[tensor.device], step) for name, tensor in tensors.items()}
+
+
+def _ordered_digest(tensor: Tensor, keys: Tensor, rows_at_once: int) -> bytes:
+    digest = hashlib.sha256(f"{tensor.dtype}{list(tensor.shape)}".encode())
+    if not tensor.numel():
+        return digest.digest()
+    data = _aligned_bytes(tensor)
+    row_count = len(data) // (4 * _ROW_WORDS)
+    rows = data[: row_count * 4 * _ROW_WORDS].view(torch.int32).view(row_count, _ROW_WORDS)
+    rest = data[rows.nbytes :]
+    last_row = torch.cat([rest, rest.new_zeros(-len(rest) % 4)]).view(torch.int32)
+    if tensor.is_cpu:  # twice as fast as torch, and without a widened copy
+        sums = [torch.from_numpy(np.einsum("ij,j->i", rows.numpy(), keys.numpy()))]
+    else:
+        sums = [piece.long().mul_(keys).sum(1) for piece in torch.split(rows, rows_at_once)]
+    sums.append((last_row * keys[: len(last_row)]).sum(0, keepdim=True))
+    digest.update(torch.cat(sums).cpu().numpy().tobytes())
+    return digest.digest()
+
+
+@cache
+def _keys() -> Tensor:
+    return torch.frombuffer(bytearray(hashlib.shake_128(b"").digest(8 * _ROW_WORDS)), dtype=torch.int64)
+
+
+def _aligned_bytes(tensor: Tensor) -> Tensor:
+    """Return the bytes of a tensor that is not empty, in a form that can be viewed as 64-bit words."""
+    data = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+    return data.clone() if data.storage_offset() % 8 else data
 
 
 @cache

@@ -19,7 +19,6 @@ from backupsync.spec import JobSpec, features
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import (
     EXAMPLE_LENGTHS,
-    LOCAL_PARAMETERS,
     Abandoned,
     Assign,
     DataFingerprint,
@@ -185,8 +184,8 @@ class WorkerLoop:
     def model_info(self) -> ModelInfo:
         """Return the model's schema, initial weights and dataset size, for joining the aggregator."""
         flat = self._flat
-        if flat.local and flat.changes is not None:
-            PROGRAM_FILES.digests.append((LOCAL_PARAMETERS, flat.changes.local.digest))
+        if self._spec.training.frozen_parameters == "Local" and flat.changes is not None:
+            PROGRAM_FILES.digests.extend(flat.changes.local.digests().items())
 
         def initial() -> tuple[memoryview, memoryview]:
             return flat.moving(), memoryview(info.frozen) or flat.frozen()
