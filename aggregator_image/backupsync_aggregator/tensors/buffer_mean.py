@@ -1,27 +1,29 @@
-"""Averages the buffers that the workers' forward passes wrote, and renormalizes unit vectors among them.
+"""Merges the buffers that the workers' forward passes wrote, and renormalizes unit vectors among them.
 
-They are recognized by value, so a hand-written spectral norm or a table of normalized rows counts too. The
+Those are recognized by value, so a hand-written spectral norm or a table of normalized rows counts too. The
 vectors of torch's `spectral_norm` are also fitted to the updated weight, which no worker has seen.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.functional import normalize
 
+from backupsync.wire.buffer_rules import is_averaged, is_statistic
 from backupsync.wire.frames import Buffer
-from backupsync.wire.schema import FLOATING, Schema, Slot, elements
+from backupsync.wire.messages import TensorEntry
+from backupsync.wire.schema import FLOATING, ITEM_BYTES, Schema, Slot, elements
 from backupsync_aggregator.tensors.flat_storage import DTYPES, Span, copy_in, slot_view, span_view, spans
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 
-_STATISTICS: Final = ("running_mean", "running_var")
-"""The name suffixes of normalization layers' buffers, which the search for unit-length buffers skips. A model
-can have hundreds, and none is a unit vector."""
 _SUFFIXES: Final = ((".0._u", ".0._v", ".original"), ("_u", "_v", "_orig"))
 """Suffixes of u, v and the weight in `parametrizations.spectral_norm` and `nn.utils.spectral_norm`."""
 _POWER_ITERATIONS: Final = 3
+Bits = np.ndarray[Any, Any]
+"""A tensor's elements as unsigned integers of their size, in which NaN equals itself."""
 
 
 class BufferState:
@@ -33,8 +35,8 @@ class BufferState:
     def __init__(self, schema: Schema, initial: Tensor, *, local_steps: bool) -> None:
         """Start from `initial`, the packed bytes of the model's buffers as a worker sends them.
 
-        `local_steps` says that workers take several optimizer steps per iteration. Integer buffers then come
-        from the worker with the most examples, instead of the first to be listed.
+        `local_steps` says that workers take several optimizer steps per iteration. Of the gradients with
+        the most examples, the first then counts as the first of all.
         """
         self._schema = schema
         self._mean = BufferMean(schema, local_steps=local_steps)
@@ -49,14 +51,14 @@ class BufferState:
         return [slot_view(self.section, slot) for slot in self._schema.buffer_slots]
 
     def average(self, gradients: Sequence[WeightedGradient]) -> tuple[dict[int, Tensor], set[str]]:
-        """Replace the model's buffers by the mean of those that workers sent with `gradients`.
+        """Merge the buffers that workers sent with `gradients` into the model's.
 
         Returns the values that the program wrote directly into trainable tensors, by tensor index, and the
         names of the unit-length buffers that were rescaled after averaging.
         """
-        written = self._mean.take(gradients, self.section)
+        written, not_averaged = self._mean.take(gradients, self.section)
         sent = [gradient.buffers for gradient in gradients]
-        return written, self._unit_vectors.rescale(sent, self.section)
+        return written, self._unit_vectors.rescale(sent, self.section, not_averaged)
 
     def fit(self, rescaled: Collection[str], weight_at: Callable[[int], Tensor]) -> None:
         """After an optimizer step, fit the buffers u and v of `spectral_norm` layers to their new weights.
@@ -95,11 +97,11 @@ def _is_valid(new: Tensor, old: Tensor) -> bool:
 
 
 class BufferMean:
-    """Averages the floating-point model buffers that workers send, and copies integer ones from one worker.
+    """Merges the buffers that workers send, by the rules of `buffer_rules`.
 
-    That is the worker of the first gradient. With `local_steps` (several optimizer steps per iteration), a
-    worker with fewer examples has counted fewer steps, so it is the first with the most examples. A parameter
-    that the user's program writes directly is averaged per element over the workers that wrote it.
+    With `local_steps` (several optimizer steps per iteration), a worker with fewer examples has counted fewer
+    steps, so those with the most examples come first. A parameter that the user's program writes directly is
+    averaged per element over the workers that wrote it.
     """
 
     def __init__(self, schema: Schema, *, local_steps: bool = False) -> None:
@@ -108,34 +110,61 @@ class BufferMean:
         self._held = schema.section_bytes(schema.buffer_slots)
         self._spans = spans(schema.buffer_slots, self._held)
         self._written = [slot for slot in schema.buffer_slots if slot.entry.role == "written"]
+        self._maybe_partial = [
+            slot
+            for slot in schema.buffer_slots
+            if slot.entry.role == "buffer" and _may_be_partial(slot.entry)
+        ]
         positions = {entry.name: position for position, entry in enumerate(schema.trainable)}
         self._overwritten = {
             positions[slot.entry.name]: slot for slot in schema.buffer_section[len(schema.buffers) :]
         }
 
-    def take(self, gradients: Sequence[WeightedGradient], section: torch.Tensor) -> dict[int, torch.Tensor]:
-        """Write the mean of the model buffers that workers sent with `gradients` into the bytes `section`.
+    def take(
+        self, gradients: Sequence[WeightedGradient], section: Tensor
+    ) -> tuple[dict[int, Tensor], set[str]]:
+        """Merge the model buffers that workers sent with `gradients` into the bytes `section`.
 
         A worker that sent none counts with the current values. Returns the values that the user's program
-        wrote directly into trainable tensors, by tensor index, with NaN for unwritten elements. Raises
-        ValueError for buffers of a different model.
+        wrote directly into trainable tensors, by tensor index, with NaN for unwritten elements, and the names
+        of the floating-point buffers that were not averaged. Raises ValueError for a different model's.
         """
         for gradient in gradients:
             size = self._payload if gradient.buffers is None else memoryview(gradient.buffers).nbytes
             if size != self._payload:
                 raise ValueError(f"a worker's buffers have {size} bytes, expected {self._payload}")
         if all(gradient.buffers is None for gradient in gradients):
-            return {}
+            return {}, set()
         written = [(slot, _written(slot, gradients)) for slot in self._written]
         old = [slot_view(section, slot).clone() for slot in self._written]
-        counting = (
-            [max(gradients, key=lambda gradient: gradient.examples)] if self._local_steps else gradients
-        )
+        ordered = sorted(gradients, key=lambda one: -one.examples) if self._local_steps else gradients
+        sent = [gradient.buffers for gradient in ordered if gradient.buffers is not None]
+        current = section.numpy().data
+        partial = self._merge_partial(sent, current)
         for span in self._spans:
-            self._average(span, gradients if span.dtype in FLOATING else counting, section)
+            if span.dtype in FLOATING:
+                self._average(span, gradients, section)
+            else:
+                integers = _bits(current, span.start, span.stop, span.dtype)
+                integers[:] = _first_changes(
+                    integers, [_bits(data, span.start, span.stop, span.dtype) for data in sent]
+                )
+        for slot, bits in partial.items():
+            _slot_bits(current, slot)[:] = bits
         for (slot, new), before in zip(written, old, strict=True):
             slot_view(section, slot).copy_(torch.where(new.isnan(), before.to(new.dtype), new))
-        return {position: _written(slot, gradients) for position, slot in self._overwritten.items()}
+        overwritten = {position: _written(slot, gradients) for position, slot in self._overwritten.items()}
+        return overwritten, {slot.entry.name for slot in partial}
+
+    def _merge_partial(self, sent: Sequence[Buffer], current: Buffer) -> dict[Slot, Bits]:
+        """Return the new values of the floating-point buffers that must not be averaged."""
+        merged = {}
+        for slot in self._maybe_partial:
+            before = _slot_bits(current, slot)
+            values = [_slot_bits(data, slot) for data in sent]
+            if not is_averaged(slot.entry, (int(np.count_nonzero(value != before)) for value in values)):
+                merged[slot] = _first_changes(before, values)
+        return merged
 
     @staticmethod
     def _average(span: Span, gradients: Sequence[WeightedGradient], section: torch.Tensor) -> None:
@@ -149,7 +178,7 @@ class BufferMean:
 
         first = sent(gradients[0])
         span_view(section, span).copy_(first)
-        if span.dtype not in FLOATING or len(gradients) == 1:
+        if len(gradients) == 1:
             return
         total = sum(gradient.examples for gradient in gradients)
         mean = _wide(first)
@@ -160,6 +189,27 @@ class BufferMean:
             weights = [gradient.examples / total for gradient in gradients]
             mean = torch.where(mean.isfinite(), mean, _mean_of_finite(values, weights))
         span_view(section, span).copy_(mean)
+
+
+def _may_be_partial(entry: TensorEntry) -> bool:
+    """Whether a buffer has several floating-point elements, and is no statistic of a normalization layer."""
+    return entry.dtype in FLOATING and elements(entry) > 1 and not is_statistic(entry)
+
+
+def _bits(data: Buffer, begin: int, end: int, dtype: str) -> Bits:
+    return np.frombuffer(data, np.uint8)[begin:end].view(f"u{ITEM_BYTES[dtype]}")
+
+
+def _slot_bits(data: Buffer, slot: Slot) -> Bits:
+    return _bits(data, slot.offset, slot.offset + slot.size, slot.entry.dtype)
+
+
+def _first_changes(before: Bits, values: Sequence[Bits]) -> Bits:
+    """Return `before`, with each element from the first of `values` in which it differs."""
+    merged = before.copy()
+    for value in reversed(values):
+        np.copyto(merged, value, where=value != before)
+    return merged
 
 
 def _written(slot: Slot, gradients: Sequence[WeightedGradient]) -> torch.Tensor:
@@ -225,23 +275,20 @@ class UnitVectors:
 
     def __init__(self, schema: Schema) -> None:
         floating = [slot for slot in schema.buffer_slots if slot.entry.dtype in FLOATING]
-        self._candidates = [
-            slot
-            for slot in floating
-            if elements(slot.entry) > 1 and not slot.entry.name.endswith(_STATISTICS)
-        ]
+        self._candidates = [slot for slot in floating if _may_be_partial(slot.entry)]
         self._spectral = list(_spectral_norms(schema, {slot.entry.name: slot for slot in floating}))
 
-    def rescale(self, sent: Sequence[Buffer | None], section: Tensor) -> set[str]:
+    def rescale(self, sent: Sequence[Buffer | None], section: Tensor, skipped: Collection[str]) -> set[str]:
         """Scale each averaged model buffer back to length 1 if it had that length on every worker.
 
         `section` holds the bytes of the averaged buffers, and `sent` those of each worker's, or None if they
-        were unchanged. Returns the names of the buffers that were scaled.
+        were unchanged. `skipped` names those that were not averaged. Returns the names of the scaled ones.
         """
         sections = [data for data in sent if data is not None]
         if len(sent) < 2 or not sections:
             return set()
-        return {slot.entry.name for slot in self._candidates if _rescale(slot, sections, section)}
+        averaged = [slot for slot in self._candidates if slot.entry.name not in skipped]
+        return {slot.entry.name for slot in averaged if _rescale(slot, sections, section)}
 
     def fit(self, names: Collection[str], weight_at: Callable[[int], Tensor], section: Tensor) -> None:
         """Fit the vectors u and v of `spectral_norm` layers to their updated weights, by power iteration.

@@ -145,7 +145,7 @@ def test_gradients_that_are_not_of_this_model_are_refused(gradients, complaint):
         GradientMean(PAIR, gradients).take()
 
 
-def test_floating_buffers_are_averaged_by_examples_and_integer_ones_come_from_place_0(toys):
+def test_floating_buffers_are_averaged_by_examples_and_integer_ones_come_from_the_first_writer(toys):
     schema = Schema(
         (
             toys.entry("w", 1),
@@ -173,7 +173,7 @@ def test_floating_buffers_are_averaged_by_examples_and_integer_ones_come_from_pl
     got = toys.values(schema, bytes(64) + section.numpy().tobytes())
     assert got["mean"].tolist() == got["half"].tolist() == got["wide"].tolist() == [2.0] * 3
     assert got["steps"].item() == 7
-    assert got["seen"].tolist() == [True, False]
+    assert got["seen"].tolist() == [True, True]
     short_first = [sent(5.0, 2, [False, True], 1), sent(1.0, 8, [True, False], 3)]
     for local_steps, counted in ((False, 2), (True, 8)):
         BufferMean(schema, local_steps=local_steps).take(short_first, section)
@@ -205,24 +205,50 @@ def test_buffers_of_another_size_are_refused_before_anything_is_written(toys):
 
 
 def test_an_untouched_running_extreme_is_left_out_of_the_mean(toys):
-    schema = Schema((toys.entry("w", 1), toys.entry("low", 3, role="buffer")))
+    schema = Schema((toys.entry("w", 1), toys.entry("low", 2, role="buffer")))
     section = torch.full((16,), torch.inf).view(torch.uint8)
     mean = BufferMean(schema)
-    sent = [[torch.inf, 4.0, torch.inf], [2.0, 2.0, torch.inf], [4.0, torch.inf, torch.inf]]
+    sent = [[torch.inf, torch.inf], [2.0, 2.0], [4.0, 6.0]]
     buffers = [toys.buffers(schema, low=torch.tensor(low)) for low in sent]
     mean.take([weighted(torch.zeros(1), 1, 1.0, (), data) for data in buffers], section)
-    assert section.view(torch.float32)[:3].tolist() == [3.0, 3.0, torch.inf]
+    assert section.view(torch.float32)[:2].tolist() == [3.0, 4.0]
 
 
 def test_a_gradient_without_buffers_counts_with_the_jobs_current_buffers(toys):
     schema = Schema((toys.entry("w", 1), toys.entry("mean", 2, role="buffer")))
     section = torch.full((16,), 4.0).view(torch.uint8)
-    data = toys.buffers(schema, mean=torch.tensor([8.0, 4.0]))
+    data = toys.buffers(schema, mean=torch.tensor([8.0, 2.0]))
     mean = BufferMean(schema)
     mean.take([weighted(torch.zeros(1)), weighted(torch.zeros(1), buffers=data)], section)
-    assert section.view(torch.float32)[:2].tolist() == [6.0, 4.0]
+    assert section.view(torch.float32)[:2].tolist() == [6.0, 3.0]
     mean.take([weighted(torch.zeros(1))] * 2, section)
-    assert section.view(torch.float32)[:2].tolist() == [6.0, 4.0]
+    assert section.view(torch.float32)[:2].tolist() == [6.0, 3.0]
+
+
+def merge(toys, name, before, sent):
+    """Return a buffer's value after an update whose gradients came with the values `sent`."""
+    schema = Schema((toys.entry("w", 1), toys.entry(name, len(before), role="buffer")))
+    section = torch.frombuffer(bytearray(toys.buffers(schema, **{name: before})), dtype=torch.uint8)
+    gradients = [weighted(torch.zeros(1), buffers=toys.buffers(schema, **{name: value})) for value in sent]
+    BufferMean(schema).take(gradients, section)
+    return section.view(torch.float32)[: len(before)].tolist()
+
+
+def test_each_element_of_a_partly_changed_buffer_comes_from_the_first_gradient_that_changed_it(toys):
+    sent = torch.tensor([[5.0, 1, 1, 1], [6, 7, 1, 1], [1, 8, 9, 1]])
+    assert merge(toys, "queue", torch.ones(4), sent) == [5, 7, 9, 1]
+
+
+def test_normalization_statistics_are_averaged_even_if_they_change_in_part(toys):
+    sent = torch.tensor([[5.0, 1], [1, 1]])
+    assert merge(toys, "norm.running_mean", torch.ones(2), sent) == [3, 1]
+
+
+@pytest.mark.parametrize(("unchanged", "last"), [(0, 3), (10, 3), (11, 2)])
+def test_a_buffer_in_which_a_few_elements_are_rounded_to_their_old_values_is_averaged(toys, unchanged, last):
+    first = torch.full((1000,), 2.0)
+    first[:unchanged] = 1
+    assert merge(toys, "centre", torch.ones(1000), [first, torch.full((1000,), 4.0)])[-1] == last
 
 
 def test_written_parameters_are_averaged_over_the_workers_that_wrote_them(toys):
@@ -236,6 +262,6 @@ def test_written_parameters_are_averaged_over_the_workers_that_wrote_them(toys):
         for teacher, table in (([nan, 2.0, nan], [5.0, nan, nan]), ([nan, 4.0, 7.0], [5.0, 6.0, nan]))
     ]
     gradients = [weighted(torch.zeros(3), buffers=data) for data in sent]
-    written = BufferMean(schema).take(gradients, section)
+    written, _ = BufferMean(schema).take(gradients, section)
     assert section.view(torch.float32)[:3].tolist() == [1.0, 3.0, 7.0]
     torch.testing.assert_close(written[0], torch.tensor([5.0, 6.0, nan]), equal_nan=True, rtol=0, atol=0)

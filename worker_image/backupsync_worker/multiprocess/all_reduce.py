@@ -14,7 +14,8 @@ from torch import Tensor, nn
 from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.reasons import Notice
-from backupsync.wire.schema import FLOATING, Schema, union
+from backupsync.wire.buffer_rules import is_averaged
+from backupsync.wire.schema import Schema, union
 from backupsync_worker.multiprocess.coordination import WorkerGroup, delay_connection_errors, mismatch_error
 from backupsync_worker.telemetry.logged_values import ProcessLog
 from backupsync_worker.tensors.flat_model import FlatModel
@@ -236,24 +237,55 @@ class GradientCombiner:
 
     @torch.no_grad()
     def written(self, examples: int, log: ProcessLog) -> list[ProcessLog]:
-        """Average, over the worker's processes, the buffers and parameters that the forward pass has changed.
+        """Merge, over the worker's processes, the buffers and parameters that the forward pass has changed.
 
         Each process is weighted by its `examples`. `log` has the metrics that this process has logged, and
         the result is the `log` of every process.
         """
         self._agree_on_roles()
         flat = self._flat
-        floating = {s.entry.name: s for s in flat.schema.buffer_section if s.entry.dtype in FLOATING}
-        current = {name: flat.tensors(slot)[0] for name, slot in floating.items()}
-        changed = {name for name, t in current.items() if not torch.equal(t, flat.clean[name].to(t.device))}
-        gathered = self.group.all_gather("buffers", (changed, log))
-        names = sorted({name for changed_names, _ in gathered for name in changed_names})
-        before = [None if floating[name].entry.role == "buffer" else flat.clean[name] for name in names]
-        means = self._reducer.means([current[name] for name in names], before, examples)
-        for name, value in zip(names, means, strict=True):
-            for tensor in flat.tensors(floating[name]):
+        slots = {slot.entry.name: slot for slot in flat.schema.buffer_section}
+        current = {name: flat.tensors(slot)[0] for name, slot in slots.items()}
+        counts = {name: int(self._changed(name, tensor).sum()) for name, tensor in current.items()}
+        gathered = self.group.all_gather("buffers", (counts, log))
+        averaged = []
+        partial = []
+        for name, slot in slots.items():
+            by_process = [process_counts[name] for process_counts, _ in gathered]
+            if any(by_process) and (slot.entry.role != "buffer" or is_averaged(slot.entry, by_process)):
+                averaged.append(name)
+            elif any(by_process[1:]):
+                partial.append(name)
+        before = [None if slots[name].entry.role == "buffer" else flat.clean[name] for name in averaged]
+        means = self._reducer.means([current[name] for name in averaged], before, examples)
+        firsts = self._first_changes({name: current[name] for name in partial})
+        for name, value in zip([*averaged, *partial], [*means, *firsts], strict=True):
+            for tensor in flat.tensors(slots[name]):
                 tensor.copy_(value)
         return [process_log for _, process_log in gathered]
+
+    def _changed(self, name: str, tensor: Tensor) -> Tensor:
+        """Return which elements of a buffer differ from the loaded ones; all, if it has a new shape."""
+        before = self._flat.clean[name].to(tensor.device)
+        if before.shape != tensor.shape:
+            return torch.ones_like(tensor, dtype=torch.bool)
+        return tensor != before
+
+    def _first_changes(self, buffers: dict[str, Tensor]) -> list[Tensor]:
+        """Return the `buffers` on the CPU, with each element from the first process that has changed it."""
+        if not buffers:
+            return []
+        changes = []
+        for name, tensor in buffers.items():
+            indices = self._changed(name, tensor).flatten().nonzero().flatten()
+            values = tensor.flatten()[indices].view(torch.uint8)  # NumPy has no bfloat16
+            changes.append((indices.cpu().numpy(), values.cpu().numpy()))
+        merged = [tensor.to("cpu", copy=True).contiguous() for tensor in buffers.values()]
+        for process_changes in reversed(self.group.all_gather("buffers", changes)):
+            for tensor, (positions, data) in zip(merged, process_changes, strict=True):
+                if len(positions):
+                    tensor.view(-1)[torch.from_numpy(positions)] = torch.from_numpy(data).view(tensor.dtype)
+        return merged
 
     def _agree_on_roles(self) -> None:
         """Make all of the worker's processes agree on which tensors are trained, frozen or buffers.
