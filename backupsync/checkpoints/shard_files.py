@@ -24,6 +24,11 @@ GROUPED_FORMAT: Final = 4
 """The checkpoint format number of a job that batches examples of similar length together (`groupByLength`).
 The files are laid out as in other jobs. The number keeps out older readers, which would continue without
 grouping."""
+PROGRAM_STATE_FORMAT: Final = 5
+"""The checkpoint format number of a job whose `loss` changes state outside the model's `state_dict()`. The
+number keeps out older readers, which would take that state for buffers of the model."""
+LATER_FORMATS: Final = (KEYED_FORMAT, GROUPED_FORMAT, PROGRAM_STATE_FORMAT)
+"""The formats that exist both with and without shards."""
 ELEMENT_BYTES: Final = {
     "F64": 8, "F32": 4, "BF16": 2, "F16": 2, "I64": 8, "I32": 4, "I16": 2, "I8": 1, "U8": 1, "BOOL": 1,
 }  # fmt: skip
@@ -53,7 +58,7 @@ class StoredTensor(Struct, frozen=True):
 
 def is_sharded(document: Mapping[str, Any]) -> bool:
     """Whether a checkpoint has one state file per shard, given the contents of its `checkpoint.json`."""
-    if document.get("format") in (KEYED_FORMAT, GROUPED_FORMAT):
+    if document.get("format") in LATER_FORMATS:
         return "tensors" in document
     return document.get("format") == SHARDED_FORMAT
 

@@ -137,7 +137,7 @@ LIGHTNING_TRAINER_MISSING = groups.PROGRAM_WARNINGS.declare(
     "A `LightningModule` reads `global_step` or `current_epoch`, or overrides a training hook. There is no "
     "`Trainer`, so the counters stay 0 and the hooks do not run.",
     remedy="[Keep the Trainer](../advanced/trainer-and-lightning.md), and run its script in DDP mode. Or "
-    "count steps in a buffer, and move the work of the hooks into the loss.",
+    "count the steps yourself, and move the work of the hooks into the loss.",
 )
 LOSS_DIVIDED_TWICE = groups.PROGRAM_WARNINGS.declare(
     "LossDividedTwice",
@@ -163,12 +163,6 @@ ASSIGNED_IN_THE_CALLER = groups.PROGRAM_WARNINGS.declare(
     "sent](../advanced/track-experiments.md#from-python-and-notebooks), such as loaded data or another "
     "class, or has edited the file since importing it. Workers use the value in the file.",
     remedy="Pass such values in `program.args`.",
-)
-FROZEN_IN_ONE_WORKER = groups.PROGRAM_WARNINGS.declare(
-    "FrozenInOneWorker",
-    "The program froze a parameter during training. A worker that missed that step, or started later, may "
-    "keep training it.",
-    remedy="[Freeze at every step from then on](../guide/write-a-program.md#the-model).",
 )
 SAME_MINI_BATCHES = groups.PROGRAM_WARNINGS.declare(
     "SameMiniBatches",

@@ -531,7 +531,7 @@ class Ended(_Line, tag="ended", frozen=True, kw_only=True):
     """Why the job ended, in CamelCase, such as Completed or Diverged."""
     message: str = ""
     parameter_digest: str | None = None
-    """SHA-256 (hex) of the final trainable parameters and buffers."""
+    """SHA-256 (hex) of the final trainable parameters and persistent buffers."""
     wall_seconds: float = 0.0
     """Time since this aggregator started training."""
     best: Best | UnsetType = UNSET

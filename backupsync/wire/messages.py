@@ -508,6 +508,12 @@ class Buffers(Message, tag="buffers", frozen=True):
     offset: Index
 
 
+class AddedBuffer(Message, tag="added-buffer", frozen=True):
+    """The next chunk of the initial value of a non-persistent buffer, which the next ROLES message adds."""
+
+    name: Short
+
+
 class Roles(Message, tag="roles", frozen=True):
     """A worker announces that some tensors have a new role or shape, as after unfreezing a parameter.
 
@@ -885,6 +891,7 @@ FromWorker = (
     | Chunk
     | Buffers
     | Commit
+    | AddedBuffer
     | Roles
     | Abandoned
     | Exhausted

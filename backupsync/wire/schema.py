@@ -22,6 +22,10 @@ ITEM_BYTES: Final = {
 }  # fmt: skip
 FLOATING: Final = frozenset({"float64", "float32", "bfloat16", "float16"})
 TRAINED: Final = frozenset({"trainable", "trained-and-written"})
+NUMBER_PREFIX: Final = "#number:"
+"""Begins the name of a buffer that holds one of the program's numbers, or its freezes."""
+UNSAVED_BUFFER_PREFIX: Final = "#buffer:"
+"""Begins the name of a buffer that the model's `state_dict()` lacks."""
 _BUFFERED: Final = frozenset({"buffer", "written"})
 ALIGNMENT: Final = 64
 _PAGE_BYTES: Final = 4096
@@ -60,9 +64,22 @@ def elements(entry: TensorEntry) -> int:
     return math.prod(entry.shape)
 
 
+def is_program_state(name: str) -> bool:
+    """Whether a buffer holds program state: what `loss` changes outside the model's `state_dict()`.
+
+    Workers add such buffers to the schema during training. Checkpoints have them, but model files do not.
+    """
+    return name.startswith((NUMBER_PREFIX, UNSAVED_BUFFER_PREFIX))
+
+
+def without_program_state(slots: Iterable[Slot]) -> tuple[Slot, ...]:
+    """Return the slots of those tensors that belong to the model."""
+    return tuple(slot for slot in slots if not is_program_state(slot.entry.name))
+
+
 @dataclass(frozen=True)
 class Schema:
-    """Every tensor of a model in the order of its `named_parameters`, then `named_buffers`."""
+    """A model's tensors in the order of `named_parameters` and `named_buffers`, then any program state."""
 
     entries: tuple[TensorEntry, ...]
 
@@ -109,6 +126,12 @@ class Schema:
     def buffer_slots(self) -> tuple[Slot, ...]:
         """The positions of the buffers among the tensor values that a worker sends with its gradient."""
         return self.buffer_section[: len(self.buffers)]
+
+    @cached_property
+    def program_state_bytes(self) -> int:
+        """How many bytes of program state end the tensors that are sent in every iteration."""
+        slots = _layout(entry for entry in self.buffers if is_program_state(entry.name))
+        return self.section_bytes(slots)
 
     @cached_property
     def gradient(self) -> tuple[GradientSlot, ...]:
@@ -265,13 +288,15 @@ def union(job: Schema, theirs: Schema) -> Schema:
 
     A tensor is trained, or written by the program, if it is in either list. Buffers take their shapes from
     `theirs`. A tensor never loses such a role, so the order in which workers report changes does not matter.
+    Program state that is new to the job is appended.
     """
     their_entries = {entry.name: entry for entry in theirs.entries}
-    if their_entries.keys() != {entry.name for entry in job.entries}:
+    job_names = {entry.name for entry in job.entries}
+    if not all(map(is_program_state, their_entries.keys() ^ job_names)):
         raise ValueError(job.difference(theirs))
     entries = []
     for entry in job.entries:
-        other = their_entries[entry.name]
+        other = their_entries.get(entry.name, entry)
         role = joint_role(entry.role, other.role)
         has_same_layout = (entry.dtype, entry.shape, entry.aliases) == (
             other.dtype,
@@ -281,4 +306,4 @@ def union(job: Schema, theirs: Schema) -> Schema:
         if not has_same_layout and role != "buffer":
             raise ValueError(job.difference(theirs))
         entries.append(msgspec.structs.replace(other, role=role))
-    return Schema(tuple(entries))
+    return Schema((*entries, *(entry for entry in theirs.entries if entry.name not in job_names)))

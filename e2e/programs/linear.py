@@ -19,10 +19,13 @@ from backupsync_worker import Program
 class Linear(Program):
     """Linear regression on synthetic data. A step takes `step_seconds` ± 50 %, depending on its ticket."""
 
+    steps = 0  # on the class, so that each process counts its own
+
     def __init__(self, step_seconds: float = 0.0) -> None:
         self.step_seconds = step_seconds
         me = json.loads(os.environ["BACKUPSYNC_WORKER"])
-        self.rank, self.attempt, self.steps = me["rank"], me["attempt"], 0
+        self.rank = me["rank"]
+        self.attempt = me["attempt"]
         self.x = torch.randn(256, 4, generator=torch.Generator().manual_seed(0))
         self.y = self.x @ torch.tensor([[1.0], [-2.0], [3.0], [0.5]])
 
@@ -33,7 +36,7 @@ class Linear(Program):
         return TensorDataset(self.x, self.y)
 
     def loss(self, model: nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:
-        self.steps += 1
+        Linear.steps += 1
         time.sleep(self.step_seconds * random.uniform(0.5, 1.5))
         x, y = batch
         return nn.functional.mse_loss(model(x), y)

@@ -180,24 +180,3 @@ def test_a_program_that_expects_torchrun_is_told_its_options(spawn, tmp_path, li
     assert "remove init_process_group()" in worker.output
     assert "spec.program.ddp: true" in worker.output
     assert "group.py, line 2" in worker.output
-
-
-@pytest.mark.parametrize(("frozen", "warnings"), [(lambda step: step >= 1, 1), (lambda step: step % 6, 0)])
-def test_permanent_freezing_is_reported_and_alternating_is_not(aggregator, start, frozen, warnings):
-    model = nn.Linear(2, 1)
-
-    def body(session):
-        session.attach(model, line_data())
-        for step in session:
-            model.bias.requires_grad_(not frozen(step.iteration))
-            session.push(square(model, session.batch()))
-
-    worker = start(model=model, body=body)
-    aggregator.welcome()
-    for iteration in range(12):
-        aggregator.one_iteration(iteration, iteration)
-    finish(aggregator, worker)
-    notices = [message for message in aggregator.received if isinstance(message, Noticed)]
-    assert [(each.reason, "froze bias" in each.fact) for each in notices] == [
-        ("FrozenInOneWorker", True)
-    ] * warnings

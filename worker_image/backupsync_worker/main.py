@@ -174,6 +174,7 @@ def train(session: Session, program: Program) -> None:
         RANDOM_TENSORS.stop()  # it would slow down the creation of the dataset
         dataset = build_dataset(program)
     session.custom_loop = False
+    session.program = program
     evaluate = getattr(program, "evaluate", None)
     collate = getattr(program, "collate", None)
     session.checks.check_methods(program, model, dataset)

@@ -106,6 +106,8 @@ class Session:
         self.training_threads = set(threading.enumerate())
         """The threads that were running when the training loop ended, such as the script's prefetchers."""
         self.closed = False
+        self.program: object = None
+        """The `Program` that this session trains, if any."""
         self.custom_loop = True
         """Whether the script has its own loop, and so may read its model after `push`. If not, as for a
         `Program`, parameters in shared memory are updated in place."""
@@ -240,7 +242,15 @@ class Session:
     ) -> WorkerLoop:
         wire = self._spec.aggregation.wire
         has_local_steps = self._spec.aggregation.steps > 1
-        flat = FlatModel(model, wire.gradient_dtype, wire.chunk_bytes, steps=has_local_steps, local=local)
+        flat = FlatModel(
+            model,
+            wire.gradient_dtype,
+            wire.chunk_bytes,
+            steps=has_local_steps,
+            local=local,
+            program=self.program,
+        )
+        flat.state.keeps_changes = self.custom_loop
         warn_of_rounding(model, self._spec, self.notice)
         if flat.changes is not None:
             flat.changes.custom_loop = self.custom_loop

@@ -46,11 +46,17 @@ from backupsync.checkpoints.layout import (
 )
 from backupsync.checkpoints.resume_iteration import CheckpointListing
 from backupsync.checkpoints.retention import Retention
-from backupsync.checkpoints.shard_files import GROUPED_FORMAT, KEYED_FORMAT, is_sharded, merge_shard_files
+from backupsync.checkpoints.shard_files import (
+    GROUPED_FORMAT,
+    KEYED_FORMAT,
+    PROGRAM_STATE_FORMAT,
+    is_sharded,
+    merge_shard_files,
+)
 from backupsync.errors import CheckpointError, Fenced
 from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
-from backupsync.wire.schema import Schema
+from backupsync.wire.schema import Schema, is_program_state
 from backupsync_aggregator.checkpoints.migration import with_current_names
 from backupsync_aggregator.checkpoints.model_files import stale_files
 from backupsync_aggregator.checkpoints.serialization import (
@@ -523,7 +529,9 @@ def write_checkpoint(
         if leftover.name not in contents.written:
             leftover.unlink()
     metadata = contents.document | {"iteration": key.iteration, "epoch": key.epoch, "progress": progress}
-    if GROUPING in progress or progress.get(ORDER) == "keyed":
+    if any(is_program_state(entry["name"]) for entry in contents.document["schema"]):
+        metadata["format"] = PROGRAM_STATE_FORMAT
+    elif GROUPING in progress or progress.get(ORDER) == "keyed":
         metadata["format"] = GROUPED_FORMAT if GROUPING in progress else KEYED_FORMAT
     text = json.dumps(metadata, indent=None if contents.written else 1)
     sums = {

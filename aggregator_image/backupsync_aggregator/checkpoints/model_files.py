@@ -20,7 +20,7 @@ from backupsync.run_warnings.counters import CANCELLED_EVALUATIONS
 from backupsync.spec.storage import BestSpec
 from backupsync.trace import Evaluation, Noticed
 from backupsync.wire.frames import Buffer
-from backupsync.wire.schema import Slot
+from backupsync.wire.schema import Slot, without_program_state
 from backupsync_aggregator.checkpoints.serialization import State
 from backupsync_aggregator.checkpoints.tensor_files import Tensors, write_tensors
 from backupsync_aggregator.tensors.flat_storage import copy_in, slot_view
@@ -80,7 +80,7 @@ def stale_files(written: list[str]) -> list[str]:
 
 def _tensors(slots: tuple[Slot, ...], data: Buffer) -> Iterator[tuple[Slot, torch.Tensor]]:
     section = copy_in(data)
-    for slot in slots:
+    for slot in without_program_state(slots):
         yield slot, slot_view(section, slot)
 
 

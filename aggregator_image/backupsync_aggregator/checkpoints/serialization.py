@@ -9,7 +9,7 @@ import torch
 
 from backupsync import __version__
 from backupsync.checkpoints.layout import STATE, state_key_prefix
-from backupsync.checkpoints.shard_files import GROUPED_FORMAT, KEYED_FORMAT, SHARDED_FORMAT
+from backupsync.checkpoints.shard_files import LATER_FORMATS
 from backupsync.errors import CheckpointError
 from backupsync.spec import JobSpec
 from backupsync.wire.messages import TensorEntry
@@ -249,10 +249,10 @@ def _with_reference(spec: JobSpec, workers: int | None) -> JobSpec:
 
 
 def _schema_of(spec: JobSpec, document: Mapping[str, Any]) -> Schema:
-    if document.get("format") not in (FORMAT, KEYED_FORMAT, GROUPED_FORMAT):
+    if document.get("format") not in (FORMAT, *LATER_FORMATS):
         raise CheckpointError(
-            f"checkpoint: has format {document.get('format')}, but this version reads formats {FORMAT}, "
-            f"{SHARDED_FORMAT}, {KEYED_FORMAT} and {GROUPED_FORMAT}"
+            f"checkpoint: has format {document.get('format')}, but this version reads formats {FORMAT} to "
+            f"{max(LATER_FORMATS)}"
         )
     written = Schema(msgspec.convert(document["schema"], tuple[TensorEntry, ...]))
     wanted = optimizer_of(spec)

@@ -39,7 +39,7 @@ from backupsync.spec import JobSpec
 from backupsync.spec.store_urls import is_store_url
 from backupsync.trace import Noticed
 from backupsync.wire.messages import WeightsHeader
-from backupsync.wire.schema import Schema
+from backupsync.wire.schema import Schema, is_program_state
 from backupsync_aggregator.checkpoints.directory import DamagedCheckpoint, read_checkpoint
 from backupsync_aggregator.checkpoints.file_sizes import weights_file_bytes
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES
@@ -305,7 +305,7 @@ def _read_checkpoint(folder: Path) -> WarmStartSource:
     state: dict[str, dict[str, torch.Tensor]] = {}
     for name, tensor in stored.items():
         role, _, rest = name.partition(".")
-        if role in ROLES:
+        if role in ROLES and not is_program_state(rest):
             tensors[rest] = tensor
         elif role == "optimizer":
             position, _, key = rest.partition(".")

@@ -22,7 +22,7 @@ from backupsync_aggregator.telemetry.recorder import finite_only
 
 _log = logging.getLogger(__name__)
 
-_WITH_PAYLOAD: Final = (wire.Initial, wire.Chunk, wire.Buffers, wire.Commit)
+_WITH_PAYLOAD: Final = (wire.Initial, wire.Chunk, wire.Buffers, wire.AddedBuffer, wire.Commit)
 
 
 class EventSink(Protocol):
@@ -78,6 +78,7 @@ class Dispatcher:
             wire.Chunk: self._on_chunk,
             wire.Buffers: self._on_chunk,
             wire.Commit: self._on_commit,
+            wire.AddedBuffer: self._on_added_buffer,
             wire.Roles: self._on_roles,
             wire.Abandoned: self._on_abandoned,
             wire.Exhausted: self._on_exhausted,
@@ -256,6 +257,10 @@ class Dispatcher:
             self._feed(committed)
         if problem is not None:
             raise problem
+
+    def _on_added_buffer(self, peer: Peer, message: wire.AddedBuffer, payload: Buffer | None) -> None:
+        self._gradients(peer)
+        peer.added_buffers.setdefault(message.name, bytearray()).extend(payload or b"")
 
     def _on_roles(self, peer: Peer, message: wire.Roles, _: Buffer | None) -> None:
         self._gradients(peer)

@@ -68,6 +68,8 @@ class Peer:
     layout: bytes = field(init=False)
     """The hash of the worker's current tensor schema: its tensors' names and shapes, and whether each is
     trainable, frozen or a buffer."""
+    added_buffers: dict[str, bytearray] = field(default_factory=dict)
+    """The initial values of the buffers that the worker is about to add to the schema, by name."""
     device: str = ""
     """The devices that hold the worker's model, for the status."""
     phase: str = "starting"

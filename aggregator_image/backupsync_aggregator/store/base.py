@@ -2,10 +2,13 @@
 
 import math
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
+
+import torch
 
 from backupsync.spec import JobSpec
-from backupsync.wire.frames import Rejected
-from backupsync.wire.messages import RefusalCode, Roles
+from backupsync.wire.frames import Buffer, Rejected
+from backupsync.wire.messages import RefusalCode, Roles, TensorEntry
 from backupsync.wire.schema import Schema, union
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import State
@@ -13,6 +16,7 @@ from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import MemberId, Prepared
 from backupsync_aggregator.store.incoming_gradients import IncomingGradients
 from backupsync_aggregator.telemetry.clocks import UpdateStats
+from backupsync_aggregator.tensors.flat_storage import DTYPES, copy_in
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 from backupsync_aggregator.tensors.learning_rate import LearningRate
 
@@ -33,8 +37,8 @@ class StoreBase(ABC):
         """Average the gradients, step the optimizer, publish the parameters; return the step's statistics."""
 
     @abstractmethod
-    def _migrate(self, schema: Schema) -> None:
-        """Convert the parameters and optimizer state to a schema with other trainable or frozen tensors."""
+    def _migrate(self, schema: Schema, added: Mapping[str, torch.Tensor]) -> None:
+        """Convert the parameters and optimizer state to `schema`. `added` has its new buffers."""
 
     def prepare(self, update: Apply) -> Prepared:  # noqa: ARG002
         """Have the parameter shards average an update's gradients, without stepping the optimizer yet.
@@ -79,29 +83,31 @@ class StoreBase(ABC):
         buffers = self.gradients.held(member, ticket).buffers
         return buffers is not None and self.parameters.buffers.were_written(buffers)
 
-    def change_roles(self, member: MemberId, roles: Roles) -> bool:
+    def change_roles(self, member: MemberId, roles: Roles, added: Mapping[str, Buffer]) -> bool:
         """Merge a worker's change of which tensors are trained or synchronized into the job's schema.
 
-        Returns whether the schema has changed. Raises Rejected if the worker's tensors do not match the job's
-        model.
+        `added` has the initial bytes of new buffers. Returns whether the schema has changed. Raises Rejected
+        if the worker's tensors do not match the job's model.
         """
         old = self.parameters.schema
         worker_schema = Schema(roles.schema)
         try:
             schema = union(old, worker_schema)
+            new_entries = schema.entries[len(old.entries) :]
+            values = {entry.name: _initial_value(entry, added.get(entry.name)) for entry in new_entries}
         except ValueError as error:
             raise Rejected(
                 RefusalCode.MALFORMED, f"the worker's tensors do not match the job's model: {error}"
             ) from error
         changed = schema.hash != old.hash
         if changed:
-            self._adopt(schema)
+            self._adopt(schema, values)
         self.gradients.expect_schema(member, roles.iteration, roles.ticket, worker_schema)
         return changed
 
-    def _adopt(self, schema: Schema) -> None:
+    def _adopt(self, schema: Schema, added: Mapping[str, torch.Tensor]) -> None:
         self._saver.finish_write()  # the conversion needs the memory of its copy
-        self._migrate(schema)
+        self._migrate(schema, added)
         buffers = self.parameters.buffers
         self.gradients.change_schema(schema, buffers.are_valid, lambda: buffers.section)
 
@@ -123,3 +129,13 @@ class StoreBase(ABC):
     def save_model(self, iteration: int) -> bool:
         """Write the final model's files after `iteration` updates; return whether that succeeded."""
         return self._saver.save_model(self.parameters, iteration)
+
+
+def _initial_value(entry: TensorEntry, data: Buffer | None) -> torch.Tensor:
+    """Return a new buffer with the bytes `data`, or with zeros. Raises ValueError for another size."""
+    value = torch.zeros(entry.shape, dtype=DTYPES[entry.dtype])
+    if data is None:
+        return value
+    if len(data) != value.nbytes:
+        raise ValueError(f"buffer {entry.name!r} has {len(data)} bytes instead of {value.nbytes}")
+    return copy_in(data).view(value.dtype).view(entry.shape)

@@ -1,8 +1,11 @@
 """The parameter store that keeps the whole model in the aggregator's own process."""
 
 import logging
+from collections.abc import Mapping
 from functools import partial
 from typing import Self
+
+import torch
 
 from backupsync.errors import BackupSyncError
 from backupsync.spec import JobSpec
@@ -93,8 +96,8 @@ class InProcessStore(StoreBase):
         )
         return UpdateStats(applied.learning_rate, applied.scale, applied.noise, applied.normalized)
 
-    def _migrate(self, schema: Schema) -> None:
-        model = migrate_roles(self.parameters, schema)
+    def _migrate(self, schema: Schema, added: Mapping[str, torch.Tensor]) -> None:
+        model = migrate_roles(self.parameters, schema, {f"buffer.{name}": one for name, one in added.items()})
         model.rate = self.rate
         if self.parameters.shared_memory is not None:
             model.share()
@@ -112,4 +115,4 @@ class InProcessStore(StoreBase):
     def repeat_evaluation(self, state_dict: NamedTensors) -> memoryview:
         """Return the bytes to send a worker so that it evaluates the earlier parameters in `state_dict`."""
         schema = self.parameters.schema
-        return section_of(schema, schema.moving, state_dict)
+        return section_of(schema, schema.moving, {**self.parameters.buffers.program_state(), **state_dict})

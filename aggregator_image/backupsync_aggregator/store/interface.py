@@ -166,11 +166,11 @@ class ParameterStore(Protocol):
     def wrote_model(self, member: MemberId, ticket: int) -> bool:
         """Whether the program wrote to buffers or parameters for a gradient that has arrived whole."""
 
-    def change_roles(self, member: MemberId, roles: Roles) -> bool:
+    def change_roles(self, member: MemberId, roles: Roles, added: Mapping[str, Buffer]) -> bool:
         """Adopt a worker's change of which tensors are trained or synchronized, such as an unfrozen layer.
 
-        Returns whether the job's schema has changed. Raises Rejected if the tensors do not match the job's
-        model.
+        `added` has the initial bytes of new buffers. Returns whether the job's schema has changed. Raises
+        Rejected if the tensors do not match the job's model.
         """
 
     def save(self, iteration: int) -> bool:

@@ -6,6 +6,7 @@ or if it needs the norm of the mean, for clipping or for an adaptive learning ra
 
 import math
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import repeat
 from typing import Final, Self
@@ -211,8 +212,8 @@ class ShardedStore(StoreBase):
                 self._probe.squares[index] = step.squared_norm or 0.0
         self.gradients.on_report(index, report)
 
-    def _migrate(self, schema: Schema) -> None:
-        self.parameters.change_roles(schema)
+    def _migrate(self, schema: Schema, added: Mapping[str, torch.Tensor]) -> None:
+        self.parameters.change_roles(schema, added)
         self.shards.renew_all()
 
     def begin_evaluation(self, iteration: int) -> memoryview:
@@ -237,7 +238,8 @@ class ShardedStore(StoreBase):
                 self.parameters.state.scatter(
                     writer, shard.EARLIER + entry.name, entry, state_dict[entry.name]
                 )
-        return section_of(schema, schema.buffer_slots, state_dict)
+        tensors = {**self.parameters.buffers.program_state(), **state_dict}
+        return section_of(schema, schema.buffer_slots, tensors)
 
 
 def _views(section: Buffer, slots: tuple[Slot, ...]) -> dict[str, torch.Tensor]:

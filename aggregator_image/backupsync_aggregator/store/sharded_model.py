@@ -16,7 +16,7 @@ from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import TensorEntry
 from backupsync.wire.partition import Partition, Piece, assign_owners
-from backupsync.wire.schema import Schema, Section
+from backupsync.wire.schema import Schema, Section, without_program_state
 from backupsync_aggregator.checkpoints.model_change_migration import cast_to_state
 from backupsync_aggregator.checkpoints.serialization import (
     CheckpointContents,
@@ -63,7 +63,7 @@ class Snapshot:
         buffers = copy_in(self._buffers)
         tensors = chain[tuple[TensorEntry, torch.Tensor | StreamedTensor]](
             self._streamed("moving"),
-            ((slot.entry, slot_view(buffers, slot)) for slot in schema.buffer_slots),
+            ((slot.entry, slot_view(buffers, slot)) for slot in without_program_state(schema.buffer_slots)),
             self._streamed("frozen"),
         )
         return {name: tensor for entry, tensor in tensors for name in (entry.name, *entry.aliases)}
@@ -74,7 +74,10 @@ class Snapshot:
         for section in sections:
             for piece in self._read(section, self._partition.pieces(section)):
                 digest.update(piece)
-            digest.update(self._buffers if section == "moving" else b"")
+            if section == "moving":
+                digest.update(
+                    self._buffers[: len(self._buffers) - self._partition.schema.program_state_bytes]
+                )
         return digest.hexdigest()
 
     def _streamed(self, section: Section) -> Iterator[tuple[TensorEntry, StreamedTensor]]:
@@ -209,14 +212,15 @@ class ShardedModel:
         buffers = dict(zip(map(state_key, self.schema.buffers), self.buffers.tensors(), strict=True))
         return SavedState(self.spec, self.schema, document, copy_tensors(buffers))
 
-    def change_roles(self, schema: Schema) -> None:
+    def change_roles(self, schema: Schema, added: Mapping[str, torch.Tensor]) -> None:
         """Switch all shards to the tensor layout `schema`, as after parameters were frozen or unfrozen.
 
-        Raises ManifestError if the manifest does not fit the new layout.
+        `added` has the values of its new buffers. Raises ManifestError if the manifest does not fit it.
         """
         check_training(self.spec.training, schema, self.spec.aggregation.outer_optimizer)
         before = {entry.name: entry for entry in self.schema.entries}
         values = dict(zip((entry.name for entry in self.schema.buffers), self.buffers.tensors(), strict=True))
+        values |= added
         values |= {
             entry.name: self.state.fetch(before[entry.name])
             for entry in schema.buffers

@@ -15,7 +15,15 @@ from torch.nn.functional import normalize
 from backupsync.wire.buffer_rules import is_averaged, is_statistic
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import FLOATING, ITEM_BYTES, Schema, Slot, elements
+from backupsync.wire.schema import (
+    FLOATING,
+    ITEM_BYTES,
+    NUMBER_PREFIX,
+    Schema,
+    Slot,
+    elements,
+    is_program_state,
+)
 from backupsync_aggregator.tensors.flat_storage import DTYPES, Span, copy_in, slot_view, span_view, spans
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 
@@ -50,6 +58,11 @@ class BufferState:
         """Return the model's buffers in the schema's order, as views into their packed bytes."""
         return [slot_view(self.section, slot) for slot in self._schema.buffer_slots]
 
+    def program_state(self) -> dict[str, Tensor]:
+        """Return the buffers that no model file has, by name."""
+        buffers = zip(self._schema.buffers, self.tensors(), strict=True)
+        return {entry.name: tensor for entry, tensor in buffers if is_program_state(entry.name)}
+
     def average(self, gradients: Sequence[WeightedGradient]) -> tuple[dict[int, Tensor], set[str]]:
         """Merge the buffers that workers sent with `gradients` into the model's.
 
@@ -74,6 +87,7 @@ class BufferState:
 
         Each floating-point element must be finite or equal to the job's current value, as in a constant -inf
         mask. In a parameter that the program writes directly, NaN is allowed, and marks an unwritten element.
+        Program state may hold anything, as a non-persistent buffer is often scratch memory.
         """
         sent = copy_in(data)
         return all(
@@ -81,7 +95,7 @@ class BufferState:
             if slot.entry.role == "buffer"
             else not slot_view(sent, slot).isinf().any()
             for slot in self._schema.buffer_section
-            if slot.entry.dtype in FLOATING
+            if slot.entry.dtype in FLOATING and not is_program_state(slot.entry.name)
         )
 
     def were_written(self, data: Buffer) -> bool:
@@ -97,7 +111,7 @@ def _is_valid(new: Tensor, old: Tensor) -> bool:
 
 
 class BufferMean:
-    """Merges the buffers that workers send, by the rules of `buffer_rules`.
+    """Merges the buffers that workers send, by `buffer_rules`. Numbers follow the first gradient.
 
     With `local_steps` (several optimizer steps per iteration), a worker with fewer examples has counted fewer
     steps, so those with the most examples come first. A parameter that the user's program writes directly is
@@ -110,6 +124,7 @@ class BufferMean:
         self._held = schema.section_bytes(schema.buffer_slots)
         self._spans = spans(schema.buffer_slots, self._held)
         self._written = [slot for slot in schema.buffer_slots if slot.entry.role == "written"]
+        self._numbers = [slot for slot in schema.buffer_slots if slot.entry.name.startswith(NUMBER_PREFIX)]
         self._maybe_partial = [
             slot
             for slot in schema.buffer_slots
@@ -141,6 +156,8 @@ class BufferMean:
         sent = [gradient.buffers for gradient in ordered if gradient.buffers is not None]
         current = section.numpy().data
         partial = self._merge_partial(sent, current)
+        first = current if ordered[0].buffers is None else ordered[0].buffers
+        numbers = {slot: _slot_bits(first, slot).copy() for slot in self._numbers}
         for span in self._spans:
             if span.dtype in FLOATING:
                 self._average(span, gradients, section)
@@ -149,7 +166,7 @@ class BufferMean:
                 integers[:] = _first_changes(
                     integers, [_bits(data, span.start, span.stop, span.dtype) for data in sent]
                 )
-        for slot, bits in partial.items():
+        for slot, bits in (partial | numbers).items():
             _slot_bits(current, slot)[:] = bits
         for (slot, new), before in zip(written, old, strict=True):
             slot_view(section, slot).copy_(torch.where(new.isnan(), before.to(new.dtype), new))

@@ -174,8 +174,12 @@ class ModelState:
         return self._memory.publish(page)
 
     def digest(self) -> str:
-        """Return the SHA-256 (hex) of the current trainable parameters and buffers."""
-        return hashlib.sha256(self._published).hexdigest()
+        """Return the SHA-256 (hex) of the current trainable parameters and buffers.
+
+        Program state is left out, because it may hold times, which differ in a replay.
+        """
+        size = len(self._published) - self.schema.program_state_bytes
+        return hashlib.sha256(self._published[:size]).hexdigest()
 
     def apply(
         self,

@@ -84,13 +84,11 @@ class HoldsTheInterpreterOnce(Sound):
 class HangsOnce(Sound):
     """The first attempt of rank 0 hangs in its third step, but its process stays alive."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.steps = 0
+    steps = 0  # on the class, so that each process counts its own
 
     def loss(self, model: nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:
         me = json.loads(os.environ["BACKUPSYNC_WORKER"])
-        self.steps += 1
+        type(self).steps += 1
         if (me["rank"], me["attempt"], self.steps) == (0, 1, 3):
             threading.Event().wait()
         return super().loss(model, batch)

@@ -21,8 +21,10 @@ class Counting(backupsync.Program):
     Process 1 does `odd` in its third pass.
     """
 
+    calls = 0  # on the class, so that each process counts its own
+
     def __init__(self, data="list", odd=""):
-        self.data, self.calls = data, 0
+        self.data = data
         self.odd = odd if current().process == 1 else ""
         (HERE / f"pid-{os.getpid()}").touch()
 
@@ -37,7 +39,7 @@ class Counting(backupsync.Program):
         return {"list": Items(self), "stream": Stream(), "shares": Shares()}[self.data]
 
     def loss(self, model, batch):
-        self.calls += 1
+        Counting.calls += 1
         model.mask[2] = 1
         backupsync.log(process=current().process)
         if self.calls == 3 and self.odd:

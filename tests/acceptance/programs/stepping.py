@@ -10,8 +10,10 @@ from backupsync_worker.session import current
 class Counting(backupsync.Program):
     """With SGD at rate 1, element i of `seen` counts how often example i was trained on."""
 
+    calls = 0  # on the class, so that each process counts its own
+
     def __init__(self, stream=False, broken=None, dtype="float32"):
-        self.stream, self.broken, self.dtype, self.calls = stream, broken, getattr(torch, dtype), 0
+        self.stream, self.broken, self.dtype = stream, broken, getattr(torch, dtype)
 
     def model(self):
         model = nn.ParameterDict(
@@ -24,7 +26,7 @@ class Counting(backupsync.Program):
         return Stream() if self.stream else list(range(50))
 
     def loss(self, model, batch):
-        self.calls += 1
+        Counting.calls += 1
         model["late"].requires_grad_(self.calls > 1)
         model["written"].data += 1
         loss = -model["seen"][batch].sum() - model["late"].sum()

@@ -53,9 +53,10 @@ class Examples:
 
 
 class Visited(Program):
+    steps = 0  # on the class, so that each process counts its own
+
     def __init__(self, crashes=False):
         self.crashes = crashes
-        self.steps = 0
         visit("init")
         if LAUNCH.rank == 1:
             warnings.warn(f"only worker {LAUNCH.rank} warns", stacklevel=1)
@@ -73,7 +74,7 @@ class Visited(Program):
         return torch.stack(examples)
 
     def loss(self, model, batch):
-        self.steps += 1
+        Visited.steps += 1
         visit("loss")
         if self.crashes and LAUNCH.attempt == 1 and self.steps == 3:
             raise ValueError("planted")

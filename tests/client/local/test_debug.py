@@ -193,7 +193,7 @@ def test_a_debugger_that_starts_the_module_has_breakpoints_and_a_post_mortem(vis
     lines = (job.directory / "debugged_program.py").read_text().splitlines()
     terminal = debug(job, "-m", "pdb")
     terminal.expect("(Pdb) ")
-    terminal.ask(f"tbreak debugged_program.py:{lines.index('        self.steps += 1') + 1}")
+    terminal.ask(f"tbreak debugged_program.py:{lines.index('        Visited.steps += 1') + 1}")
     assert "loss()" in terminal.ask("continue")
     assert "post mortem" in terminal.ask("continue")
     assert "(3, True)" in terminal.ask("p self.steps, bool(model(batch).isfinite().all())")

@@ -34,8 +34,10 @@ from torch.utils.data import TensorDataset
 from backupsync_worker import Program
 
 class Tiny(Program):
+    steps = 0  # on the class, so that each process counts its own
+
     def __init__(self, step_seconds=0.0, fail_after=None, message="boom"):
-        self.step_seconds, self.fail_after, self.message, self.steps = step_seconds, fail_after, message, 0
+        self.step_seconds, self.fail_after, self.message = step_seconds, fail_after, message
         generator = torch.Generator().manual_seed(0)
         self.x = torch.randn(256, 4, generator=generator)
         self.y = self.x @ torch.tensor([[1.0], [-2.0], [3.0], [0.5]])
@@ -47,7 +49,7 @@ class Tiny(Program):
         return TensorDataset(self.x, self.y)
 
     def loss(self, model, batch):
-        self.steps += 1
+        Tiny.steps += 1
         time.sleep(self.step_seconds)
         if self.fail_after is not None and self.steps > self.fail_after:
             raise ValueError(self.message)

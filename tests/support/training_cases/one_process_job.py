@@ -47,18 +47,29 @@ class Worker:
 
     def __init__(self, job: "Job", model: nn.Module, loss: Loss) -> None:
         self.job, self.loss = job, loss
-        self.flat = FlatModel(model, "float32", 4096)
+        self.flat = FlatModel(model, "float32", 4096, program=getattr(loss, "__self__", None))
         assert self.flat.changes is not None
-        self.flat.changes.on_schema_change = job.hear
+        self.flat.changes.on_schema_change = lambda schema: job.hear(schema, self.flat.clean)
         self.loaded = False
 
-    def compute(self, batch: Any, ticket: int) -> tuple[WeightedGradient, Schema]:
-        state, chunks = self.job.state, list[tuple[int, bytes]]()
+    def load(self) -> None:
+        state = self.job.state
         if self.flat.schema != state.schema or not self.loaded:
             self.flat.adopt(state.schema)
             self.flat.load("frozen", state.frozen_section())
             self.loaded = True
         self.flat.load("moving", bytes(state.published()))
+
+    def abandon(self, batch: Any) -> None:
+        """Run a forward pass, and give up its gradient as late."""
+        self.load()
+        making = Accumulation(self.flat, 0, 0, lambda *_: None, lambda: None)
+        self.loss(self.flat.model, batch)
+        making.abandon()
+
+    def compute(self, batch: Any, ticket: int) -> tuple[WeightedGradient, Schema]:
+        self.load()
+        chunks = list[tuple[int, bytes]]()
         making = Accumulation(
             self.flat, 0, ticket, lambda at, data: chunks.append((at, bytes(data))), lambda: None
         )
@@ -77,9 +88,13 @@ class Job:
         self.state = ModelState.initial(first.schema, spec, *first.initial())
         self.workers = [Worker(self, model, loss) for model, loss in zip(models, losses, strict=True)]
 
-    def hear(self, schema: Schema) -> None:
-        """Merge a worker's schema into the job's."""
-        self.state = migrate_roles(self.state, union(self.state.schema, schema))
+    def hear(self, schema: Schema, buffers: dict[str, Tensor]) -> None:
+        """Merge a worker's schema into the job's; `buffers` has the values of any new ones."""
+        merged = union(self.state.schema, schema)
+        new = merged.entries[len(self.state.schema.entries) :]
+        self.state = migrate_roles(
+            self.state, merged, {f"buffer.{one.name}": buffers[one.name] for one in new}
+        )
 
     def step(self, batches: Sequence[Any], ticket: int = 0) -> None:
         """Run one update with one mini-batch per worker."""

@@ -185,7 +185,7 @@ def test_a_reassigned_buffer_is_still_read_and_written():
     this = flat(model)
     model.seen = model.seen + 5
     assert torch.frombuffer(bytearray(this.buffers()[:4]), dtype=torch.float32).item() == 5
-    this.reset_buffers()
+    this.undo()
     assert model.seen.item() == 0
 
 
@@ -194,7 +194,7 @@ def test_resetting_puts_the_buffers_back_as_they_were_loaded():
     this = flat(model)
     moving, _ = this.initial()
     model(torch.randn(8, 2))
-    this.reset_buffers()
+    this.undo()
     assert this.initial()[0] == moving
 
 

@@ -27,6 +27,7 @@ from backupsync.spec import JobSpec
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import (
     AFTER_LOOP,
+    AddedBuffer,
     Assign,
     Buffers,
     Chunk,
@@ -409,12 +410,16 @@ class Membership:
             self.send(Buffers(commit.iteration, commit.ticket, offset), piece)
         return True
 
-    def report_roles(self, assign: Assign, schema: Schema) -> None:
+    def report_roles(self, assign: Assign, schema: Schema, added: Mapping[str, Buffer]) -> None:
         """Send the aggregator the model's new tensor list, after the program unfroze, wrote or reshaped some.
 
-        `schema` applies from the gradient of the assigned mini-batch (`assign`) on. Raises ConnectionLost.
+        `schema` applies from the gradient of the assigned mini-batch (`assign`) on. `added` has the initial
+        bytes of its new buffers. Raises ConnectionLost.
         """
         self._mappings.disable_buffers()
+        for name, data in added.items():
+            for offset, size in chunks(len(data), self._wire.chunk_bytes):
+                self.send(AddedBuffer(name), data[offset : offset + size])
         self.send(Roles(assign.iteration, assign.ticket, schema.entries))
 
     def ready_after_abandon(self, *, custom_loop: bool) -> None:

@@ -15,7 +15,7 @@ from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.reasons import Notice
 from backupsync.wire.buffer_rules import is_averaged
-from backupsync.wire.schema import Schema, union
+from backupsync.wire.schema import NUMBER_PREFIX, Schema, union
 from backupsync_worker.multiprocess.coordination import WorkerGroup, delay_connection_errors, mismatch_error
 from backupsync_worker.telemetry.logged_values import ProcessLog
 from backupsync_worker.tensors.flat_model import FlatModel
@@ -244,7 +244,11 @@ class GradientCombiner:
         """
         self._agree_on_roles()
         flat = self._flat
-        slots = {slot.entry.name: slot for slot in flat.schema.buffer_section}
+        slots = {
+            slot.entry.name: slot
+            for slot in flat.schema.buffer_section
+            if not slot.entry.name.startswith(NUMBER_PREFIX)  # those of process 0 count
+        }
         current = {name: flat.tensors(slot)[0] for name, slot in slots.items()}
         counts = {name: int(self._changed(name, tensor).sum()) for name, tensor in current.items()}
         gathered = self.group.all_gather("buffers", (counts, log))
@@ -298,7 +302,7 @@ class GradientCombiner:
         schemas = [Schema(entries) for entries in self.group.all_gather("roles", flat.schema.entries)]
         shapes = {entry.name: (entry.dtype, entry.shape) for entry in flat.schema.entries}
         for entry in chain.from_iterable(schema.entries for schema in schemas):
-            if shapes[entry.name] != (entry.dtype, entry.shape):
+            if shapes.setdefault(entry.name, (entry.dtype, entry.shape)) != (entry.dtype, entry.shape):
                 fact = f"have different shapes for buffer {entry.name!r}"
                 raise mismatch_error(self.group.local_rank, fact, "register it with persistent=False")
         assert flat.changes is not None

@@ -209,9 +209,9 @@ class Accumulation:
         return ComputedGradient(summary.norm, summary.finite, summary.absent, loss, self._examples)
 
     def abandon(self) -> None:
-        """Discard partial gradients and undo the forward passes' changes to buffers."""
+        """Discard partial gradients and undo the forward passes' changes to buffers and program state."""
         self._flat.gradient.abort()
-        self._flat.reset_buffers()
+        self._flat.undo()
 
     def _require_trained(self, trained: bool) -> None:
         if self._loss is not None and not trained:

@@ -19,7 +19,6 @@ from torch.nn.modules.module import (
     register_module_parameter_registration_hook,
 )
 
-from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.reasons import Notice
 from backupsync.runtime.patches import Patch
@@ -28,17 +27,15 @@ from backupsync.wire.messages import Role, TensorEntry
 from backupsync.wire.schema import FLOATING, Schema, Section, joint_role
 from backupsync_worker.tensors.device import Bytes
 from backupsync_worker.tensors.local_parameters import LocalParameters
-from backupsync_worker.tensors.model_checks import UnregisteredParameterCheck, UnsyncedBufferCheck
+from backupsync_worker.tensors.model_checks import UnregisteredParameterCheck
 from backupsync_worker.tensors.model_layout import DTYPE_NAMES, ModelLayout
+from backupsync_worker.tensors.program_state import ProgramState
 from backupsync_worker.tensors.write_detection import PostPushWrites, WatchedParameters
 
 _NEEDS_GRADIENT: Final = attrgetter("requires_grad")
 _MAX_RESHAPES: Final = 16
 """How many times the model's buffers may change shape or dtype during training before the worker raises an
 error. Each change rebuilds the job's tensor layout."""
-_PERMANENT_AFTER_TICKETS: Final = 6
-"""For how many mini-batches in a row trainable parameters must be frozen before the worker warns. Shorter
-freezing is taken for alternating training, as in a GAN."""
 
 _log = logging.getLogger(__name__)
 _trackers: Final[list[weakref.ref["ChangeTracker"]]] = []
@@ -52,8 +49,8 @@ class ChangeTracker:
     user, because the next parameters would otherwise undo it silently.
     """
 
-    def __init__(self, flat: ModelLayout, *, steps: bool = False) -> None:
-        """Watch the model of `flat`.
+    def __init__(self, flat: ModelLayout, state: ProgramState, *, steps: bool = False) -> None:
+        """Watch the model of `flat`, and the program's `state`.
 
         `steps` means that workers take local optimizer steps, and so send changes of the trainable parameters
         anyway.
@@ -63,8 +60,7 @@ class ChangeTracker:
         self._watched = WatchedParameters()
         self.local = LocalParameters(flat.local)
         self._unregistered = UnregisteredParameterCheck()
-        synced = [tensor for place in flat.places.values() for tensor in place.tensors()]
-        self._unsynced = UnsyncedBufferCheck(flat.model, {id(tensor) for tensor in synced})
+        self._state = state
         self._parameters = dict(flat.model.named_parameters())
         self._post_push = PostPushWrites(self._watched)
         self.custom_loop = False
@@ -72,7 +68,6 @@ class ChangeTracker:
         sent."""
         self._absent: tuple[int, ...] = ()
         self._reshape_count = 0
-        self._frozen_tickets = 0
         self._replaced = False
         """Whether the program has ever replaced a frozen parameter with a new object, as by replacing its
         module. If so, the model is checked for that after every mini-batch."""
@@ -130,27 +125,6 @@ class ChangeTracker:
         """
         self._watched.complete_load(written=written)
 
-    def before_ticket(self) -> None:
-        """Before a mini-batch, warn if the program has kept trainable parameters frozen for several in a row.
-
-        Other workers cannot know of that, and may keep training them.
-        """
-        trainable = self._flat.trainable
-        if all(map(_NEEDS_GRADIENT, trainable)):
-            self._frozen_tickets = 0
-        else:
-            self._frozen_tickets += 1
-        if self._frozen_tickets == _PERMANENT_AFTER_TICKETS:
-            slots = zip(self._flat.schema.gradient, trainable, strict=True)
-            frozen = [slot.entry.name for slot, parameter in slots if not parameter.requires_grad]
-            self.notice(
-                reasons.FROZEN_IN_ONE_WORKER,
-                f"the program froze {_abbreviate(frozen)} during training on one worker, but a worker that "
-                "skips that step or starts later keeps training them",
-                "freeze the parameters in every later step too: for example, test `step >= 5` instead of "
-                "`step == 5`",
-            )
-
     def before_backward(self, loss: Tensor, *, first: bool) -> None:
         """Start training newly unfrozen parameters. `first` marks the first micro-batch.
 
@@ -177,7 +151,6 @@ class ChangeTracker:
         if self._registered:
             self._modules = {id(module) for module in self._flat.model.modules()}
             self._registered = False
-            self._unsynced.check_again()
         for path, parameter in self._flat.model.named_parameters():
             if (previous := self._parameters.get(path)) is None:
                 raise ProgramError(
@@ -190,7 +163,7 @@ class ChangeTracker:
                 self._replaced = True
         if self._replaced:
             for place in self._flat.places.values():
-                if place.role != "trainable":
+                if place.role != "trainable" and place.paths:  # program state has none
                     place.look_up(self._flat.model)
             self.on_layout_change()
 
@@ -208,8 +181,12 @@ class ChangeTracker:
         if written := self._watched.settle():
             self._synchronize(written)
         self._update_shapes()
+        if added := self._state.find_changes(self._flat.trainable, thorough=thorough):
+            names = [entry.name.partition(":")[2] for entry in added]
+            _log.info("the program changes this state, so all workers share it: %s", _abbreviate(names))
+            self._update_schema({entry.name: entry for entry in added})
+        self._state.write()
         self.merge()
-        self._unsynced.check()
         if self.custom_loop:
             if self._has_local_steps:
                 self._watched.detectors["moving"].snapshot()
@@ -222,7 +199,7 @@ class ChangeTracker:
     def follow(self, schema: Schema) -> None:
         """Adopt the tensor layout of another process of this worker, such as one that unfroze a tensor."""
         if schema.hash != self._flat.schema.hash:
-            self._update_schema({entry.name: entry for entry in schema.entries})
+            self._adopt(schema)
 
     def check_after_push(self) -> None:
         """Check what a custom training loop has written to the model since it sent its gradient.
@@ -274,9 +251,13 @@ class ChangeTracker:
         return msgspec.structs.replace(entry, role=joint_role(entry.role, role))
 
     def _update_schema(self, changed: Mapping[str, TensorEntry], before: Mapping[str, Tensor] = {}) -> None:
+        entries = {entry.name: entry for entry in self._flat.schema.entries} | dict(changed)
+        self._adopt(Schema(tuple(entries.values())), before)
+
+    def _adopt(self, schema: Schema, before: Mapping[str, Tensor] = {}) -> None:
         flat = self._flat
         clean = {**flat.clean, **before}
-        flat.adopt(Schema(tuple(changed.get(entry.name, entry) for entry in flat.schema.entries)))
+        flat.adopt(schema)
         flat.clean = {name: clean.get(name, now).to(now.device) for name, now in flat.clean.items()}
         self.on_schema_change(flat.schema)
 

@@ -21,6 +21,7 @@ from backupsync_worker.tensors.gradient_push import GradientPush
 from backupsync_worker.tensors.loss_scaling import LossScaler
 from backupsync_worker.tensors.mmap_parameters import MappedParameters
 from backupsync_worker.tensors.model_layout import ModelLayout
+from backupsync_worker.tensors.program_state import ProgramState
 from backupsync_worker.tensors.tensor_memory import fill, slot_view
 from backupsync_worker.tensors.transfer import BUFFER_BYTES, Region, download, small_buffer_bytes, upload
 
@@ -48,13 +49,16 @@ class FlatModel(ModelLayout):
         trains: bool = True,
         steps: bool = False,
         local: Collection[str] = (),
+        program: object = None,
     ) -> None:
         """Wrap `model`, and track the program's changes to it if it `trains`.
 
         Gradients are sent as `wire_dtype`, in chunks of `chunk_bytes`. `steps` means that workers take local
-        optimizer steps. `local` names the frozen parameters that each process loads itself.
+        optimizer steps. `local` names the frozen parameters that each process loads itself. `program` is the
+        user's `Program`, if there is one.
         """
         super().__init__(model, local)
+        self.state = ProgramState(model, self.places, program)
         self.device = next((p for p in model.parameters() if not p.is_cpu), self.trainable[0]).device
         """The device for the model's inputs: that of its first parameter on a GPU, if it has one."""
         self.loss_scaler = LossScaler()
@@ -71,7 +75,7 @@ class FlatModel(ModelLayout):
         self.first_schema = self.schema
         """The model's tensor layout before any change during training, with which the worker joins the
         job."""
-        self.changes = ChangeTracker(self, steps=steps) if trains else None
+        self.changes = ChangeTracker(self, self.state, steps=steps) if trains else None
 
     @property
     def gradient(self) -> GradientPush:
@@ -170,6 +174,7 @@ class FlatModel(ModelLayout):
             torch.autograd.graph.increment_version(self.trainable)
             self.clean = self._snapshot(self._received_views if plain else {})
             self._as_loaded = True
+            self.state.read()
         if self.changes is not None:
             with torch.no_grad():
                 self.changes.on_load(section, source)
@@ -185,6 +190,7 @@ class FlatModel(ModelLayout):
         if schema.moving != self.schema.moving:
             self._outdated = self._mapped or self._outdated
             self._mapped = None
+        self.places |= self.state.adopt(schema)
         super().adopt(schema)
         if self.changes is not None:
             self.changes.on_layout_change()
@@ -204,10 +210,16 @@ class FlatModel(ModelLayout):
         """Start a mini-batch: clear the gradients, and reset the buffers to their last received values."""
         self.gradient.abort()
         if not self._as_loaded:
-            self.reset_buffers()
+            self._reset_buffers()
         self._as_loaded = False
+        self.state.record(self.trainable)
 
-    def reset_buffers(self) -> None:
+    def undo(self) -> None:
+        """Undo what the mini-batch has written to buffers and to the program state."""
+        self.state.undo()
+        self._reset_buffers()
+
+    def _reset_buffers(self) -> None:
         """Restore the model's buffers, such as BatchNorm statistics, to the values that were last received.
 
         The forward pass of an abandoned gradient then has no effect.
@@ -220,6 +232,7 @@ class FlatModel(ModelLayout):
                         tensor.copy_(saved)
                     else:
                         tensor.data = saved.clone()
+        self.state.read()
 
     def _arrange(self, schema: Schema) -> None:
         super()._arrange(schema)

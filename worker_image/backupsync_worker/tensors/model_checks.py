@@ -1,12 +1,11 @@
-"""Checks for common mistakes: parameters outside the model, training in eval mode, unsynchronized buffers."""
+"""Checks for common mistakes: parameters outside the model, and training in eval mode."""
 
 import gc
 import logging
 import weakref
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-import torch
 from torch import Tensor, nn
 
 from backupsync import reasons
@@ -20,12 +19,6 @@ mini-batches, and then in every 32nd. A search costs a microsecond per operation
 _MAX_DEPTH: Final = 32
 """The most parent modules that are looked up to name a tensor in a message. The limit ends the search if
 modules contain each other."""
-_MAX_BUFFER_BYTES = 1 << 20
-"""The largest unsynchronized buffer of a model that is checked for changes during training. The check needs a
-copy of it."""
-_CHECKED_BATCHES = 2
-"""For how many of the first mini-batches the unsynchronized buffers are checked for changes. One more check
-follows whenever the model registers a tensor or module."""
 
 _log = logging.getLogger(__name__)
 
@@ -216,68 +209,3 @@ def _depends_on_mode(part: nn.Module) -> bool:
         if reads_mode and not layer.training:
             return True
     return False
-
-
-class UnsyncedBufferCheck:
-    """Checks the non-persistent and newly registered buffers, which each worker keeps for itself.
-
-    Most are caches derived from the input. One that learns from the data would differ between workers.
-    """
-
-    def __init__(self, model: nn.Module, synced: Collection[int]) -> None:
-        """Start to watch for changes in the buffers of `model` that are not synchronized between workers.
-
-        `synced` has the ids of the tensors that the job does synchronize.
-        """
-        self._model = model
-        self._synced = synced
-        self._checks = 0
-        self._before = {name: tensor.detach().clone() for name, tensor in self._small_buffers()}
-        self._known_names = {name for name, _ in model.named_buffers()}
-
-    def check_again(self) -> None:
-        """Have the buffers that are not synchronized between workers checked after one more mini-batch.
-
-        Call this when the model has registered a new tensor or module.
-        """
-        self._checks = min(self._checks, _CHECKED_BATCHES - 1)
-
-    def check(self) -> None:
-        """After one of the first mini-batches, warn of unsynchronized buffers that are new or have changed.
-
-        They may learn from the data, and would then differ between workers.
-        """
-        if self._checks == _CHECKED_BATCHES:
-            return
-        self._checks += 1
-        persistent = self._model.state_dict().keys()
-        for name, tensor in self._small_buffers():
-            before = self._before.get(name)
-            if name in persistent and name not in self._known_names:
-                self._warn(name, "was created during training", "register it with a tensor in model()")
-            elif before is not None and _differs(before, tensor):
-                self._warn(name, "changes during training and is not persistent", "register it as persistent")
-        if self._checks == _CHECKED_BATCHES:
-            self._before = {}
-
-    def _small_buffers(self) -> Iterator[tuple[str, Tensor]]:
-        for name, tensor in self._model.named_buffers():
-            plain = tensor.layout == torch.strided and tensor.is_floating_point()  # a graph may be sparse
-            if plain and id(tensor) not in self._synced and tensor.nbytes <= _MAX_BUFFER_BYTES:
-                yield name, tensor
-
-    def _warn(self, name: str, what: str, remedy: str) -> None:
-        self._known_names.add(name)
-        self._before.pop(name, None)
-        _log.warning(
-            "buffer %r %s, so each worker has its own copy, and it is saved neither in model.safetensors "
-            "nor in checkpoints; %s to have it averaged and saved",
-            name,
-            what,
-            remedy,
-        )
-
-
-def _differs(before: Tensor, now: Tensor) -> bool:
-    """Whether a buffer has changed its values but not its shape; a new shape means a rebuilt cache."""
-    return before.shape == now.shape and not torch.equal(before, now.to(before.device))

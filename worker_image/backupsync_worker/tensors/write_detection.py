@@ -14,7 +14,7 @@ from torch import Tensor
 
 from backupsync.errors import ProgramError
 from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.schema import Section, Slot
+from backupsync.wire.schema import Section, Slot, without_program_state
 from backupsync_worker.tensors.device import Bytes
 from backupsync_worker.tensors.model_layout import ModelLayout
 from backupsync_worker.tensors.tensor_memory import equals_slot, fingerprints, read_slot
@@ -340,7 +340,8 @@ class PostPushWrites:
         """
         self._fingerprints = _trainable_fingerprints(layout) if thorough else {}
         if self._detector is None:
-            self._places = {slot.entry.name: _place(layout, slot) for slot in layout.schema.buffer_slots}
+            slots = without_program_state(layout.schema.buffer_slots)
+            self._places = {slot.entry.name: _place(layout, slot) for slot in slots}
             self._detector = WriteDetector(dict(zip(self._places, self._buffers(), strict=True)))
         buffers = self._buffers()
         self._detector.snapshot(buffers)

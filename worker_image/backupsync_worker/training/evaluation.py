@@ -109,7 +109,12 @@ class Evaluator:
                 "it is copied for evaluation; script the model after training, or remove evaluate()"
             )
         self._flat = FlatModel(
-            copy, self._wire.gradient_dtype, self._wire.chunk_bytes, trains=False, local=local
+            copy,
+            self._wire.gradient_dtype,
+            self._wire.chunk_bytes,
+            trains=False,
+            local=local,
+            program=self._program,
         )
         self._objects = objects
         self._copy = copy

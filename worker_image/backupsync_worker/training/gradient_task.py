@@ -25,7 +25,7 @@ from backupsync.wire.messages import (
     Exhausted,
     Progress,
 )
-from backupsync.wire.schema import Schema
+from backupsync.wire.schema import UNSAVED_BUFFER_PREFIX, Schema
 from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.connection.membership import Membership, RestartRequired
 from backupsync_worker.data.batches import Batches, MicroBatch
@@ -39,7 +39,7 @@ from backupsync_worker.tensors.accumulation import (
     ComputedGradient,
     clip_scale,
 )
-from backupsync_worker.tensors.device import count_elements
+from backupsync_worker.tensors.device import bytes_of, count_elements
 from backupsync_worker.tensors.device_quantization import quantize
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.loss_scaling import Overflow
@@ -525,7 +525,14 @@ class GradientTask:
 
         It is called after the program has unfrozen, written to or reshaped some of the model's tensors.
         """
-        self._member.report_roles(self.assign, schema)
+        known = self._member.inbox.schema or self._flat.first_schema
+        names = {entry.name for entry in schema.buffers} - {entry.name for entry in known.buffers}
+        added = {
+            name: bytes_of(self._flat.clean[name].cpu()).data
+            for name in sorted(names)
+            if name.startswith(UNSAVED_BUFFER_PREFIX)
+        }
+        self._member.report_roles(self.assign, schema, added)
 
     def _logs(self) -> list[ProcessLog]:
         """Return the logged values of each process of this worker."""

@@ -158,6 +158,7 @@ class StepRunner:
         if self._loop.overlap is not None:
             self._loop.overlap.end_forward(self._overlap_guard, has_loss=loss is not None)
         if task.has_ended:
+            self._flat.state.undo()  # the forward pass has gone on after the gradient was given up
             self._free_unused_graph(loss)
             return
         self._autocast.close()

@@ -520,8 +520,6 @@ class WorkerLoop:
             self.overlap.begin(task)  # before the read, because the dataset or collate may use the model
         if self._dataset is not None and not self._read(task):
             return None
-        assert self._flat.changes is not None
-        self._flat.changes.before_ticket()
         task.begin(self._flat)
         return task
 
