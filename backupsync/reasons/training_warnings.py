@@ -260,9 +260,9 @@ OPTIMIZER_BEGUN_ANEW = groups.TRAINING_WARNINGS.declare(
 )
 STARTING_WEIGHTS_CHOSEN = groups.TRAINING_WARNINGS.declare(
     "StartingWeightsChosen",
-    "The directory that `initFrom` or `checkpoint.from` names has no checkpoint or model of its own, its "
-    "latest one is corrupt, or only its final model has the newest weights. The message says which one the "
-    "job used.",
+    "The claim from which the job starts has several runs of a job that was deleted and created again, so it "
+    "took the latest. Or only the earlier job's final model has the newest weights, so the optimizer starts "
+    "anew.",
     remedy="If these are the wrong weights, name the right file or directory, and start the job again.",
 )
 STARTING_WEIGHTS_MISSING = groups.TRAINING_WARNINGS.declare(

@@ -28,8 +28,7 @@ def test_every_copy_made_after_attach_has_the_starting_weights(jobs):
     job.start().wait_for_more(3)
     assert job.stop() == 130, job.explain()
     assert [file.read_text() for file in job.directory.glob("reference-*")] == ["3.0"] * 4
-    assert warnings_of(job).keys() == {"StartingWeightsChosen"}
-    assert f"the job starts from {source}" in warnings_of(job)["StartingWeightsChosen"]
+    assert not warnings_of(job)
 
 
 EDITABLE = """

@@ -11,6 +11,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 import torch
+from message_facts import mentions
 from safetensors.torch import load_file, save_file, save_model
 from torch import nn
 
@@ -257,17 +258,30 @@ def models(place, *folders):
     ("folders", "taken", "expected"),
     [
         ((".", "checkpoint-1000", "checkpoint-500"), 0, ""),
-        (("a", "b", "b/checkpoint-500"), 1, "the newest of 2 subdirectories"),
-        (("a/b",), 0, "the only subdirectory"),
+        (("b", "b/checkpoint-500"), 0, ""),
+        (("a/b",), 0, ""),
         ((str(uuid.UUID(int=1)),), 0, ""),
-        ((str(uuid.UUID(int=1)), str(uuid.UUID(int=2))), 1, "the newest of 2 subdirectories"),
+        ((str(uuid.UUID(int=1)), str(uuid.UUID(int=2))), 1, "the latest of 2 runs"),
     ],
 )
-def test_a_directorys_own_model_wins_and_a_search_is_reported(tmp_path, folders, taken, expected):
+def test_a_directorys_own_model_wins_and_a_choice_among_runs_is_reported(tmp_path, folders, taken, expected):
     models(tmp_path, *folders)
     found = read_source(tmp_path, None)
     assert found.tensors["w"] == taken
     assert expected in found.choice if expected else not found.choice
+
+
+@pytest.mark.parametrize(
+    "folders",
+    [("a", "b"), (f"a/{uuid.UUID(int=1)}", f"b/{uuid.UUID(int=2)}")],
+    ids=["folders", "jobs that share a volume"],
+)
+def test_several_subdirectories_with_weights_are_refused(tmp_path, folders):
+    models(tmp_path, *folders)
+    with pytest.raises(CheckpointError) as raised:
+        read_source(tmp_path, None)
+    assert mentions(str(raised.value), "spec.checkpoint.from", "2 subdirectories", str(tmp_path / folders[0]))
+    assert read_source(tmp_path / folders[0], None).tensors["w"] == 0
 
 
 def test_a_damaged_model_is_not_replaced_by_one_further_down(tmp_path):

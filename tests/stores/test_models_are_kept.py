@@ -4,6 +4,7 @@ import itertools
 import os
 import re
 import shutil
+import uuid
 from functools import partial
 
 import pytest
@@ -122,9 +123,9 @@ def test_a_warm_start_takes_the_newest_weights(location, checkpoint, final, take
 
 
 def test_a_later_run_with_only_a_model_precedes_an_earlier_runs_checkpoint(tmp_path):
-    earlier = claimed(str(tmp_path / "earlier")).save(20, model(1), {})
+    earlier = claimed(str(tmp_path / str(uuid.UUID(int=2)))).save(20, model(1), {})
     os.utime(earlier, (1000, 1000))
-    claimed(str(tmp_path / "later")).save_files(partial(write_models, model(2), iteration=5))
+    claimed(str(tmp_path / str(uuid.UUID(int=1)))).save_files(partial(write_models, model(2), iteration=5))
     assert started_from(str(tmp_path), "from").tensors["w"][0] == 2
 
 

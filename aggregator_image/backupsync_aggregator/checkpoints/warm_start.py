@@ -19,7 +19,6 @@ from backupsync import reasons
 from backupsync.checkpoints.layout import (
     AGGREGATOR_STATE,
     BEST,
-    CLAIMS,
     DOCUMENT,
     INITIAL,
     MODEL,
@@ -34,7 +33,7 @@ from backupsync.checkpoints.model_metadata import frozen_digests_in, iteration_i
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.state_dict_keys import source_field
 from backupsync.errors import CheckpointError
-from backupsync.file_status import exists, is_dir, is_file
+from backupsync.file_status import exists, is_file
 from backupsync.spec import JobSpec
 from backupsync.spec.store_urls import is_store_url
 from backupsync.trace import Noticed
@@ -89,7 +88,7 @@ class WarmStartSource:
     """Whether the file also holds the state of a torch optimizer, which is not read."""
     choice: str = ""
     """Why this file was chosen for the warm start, for a warning. Empty unless the choice may surprise the
-    user, as when a newer checkpoint is damaged."""
+    user, as when a claim has several runs of its job."""
     frozen_digests: Mapping[str, str] | None = None
     """If the file omits the model's frozen parameters, the digests of those that its weights were trained
     with."""
@@ -175,11 +174,11 @@ def _files_to_fetch(store: ObjectStore, names: list[str]) -> list[str]:
 
 
 def read_source(place: Path, own: Path | None, field: str = FIELD) -> WarmStartSource:
-    """Read the newest intact checkpoint or model file at `place` for a warm start.
+    """Read the newest checkpoint or model file at `place` for a warm start.
 
     Subdirectories are searched only if `place` has no checkpoint and no model file. The search skips `own`,
-    this job's checkpoint directory. Raises CheckpointError if nothing can be read; its message names `field`,
-    the manifest field that gave `place`.
+    this job's checkpoint directory. Raises CheckpointError if the choice is unclear or cannot be read; its
+    message names `field`, the manifest field that gave `place`.
     """
     try:
         return replace(_read_newest(place, own), field=field)
@@ -192,41 +191,42 @@ def _read_newest(place: Path, own: Path | None) -> WarmStartSource:
         return _read_model(place)
     is_checkpoint = any(exists(place / name) for name in (STATE, AGGREGATOR_STATE))
     candidates = [place] if is_checkpoint else _candidates(place, own)
-    damaged: list[str] = []
-    for path in candidates:
-        try:
-            source = _read_model(path) if is_file(path) else _read_checkpoint(path)
-        except CheckpointError as error:
-            damaged.append(str(error))
-        except (DamagedCheckpoint, OSError, SafetensorError, ValueError, KeyError) as error:
-            damaged.append(f"{path}: {error}")
-        else:
-            return replace(source, choice=_choice(place, path, candidates, damaged))
-    if damaged:
-        raise CheckpointError(f"no checkpoint or model at {place} can be read: {'; '.join(damaged)[:2048]}")
-    remedy = _other_files(sorted(path.name for path in place.iterdir()))
-    raise CheckpointError(
-        f"{place} holds no checkpoint and no {MODEL}; "
-        f"{remedy or 'name a job that has already trained, or its checkpoint directory'}"
-    )
+    if not candidates:
+        remedy = _other_files(sorted(path.name for path in place.iterdir()))
+        raise CheckpointError(
+            f"{place} holds no checkpoint and no {MODEL}; "
+            f"{remedy or 'name a job that has already trained, or its checkpoint directory'}"
+        )
+    choice = _choice(place, candidates)
+    newest, *older = candidates
+    try:
+        source = _read_model(newest) if is_file(newest) else _read_checkpoint(newest)
+    except (CheckpointError, DamagedCheckpoint, OSError, SafetensorError, ValueError, KeyError) as error:
+        problem = str(error) if isinstance(error, CheckpointError) else f"{newest}: {error}"
+        remedy = f"; to start from older weights, name their path, such as {older[0]}" if older else ""
+        raise CheckpointError(
+            f"the newest checkpoint or model at {place} cannot be read: {problem[:2048]}{remedy}"
+        ) from error
+    return replace(source, choice=choice)
 
 
-def _choice(place: Path, taken: Path, candidates: list[Path], damaged: list[str]) -> str:
-    """Explain why a warm start uses the file `taken`, if that may surprise the user; otherwise return "".
+def _choice(place: Path, candidates: list[Path]) -> str:
+    """Explain why a warm start uses the first of the `candidates` at `place`; "" if that is no surprise.
 
-    It may if a newer one is unreadable (`damaged` has the errors), or if `taken` was found in a subdirectory
-    of `place`, unless that is the only job's folder on a volume. `candidates` has all checkpoints and model
-    files that were found.
+    Raises CheckpointError if they are in several folders, unless those are the runs of one job on its claim.
     """
-    if damaged:
-        return f"a newer checkpoint or model cannot be read ({damaged[0][:1024]})"
-    folders = {path.parent for path in candidates}
-    only_job_on_a_claim = len(folders) == 1 and re.fullmatch(UID_PATTERN, taken.parent.name)
-    if place in (taken, taken.parent) or only_job_on_a_claim:
+    folders = list(dict.fromkeys(path.parent for path in candidates))
+    if len(folders) == 1:
         has_checkpoints = any(CheckpointKey.of(path.name) for path in candidates)
-        return _NO_OPTIMIZER if taken.name == MODEL and has_checkpoints else ""
-    among = f"the newest of {len(folders)} subdirectories" if len(folders) > 1 else "the only subdirectory"
-    return f"{place} itself has no checkpoint or model, so the job used {among} that has one"
+        return _NO_OPTIMIZER if candidates[0].name == MODEL and has_checkpoints else ""
+    if all(
+        folder.parent == folders[0].parent and re.fullmatch(UID_PATTERN, folder.name) for folder in folders
+    ):
+        return f"it is from the latest of {len(folders)} runs"
+    raise CheckpointError(
+        f"{place} has no checkpoint or model of its own, and {len(folders)} subdirectories have one; name "
+        f"the path of the right one, such as {folders[0]} or {folders[1]}"
+    )
 
 
 def _other_files(names: list[str]) -> str:
@@ -242,9 +242,9 @@ def _other_files(names: list[str]) -> str:
 def _candidates(place: Path, own: Path | None) -> list[Path]:
     """Return what a warm start could load at or below `place`, the newest first.
 
-    The directories of jobs precede other folders with a model. The job's `own` directory is left out.
+    The job's `own` directory is left out.
     """
-    ranked: list[tuple[bool, float, list[Path]]] = []
+    ranked: list[tuple[float, list[Path]]] = []
     for checkpoints, models in _saved_below(place, own):
         paths = [*checkpoints.values(), *models[:1]]
         if not paths:
@@ -254,8 +254,8 @@ def _candidates(place: Path, own: Path | None) -> list[Path]:
         if checkpoints:
             newest_first = [folder / name for name in _newest_first(checkpoints, _head(folder / MODEL))]
             paths = list(dict.fromkeys((*newest_first, *models[:1])))
-        ranked.append((bool(checkpoints) or is_dir(folder / CLAIMS), written, paths))
-    return [path for *_, paths in sorted(ranked, reverse=True) for path in paths]
+        ranked.append((written, paths))
+    return [path for _, paths in sorted(ranked, reverse=True) for path in paths]
 
 
 def _head(file: Path) -> bytes:

@@ -1716,10 +1716,10 @@ spec:
                       or `model`; its other objects are skipped, and no code in it is run. In a directory,
                       the job takes the latest checkpoint, or else the first of model.safetensors, its
                       shards, model-best.safetensors, pytorch_model.bin and its shards. If a directory
-                      on a disk has none of these, the job searches four levels below it and warns of
-                      its choice. The prefixes `module.` and `_orig_mod.` are added or removed as needed,
-                      and tied weights may be saved under one name. Any other mismatch fails the job.
-                      The job copies the weights to backupsync-initial.safetensors beside its checkpoints,
+                      on a disk has none of these, the job takes the only one up to four levels below
+                      it. The prefixes `module.` and `_orig_mod.` are added or removed as needed, and
+                      tied weights may be saved under one name. Any other mismatch fails the job. The
+                      job copies the weights to backupsync-initial.safetensors beside its checkpoints,
                       and stops reading the source after its first checkpoint.
                     type: string
                     minLength: 1

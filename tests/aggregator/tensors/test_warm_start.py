@@ -1,5 +1,6 @@
 """A new job warm-starts from an earlier job, or reports why it cannot."""
 
+import uuid
 from pathlib import Path
 
 import pytest
@@ -84,23 +85,25 @@ def test_a_model_file_can_be_the_source(tmp_path):
         assert torch.equal(warm.masters.views[0], model[0].weight)
 
 
-def test_the_newest_job_below_the_path_is_used_but_never_the_job_itself(tmp_path):
-    trained(tmp_path / "a")
-    newer = trained(tmp_path / "b")
-    own = tmp_path / "own"
+def test_the_newest_run_below_the_path_is_used_but_never_the_job_itself(tmp_path):
+    trained(tmp_path / str(uuid.UUID(int=1)))
+    newer = trained(tmp_path / str(uuid.UUID(int=2)))
+    own = tmp_path / str(uuid.UUID(int=3))
     trained(own)
     warm, _ = started_from(read_source(tmp_path, own))
     assert bytes(warm.published()) == bytes(newer.state.published())
 
 
-def test_a_damaged_checkpoint_is_skipped(tmp_path):
-    trained(tmp_path / "a")
+def test_a_damaged_checkpoint_is_refused_and_the_one_before_is_named(tmp_path):
     newest = trained(tmp_path / "b")
     directory = CheckpointDirectory(tmp_path / "b", 3)
     directory.claim(2, "them")
     torn = directory.save(4, newest.state, {})
     (torn / "state.safetensors").write_bytes(b"torn")
-    assert read_source(tmp_path, None).path.name == "checkpoint-00000003-epoch-00000001"
+    older = tmp_path / "b" / "checkpoint-00000003-epoch-00000001"
+    with pytest.raises(CheckpointError, match=rf"from: .*cannot be read: {torn}.*name their path.* {older}"):
+        read_source(tmp_path, None)
+    assert read_source(older, None).path == older
 
 
 def test_the_error_names_a_path_without_checkpoints(tmp_path):
@@ -109,5 +112,5 @@ def test_the_error_names_a_path_without_checkpoints(tmp_path):
     with pytest.raises(CheckpointError, match=r"from: .*/gone: No such file"):
         read_source(tmp_path / "gone", None)
     (tmp_path / "model.safetensors").write_text("no such thing")
-    with pytest.raises(CheckpointError, match=r"no checkpoint or model.*be read"):
+    with pytest.raises(CheckpointError, match=r"checkpoint or model.*cannot be read"):
         read_source(tmp_path, None)
