@@ -174,6 +174,8 @@ class AggregatorLaunch(_Launch, frozen=True, kw_only=True):
     they are at the aggregator's start. It is an encoded `backupsync.control_api.Desired`."""
     begun: bool | None = None
     """Whether an earlier aggregator has trained, so that this one must resume; None if unknown."""
+    resumes: int | UnsetType = UNSET
+    """How often the job has been resumed, if at all. Only then may its program change."""
     checkpoint_directory: str | None = None
     storage_field: str | UnsetType = UNSET
     """The name of the manifest field that sets the size of the checkpoint volume, if one does."""

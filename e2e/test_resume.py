@@ -67,7 +67,7 @@ def model_of(cli: Cli, name: str) -> dict[str, torch.Tensor]:
 
 @pytest.mark.full
 @pytest.mark.allow_warnings(*CRASHED_WORKER, "CrashLooping", "BackoffLimitExceeded")
-@pytest.mark.allow_warnings("ProgramChanged", "ProgramDiffers", "StillThere")
+@pytest.mark.allow_warnings("ProgramChanged", "WorkerCannotStart", "StillThere")
 @pytest.mark.allow_warnings("ForwardNotOverlapped")  # Debian's torch cannot count a parameter's views
 def test_a_corrected_program_ends_with_the_weights_of_an_undisturbed_run(ns: Namespace, cli: Cli) -> None:
     def kubectl(*arguments: str, text: str | None = None) -> None:

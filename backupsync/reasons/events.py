@@ -39,11 +39,13 @@ NODE_SUSPECTED = groups.EVENTS.declare(
 )
 WORKER_CANNOT_START = groups.EVENTS.declare(
     "WorkerCannotStart",
-    "A new worker failed before its first gradient, although earlier workers could train. Usually the "
-    "program's ConfigMap [was edited](failures.md#an-edited-program), unless the worker was killed. "
-    "The worker is tried again after a backoff, which does not count against `backoffLimit` while N others "
+    "A new worker was turned away because its files differ from the job's, or it failed before its first "
+    "gradient although earlier workers could train. Usually the program "
+    "[was edited](failures.md#an-edited-program), unless the worker was killed. The worker is tried again "
+    "after a backoff. That counts against `backoffLimit` only if it has failed while fewer than N others "
     "train. `status` and `explain` show the warning until the rank trains again.",
-    remedy="Restore or correct the program. The worker then joins at its next attempt, within five minutes.",
+    remedy="Restore or correct the program. The worker then joins at its next attempt, within five minutes. "
+    "To train with edited code, suspend the job and resume it.",
 )
 MEMORY_TOO_LOW = groups.EVENTS.declare(
     "MemoryTooLow",

@@ -66,7 +66,7 @@ FAILED: Final = Group(
 CRASH_LOOPING: Final = Group(
     "Condition CrashLooping",
     "This condition becomes `True` at the second crash that counts against `backoffLimit`, or the second "
-    "`WorkerCannotStart` of a rank, however many workers are live. Unlike `Ready`, it does not change with "
+    "failed start of a rank, however many workers are live. Unlike `Ready`, it does not change with "
     "each attempt, so an alert is based on it. On a cluster, the backoff between attempts is 0, 10, 20, 40 "
     "seconds and so on, up to five minutes.",
 )

@@ -67,6 +67,12 @@ PROGRAM_REFUSED = groups.FAILED.declare(
     remedy="The message names the problem. Fix the program or the manifest, then delete and recreate the "
     f"job. {_RESUME}",
 )
+PROGRAM_DIFFERS = groups.FAILED.declare(
+    "ProgramDiffers",
+    "The program [was edited](failures.md#an-edited-program) while the job ran, so its new workers were "
+    "turned away, and too few others were left to train. The job has written a checkpoint.",
+    remedy=f"The message names what differs. Undo the edit, unless the job should go on with it. {_RESUME}",
+)
 GPU_UNUSABLE = groups.FAILED.declare(
     "GpuUnusable",
     "A pod was given a GPU that torch cannot use. The pod is replaced, the job's later pods prefer other "

@@ -17,20 +17,10 @@ COMPILED_KEYS = groups.PROGRAM_WARNINGS.declare(
 )
 FROZEN_PARAMETERS_DIFFER = groups.PROGRAM_WARNINGS.declare(
     "FrozenParametersDiffer",
-    "With `training.frozenParameters: Local`, a worker has loaded other frozen weights than another, or "
+    "With `training.frozenParameters: Local`, a worker has loaded other frozen weights "
     "than the job had before it resumed.",
     remedy="Make every process load the same base model, for example by pinning its revision, and train "
     "again.",
-)
-PROGRAM_DIFFERS = groups.PROGRAM_WARNINGS.declare(
-    "ProgramDiffers",
-    "A worker started after a file of the program was edited, so gradients of old and new code are "
-    "averaged. Workers compare the script, the modules that it imports (of installed packages, only that of "
-    "the entrypoint and those installed from a source tree or from Git), and configuration files that they "
-    "read from the program's directory before `attach()`. A module that only a loader process imports is "
-    "not compared.",
-    remedy="Undo the edit, and train again if it matters. To change the code on purpose, stop or suspend "
-    "the job first.",
 )
 PROGRAM_CHANGED = groups.PROGRAM_WARNINGS.declare(
     "ProgramChanged",

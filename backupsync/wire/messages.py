@@ -66,6 +66,8 @@ class RefusalCode(StrEnum):
     A replacement would have a higher attempt number."""
     SCHEMA = "schema"
     """The peer's model has different tensors than the job's."""
+    PROGRAM = "program"
+    """The worker runs another version of the user's program than the job."""
     NOT_JOINED = "not-joined"
     """The peer sent a message before it had completed the handshake with which it joins the job."""
     UNSUPPORTED = "unsupported"
@@ -221,7 +223,8 @@ class ProgramDigests(Message, tag="program-digests", frozen=True):
     Files that it has already reported on this connection are left out.
     """
 
-    files: Annotated[dict[Short, Digest], Meta(max_length=MAX_PROGRAM_FILES)]
+    files: Annotated[dict[Short, Digest | None], Meta(max_length=MAX_PROGRAM_FILES)]
+    """The digests by name. None stands for a file that the program has written, which no worker compares."""
 
 
 class Initial(Message, tag="initial", frozen=True):

@@ -49,6 +49,7 @@ _DIFFERENT_REMEDIES: Final[Mapping[str, str]] = {
     "start it again",
     reasons.PROGRAM_BROKEN: "fix the program or its input, and start the job again",
     reasons.PROGRAM_REFUSED: "fix the program or the manifest, and start the job again",
+    reasons.PROGRAM_DIFFERS: "undo the edit unless it is meant for this job, then start it with --resume",
     reasons.SCRIPT_FAILED: "fix the script, and start the job again: with --resume if the script loads its "
     "own checkpoints, otherwise with --replace",
     reasons.JOINING: "wait; if this lasts, read `backupsync logs NAME --all`",

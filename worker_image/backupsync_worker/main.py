@@ -20,6 +20,7 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.import_path import resolve_links
 from backupsync.runtime.termination_message import OUT_OF_MEMORY, PROGRAM_EXITED, write_termination_message
 from backupsync.spec import JobSpec, ProgramSpec
+from backupsync.wire.messages import RefusalCode
 from backupsync_worker.background_threads import finish_background_work, report_thread_errors
 from backupsync_worker.checks import ignored_training_code
 from backupsync_worker.checks.dataloader_seeding_and_checks import (
@@ -233,6 +234,8 @@ def _exit_code_for_error(error: BaseException) -> int:
             return _exit_code_for_system_exit(error)
         case ProgramError():
             return _fail(Exit.BAD_INPUT, str(error), error.__cause__)
+        case Refused(code=RefusalCode.PROGRAM):
+            return _fail(exit_code(error), error.detail)
         case Refused():
             return _fail(exit_code(error), str(error))
         case ShardsUnreachable():

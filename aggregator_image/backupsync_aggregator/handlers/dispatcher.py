@@ -164,9 +164,11 @@ class Dispatcher:
         """Handle a message on a connection that does not belong to a current worker of the job.
 
         A worker that exits counts as lost before its last messages are read, so its warnings and heartbeats
-        are still recorded. Raises Rejected unless the aggregator had told the worker to leave.
+        are still recorded, unless they are about another program. Raises Rejected unless the aggregator had
+        told the worker to leave.
         """
-        if (member := self._peers.former_member(route)) is not None:
+        member = self._peers.former_member(route)
+        if member is not None and member not in self._handshake.refused:
             self._scripts.from_former_member(member, message)
         if not self._peers.was_dismissed(route):
             raise Rejected(
@@ -200,6 +202,7 @@ class Dispatcher:
             self._feed(peer.became_ready(message))
         else:
             peer.ready = message
+            self._handshake.accept_program(peer)  # if it had files to report, they would have come first
 
     def _on_order(self, peer: Peer, message: wire.ParameterOrder, _: Buffer | None) -> None:
         peer.order = message

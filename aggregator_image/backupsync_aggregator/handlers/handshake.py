@@ -60,8 +60,11 @@ class HandshakeCallbacks(NamedTuple):
     weights: Callable[[bytes], tuple[wire.WeightsHeader, list[memoryview]]]
     """Builds the reply to a worker's request for the weights from which the job warm-starts. It takes the MAC
     with which the aggregator authenticates itself, and returns a header and each tensor's bytes."""
-    program: Callable[[str, Mapping[str, bytes]], None]
-    """Called with a worker's name and the digests of its program's files."""
+    program: Callable[[str, Mapping[str, bytes | None]], None]
+    """Called with a worker's name and the digests of its program's files. Raises Rejected if the worker runs
+    another program than the job."""
+    has_program: Callable[[], bool]
+    """Returns whether the job has digests yet, with which a joining worker's must be compared."""
     on_schema: Callable[[Schema], None]
     """Called with the names and shapes of the model's tensors, before a worker is asked for their initial
     values."""
@@ -74,7 +77,8 @@ class Handshake:
 
     The service creates it, and the dispatcher calls it on the event loop. A peer is admitted only if it
     proves that it holds the job's key, and the operator (or `backupsync run`) has listed its rank and its
-    attempt number, which each replacement of a worker raises.
+    attempt number, which each replacement of a worker raises. It enters training once it has shown that it
+    runs the job's program.
 
     A new job takes its initial parameters from one worker, and the others wait until those have arrived. If
     that worker is lost, another is asked.
@@ -94,6 +98,8 @@ class Handshake:
         run`. The attempt number tells a worker from its replacements."""
         self.iteration = 0
         """The number of updates that the job has applied so far, which a joining worker is told."""
+        self.refused: set[MemberId] = set()
+        """The workers that were turned away because they run another program."""
         self.auth = Authenticator(
             wire.Hello,
             identity.uid,
@@ -143,8 +149,8 @@ class Handshake:
             self._admit(peer, proof, mac)
         if self._executor.finished is not None:
             self._executor.dismiss_at_end(peer.member)
-        elif self._executor.store is not None and not peer.lost:
-            self._enter(peer)
+        elif peer.in_round or not self._callbacks.has_program():
+            self.accept_program(peer)
 
     def on_fetch(self, route: bytes, fetch: wire.FetchWeights) -> None:
         """Send the weights from which the job warm-starts to the ZeroMQ peer `route`, without admitting it.
@@ -156,8 +162,34 @@ class Handshake:
         self._sender.send_weights(route, *self._callbacks.weights(mac))
 
     def on_program(self, peer: Peer, message: wire.ProgramDigests) -> None:
-        """Pass on the digests of a worker's program files, to check that all workers run the same code."""
-        self._callbacks.program(f"worker {peer.hello.rank} (attempt {peer.hello.attempt})", message.files)
+        """Compare a worker's files with the job's, and turn the worker away if it runs another program.
+
+        A worker reports them right after it is welcomed, and again whenever its program has imported more.
+        """
+        try:
+            self._callbacks.program(f"worker {peer.hello.rank} (attempt {peer.hello.attempt})", message.files)
+        except Rejected as error:
+            self._turn_away(peer, error)
+        else:
+            self.accept_program(peer)
+
+    def accept_program(self, peer: Peer) -> None:
+        """Let a worker whose files do not differ from the job's train, once the job has parameters."""
+        if peer.has_program:
+            return
+        peer.has_program = True
+        if self._executor.store is not None and self._executor.finished is None and not peer.lost:
+            self._enter(peer)
+
+    def _turn_away(self, peer: Peer, error: Rejected) -> None:
+        """Refuse a worker that is already admitted, and take back its mini-batch as if it never had it."""
+        self._refuser.refuse(peer.route, peer, error)
+        self.refused.add(peer.member)
+        self._peers.dismiss(peer)
+        self._executor.forget(peer.member)
+        self.gone(peer)
+        if peer.in_round:
+            self._callbacks.feed(events.MemberLeft(peer.member, error.detail, was_refused=True))
 
     def on_initial(self, peer: Peer, message: wire.Initial, payload: Buffer | None) -> None:
         """Store a chunk of the model's initial weights, which one worker sends.
@@ -193,7 +225,8 @@ class Handshake:
                 self._peers.forget(peer)
                 self._refuser.refuse(peer.route, peer, error)
             else:
-                self._enter(peer)
+                if peer.has_program:
+                    self._enter(peer)
 
     def release_undesired(self) -> None:
         """Dismiss the connected workers that have not begun training, and that the job no longer lists."""

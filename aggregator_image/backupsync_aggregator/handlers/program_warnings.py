@@ -1,7 +1,7 @@
 """Collects warnings about the user's program, and tracks which scripts have left their loop."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from typing import Final
 
 from backupsync import reasons
@@ -26,87 +26,6 @@ _SAME_GRADIENTS: Final = (
 _SAME_GRADIENTS_REMEDY: Final = (
     "use session.batch(dataset), shuffle without a seeded generator, or add session.rank to the seed"
 )
-
-
-class ProgramVersions:
-    """Compares the digests of the program's files between workers, and with a resumed checkpoint's."""
-
-    def __init__(self, before: Mapping[str, str], resumed_at: int) -> None:
-        self._before = dict(before)
-        self._resumed_at = resumed_at
-        """The iteration at which the job resumed. A warning about changed code or data names it, because the
-        warning stays in the status after later resumes."""
-        self._first: dict[str, tuple[str, str]] = {}
-        """For each file, its digest in the first worker that reported it, and that worker's name."""
-        self._warned: set[str] = set()
-
-    @property
-    def digests(self) -> dict[str, str]:
-        """The hex digest of each of the program's files, by name, to be saved in checkpoints."""
-        return self._before | {name: digest for name, (digest, _) in self._first.items()}
-
-    def compare(self, worker: str, files: Mapping[str, bytes]) -> list[Remark]:
-        """Record the digests of a worker's program files; return warnings about any that differ.
-
-        They are compared with those of the other workers and of the resumed checkpoint. Each kind of warning
-        is returned only once.
-        """
-        remarks = [remark for remark in self._differences(worker, files) if remark.reason not in self._warned]
-        self._warned.update(remark.reason for remark in remarks)
-        return remarks
-
-    def _differences(self, worker: str, files: Mapping[str, bytes]) -> Iterator[Remark]:
-        digests = {name: digest.hex() for name, digest in files.items()}
-        new = {name: digest for name, digest in digests.items() if name not in self._first}
-        self._first |= {name: (digest, worker) for name, digest in new.items()}
-        differing = [name for name, digest in digests.items() if self._first[name][0] != digest]
-        changed = [name for name, digest in new.items() if self._before.get(name, digest) != digest]
-        first_worker = self._first.get(wire.LOCAL_PARAMETERS, ("", ""))[1]
-        for names, other in ((differing, first_worker), (changed, "the job had before it resumed")):
-            if frozen := {wire.LOCAL_PARAMETERS, wire.LOCAL_PARAMETER_SUMS}.intersection(names):
-                names[:] = [name for name in names if name not in frozen]
-                yield Remark(
-                    reasons.FROZEN_PARAMETERS_DIFFER,
-                    f"{worker} has loaded different frozen parameters than {other}",
-                    "make every process load the same base model, for example by pinning its revision, and "
-                    "retrain; or set spec.training.frozenParameters to Synchronized",
-                )
-        if wire.EXAMPLE_LENGTHS in differing:
-            differing.remove(wire.EXAMPLE_LENGTHS)
-            yield Remark(
-                reasons.WRONG_DATA,
-                f"lengths(dataset) has returned other lengths in {worker} than in "
-                f"{self._first[wire.EXAMPLE_LENGTHS][1]}, so an epoch would have some examples twice, "
-                "and others never",
-                "give every worker the same data in the same order, and let the lengths depend only on it",
-            )
-        if wire.EXAMPLE_LENGTHS in changed:
-            changed.remove(wire.EXAMPLE_LENGTHS)
-            yield Remark(
-                reasons.DATA_CHANGED,
-                f"lengths(dataset) returns other lengths than before the job resumed at iteration "
-                f"{self._resumed_at}, so this epoch may repeat some examples and leave out others",
-                "no action is needed if the data was changed on purpose",
-            )
-        if differing:
-            yield Remark(
-                reasons.PROGRAM_DIFFERS,
-                f"{worker} runs a different version of {_listed(differing)} than "
-                f"{self._first[differing[0]][1]}, so the job may train on gradients from both",
-                "the files were edited while the job ran: undo the edit, and retrain if it matters; to "
-                "change the code on purpose, stop or suspend the job first",
-            )
-        if changed:
-            yield Remark(
-                reasons.PROGRAM_CHANGED,
-                f"the job resumed at iteration {self._resumed_at} with a different version of "
-                f"{_listed(changed)} than the one that wrote that checkpoint",
-                "no action is needed if the change was intended",
-            )
-
-
-def _listed(names: list[str]) -> str:
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more files" if len(names) > 3 else "")
 
 
 class ScriptReports:

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import Final
 
 from backupsync.control_api import Refusal
+from backupsync.runtime.exit_codes import OTHER_MODEL
 from backupsync.runtime.logs import printable
 from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
@@ -86,9 +87,7 @@ def check_model(hello: Hello, proof: Proof, wire: WireSpec) -> Schema:
 def check_same_model(job: Schema, peer: Schema, rank: int) -> None:
     """Raise Rejected if the model `peer`, of the worker at `rank`, differs from the job's model."""
     if job.hash != peer.hash:
-        remedy = (
-            "every worker needs the model that the job started with, so undo the change or start a new job"
-        )
+        remedy = f"{OTHER_MODEL}, so undo the change or start a new job"
         detail = f"the model of rank {rank} differs from the job's: {job.difference(peer)}; {remedy}"
         raise Rejected(RefusalCode.SCHEMA, detail)
 

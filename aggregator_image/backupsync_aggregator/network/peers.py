@@ -39,6 +39,8 @@ class Peer:
     schema: Schema | None = None
     """The tensor names, shapes and dtypes of the worker's model, kept until they have been compared with the
     job's."""
+    has_program: bool = False
+    """Whether the worker is known to have started with the job's version of the program."""
     in_round: bool = False
     """Whether the training state machine has been told that this worker has joined."""
     lost: bool = False

@@ -79,10 +79,12 @@ class MemberJoined:
 
 @dataclass(frozen=True, slots=True)
 class MemberLeft:
-    """A worker disconnected or timed out."""
+    """A worker disconnected, timed out, or was turned away."""
 
     member: MemberId
     detail: str
+    was_refused: bool = False
+    """Whether it runs another program than the job, so that its mini-batch is not to blame."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,7 +60,8 @@ from backupsync_aggregator.handlers.handshake import (
     ReceivedState,
 )
 from backupsync_aggregator.handlers.job_order import JobOrder, choose_grouping
-from backupsync_aggregator.handlers.program_warnings import ProgramVersions, ScriptReports
+from backupsync_aggregator.handlers.program_versions import ProgramVersions
+from backupsync_aggregator.handlers.program_warnings import ScriptReports
 from backupsync_aggregator.handlers.shard_supervisor import ShardSupervisor
 from backupsync_aggregator.launch_settings import (
     desired_of,
@@ -173,8 +174,7 @@ class Service:
         """The mini-batches per epoch with which this aggregator has started."""
         self._weights = StartingWeights(spec, directory, self._source)
         self._program = ProgramVersions(
-            progress.get("program", {}),
-            resumed_at=progress.get("iteration", 0),
+            progress, session=f"{launch.resumed_by or launch.uid}/{launch.resumes or 0}"
         )
         self._schedule = SchedulePosition(spec, progress, launch.replay_file, self._current_batches)
         grouping = choose_grouping(spec, progress, replayed_header(launch) or earlier_header(launch))
@@ -323,6 +323,7 @@ class Service:
             self._apply_desired,
             self._weights.message,
             self._compare_program,
+            lambda: self._program.is_fixed,
             self._memory.on_schema,
             self._round.unchecked_start if isinstance(self._round, Round) else lambda _: None,
         )
@@ -417,7 +418,7 @@ class Service:
             self._saver.forget_slowness()
             self._recorder.counters.restart_advice()
 
-    def _compare_program(self, worker: str, files: Mapping[str, bytes]) -> None:
+    def _compare_program(self, worker: str, files: Mapping[str, bytes | None]) -> None:
         self._warn(self._program.compare(worker, files))
 
     def _warn(self, remarks: Iterable[Remark]) -> None:
@@ -638,7 +639,7 @@ class Service:
             **self._saved_batching(),
             **self._saved_evaluations(),
             "initial_digest": self._initial_digest,
-            "program": self._program.digests,
+            **self._program.saved(),
             "schedule": self._schedule.state(),
             "account": counters.dump(),
         }

@@ -312,7 +312,7 @@ def _describe_crash_loops(draft: PlanBuilder) -> str:
         who = f"{role} {history.rank}"
         if history.crashes >= _CRASHES_IN_A_LOOP:
             loops.append(_describe_crashes(draft, who, history))
-        elif history.start_failures >= _CRASHES_IN_A_LOOP:
+        elif history.start_failures >= _CRASHES_IN_A_LOOP and draft.status.refused_at is None:
             loops.append(
                 f"{who} failed {history.start_failures} times before it could train{_latest_node(history)}"
             )

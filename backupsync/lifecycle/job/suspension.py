@@ -118,6 +118,7 @@ def resume(draft: PlanBuilder) -> None:
         return
     end_suspension(draft)
     if draft.status.start_time is not None:
+        draft.status = allow_other_program(draft.status)
         draft.emit_event("Normal", reasons.RESUMED, message)
 
 
@@ -131,6 +132,11 @@ def end_suspension(draft: PlanBuilder) -> None:
     draft.status = map_histories(draft.status, reset_backoff)
     default_shards = DefaultShards(mebibytes=draft.status.default_shards.mebibytes)
     draft.update(phase="Pending", halt="", halted_at=None, default_shards=default_shards)
+
+
+def allow_other_program(status: JobStatus) -> JobStatus:
+    """Return the status of a job that is resumed, whose next aggregator accepts an edited program."""
+    return structs.replace(status, resumes=status.resumes + 1, refused_at=None)
 
 
 def reopen(status: JobStatus) -> JobStatus:

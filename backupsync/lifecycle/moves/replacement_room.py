@@ -11,7 +11,7 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.new_pods import blocked_replica, refused_replicas
 from backupsync.lifecycle.roles.membership import replace_worker
-from backupsync.lifecycle.roles.recovery.start_failures import has_start_failures
+from backupsync.lifecycle.roles.recovery.edited_program import new_workers_may_fail
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, ReplicaId
@@ -116,7 +116,7 @@ def _why_slow_pod_stays(draft: PlanBuilder, rank: int, refusal: QuotaRefusal) ->
     """
     if not refusal.fits_after_deletion:
         return OVER_QUOTA
-    if has_start_failures(draft) or _has_failed_candidate(draft):
+    if new_workers_may_fail(draft) or _has_failed_candidate(draft):
         return "new workers fail to load the program"
     if not any(record.straggler and record.rank == rank for record in draft.status.stragglers.ranks):
         return "it is not slow at the moment"

@@ -16,7 +16,7 @@ from backupsync.lifecycle.moves.replacement_room import (
 from backupsync.lifecycle.moves.straggler_rule import measured_start, why_default_only_observes
 from backupsync.lifecycle.roles.aggregator import briefly_silent
 from backupsync.lifecycle.roles.membership import with_candidate, with_restart
-from backupsync.lifecycle.roles.recovery.start_failures import has_start_failures
+from backupsync.lifecycle.roles.recovery.edited_program import new_workers_may_fail, why_no_replacement
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent
@@ -58,7 +58,8 @@ def handle_stragglers(draft: PlanBuilder) -> None:
     """
     if is_enforcing(draft):
         free_quota_for_replacements(draft)
-    if (remedy := assess_stragglers(draft, no_restart=why_default_only_observes(draft))) is not None:
+    no_restart = why_no_replacement(draft) or why_default_only_observes(draft)
+    if (remedy := assess_stragglers(draft, no_restart=no_restart)) is not None:
         _apply(draft, remedy)
     _requeue_for_timeout(draft)
 
@@ -202,7 +203,7 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
         suspect_nodes=draft.observed.suspect_nodes,
         single_node=draft.observed.single_node,
         is_queued=draft.observed.has_queue_quota,
-        starts_fail=has_start_failures(draft),
+        starts_fail=new_workers_may_fail(draft),
         rule=draft.status.straggler_rule.rule,
         start_seconds=measured_start(draft),
         pull_seconds=draft.status.start_timer.pull_seconds if draft.spec.program.resumes else 0.0,

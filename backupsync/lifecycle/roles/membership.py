@@ -156,6 +156,7 @@ def promote_candidates(draft: PlanBuilder) -> None:
 def promote(draft: PlanBuilder, old: MemberIntent) -> None:
     """Remove the worker `old` in favour of the replacement that has taken over, and emit an event."""
     successor = replace_worker(draft, old).id
+    draft.update(refused_at=None)
     message = f"{name_of(successor)} has replaced attempt {old.attempt}"
     draft.emit_event("Normal", reasons.CANDIDATE_PROMOTED, message)
 

@@ -12,7 +12,14 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from backupsync.errors import SAME_VERSION
-from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED, NO_CHECKPOINT, NO_DEBUGGER, UNUSABLE_GPU
+from backupsync.runtime.exit_codes import (
+    GPU_ACCESS_DENIED,
+    NO_CHECKPOINT,
+    NO_DEBUGGER,
+    OTHER_MODEL,
+    OTHER_PROGRAM,
+    UNUSABLE_GPU,
+)
 from backupsync.runtime.termination_message import LOST_PEER, SAVE_FAILED, STOPPED_WITH_OTHERS
 
 _CACHED_MESSAGES: Final = 1024
@@ -47,6 +54,10 @@ class Fact(Enum):
     """The program has reached a breakpoint, and has no terminal for the debugger."""
     OTHER_VERSION = auto()
     """The image has a version of BackupSync that does not fit the job."""
+    OTHER_PROGRAM = auto()
+    """The aggregator has refused a worker whose files or frozen parameters differ from the job's."""
+    OTHER_MODEL = auto()
+    """The aggregator has refused a worker whose model has other tensors than the job's."""
     RESOURCE_UNAVAILABLE = auto()
     """The error points to an outage of a file system or a server, rather than to an edit of the program."""
     NO_CHECKPOINT = auto()
@@ -70,6 +81,8 @@ _PATTERNS: Final = {
     Fact.GPU_ACCESS_DENIED: re.escape(GPU_ACCESS_DENIED),
     Fact.BREAKPOINT: re.escape(NO_DEBUGGER),
     Fact.OTHER_VERSION: re.escape(SAME_VERSION),
+    Fact.OTHER_PROGRAM: re.escape(OTHER_PROGRAM),
+    Fact.OTHER_MODEL: re.escape(OTHER_MODEL),
     Fact.RESOURCE_UNAVAILABLE: r"\b(OS|IO|URL|\w*(Connection|HTTP|Timeout)\w*)Error\b",
     Fact.NO_CHECKPOINT: re.escape(NO_CHECKPOINT),
     Fact.STOPPED_WITH_OTHERS: re.escape(STOPPED_WITH_OTHERS),

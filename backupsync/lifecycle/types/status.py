@@ -637,6 +637,11 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     halting_since: Timestamp | None = None
     """When the job's suspension began; None unless the job is still being suspended."""
     halted_at: Timestamp | None = None
+    resumes: int = 0
+    """How often a job with a parameter server has been resumed. Its program may change only then."""
+    refused_at: Timestamp | None = None
+    """When a new worker was last turned away because it runs another program; None if none was, or if a new
+    worker has trained since."""
     desired: Desired | None = None
     start_time: float | None = None
     active_seconds: float = 0.0

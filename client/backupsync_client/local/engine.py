@@ -376,7 +376,9 @@ class Engine:
             return self._launches.shard(self._job, replica)
         desired = self._status.desired
         assert desired is not None, "the plan that starts an aggregator also sets its desired state"
-        return self._launches.aggregator(self._job, replica, desired, begun=self._status.begun)
+        return self._launches.aggregator(
+            self._job, replica, desired, begun=self._status.begun, resumes=self._status.resumes
+        )
 
     def _finished(self) -> bool:
         ended = self._status.phase in FINISHED or self._signals.requested

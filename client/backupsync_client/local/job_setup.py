@@ -18,7 +18,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.file_status import exists, is_dir
 from backupsync.inject import Profile
 from backupsync.launch_config import hash_seed
-from backupsync.lifecycle import reopen
+from backupsync.lifecycle import allow_other_program, reopen
 from backupsync.lifecycle.types import JobStatus
 from backupsync.runtime.import_path import program_directory_of, require_utf8_paths
 from backupsync.spec import BackupSyncJob, JobSpec, ManifestError
@@ -353,6 +353,9 @@ def _resume(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
     # `status.scripts` is set if the engine was killed while it waited for the scripts after their loop.
     if status.phase in FINISHED or status.scripts is not None:
         status = reopen(status)
+        directory.write_status(status)
+    elif status.active and not job.spec.is_ddp:  # the engine was killed, so the planner sees no resume
+        status = allow_other_program(status)
         directory.write_status(status)
     return PreparedJob(directory=directory, settings=settings, resumed_from=status, changes=changed_fields)
 

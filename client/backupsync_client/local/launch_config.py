@@ -227,12 +227,12 @@ class LaunchBuilder:
         )
 
     def aggregator(
-        self, job: BackupSyncJob, replica: ReplicaId, desired: Desired, *, begun: bool
+        self, job: BackupSyncJob, replica: ReplicaId, desired: Desired, *, begun: bool, resumes: int = 0
     ) -> ProcessConfig:
         """Return the configuration of the aggregator process.
 
         `desired` is the state that it should bring about, such as which workers belong to the job. `begun`
-        means that training has started.
+        means that training has started, and `resumes` is how often the job has been resumed.
         """
         epoch = replica.attempt
         http_file = self._directory.http_file(epoch)
@@ -242,6 +242,7 @@ class LaunchBuilder:
             epoch=epoch,
             desired=msgspec.to_builtins(desired),
             begun=begun,
+            resumes=resumes or msgspec.UNSET,
             checkpoint_directory=self._settings.checkpoint_directory,
             http_file=str(http_file),
             trace_file=str(self._directory.trace_file),

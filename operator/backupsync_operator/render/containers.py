@@ -173,6 +173,7 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
         epoch=replica.attempt,
         desired=msgspec.to_builtins(context.status.desired or _first_desired(context)),
         begun=context.status.begun,
+        resumes=context.status.resumes or UNSET,
         checkpoint_directory=place.directory if context.writes_checkpoints("aggregator") else None,
         storage_field=_storage_field(context),
         grace_periods=pod_grace_periods(context),

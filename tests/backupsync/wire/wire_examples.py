@@ -95,7 +95,7 @@ FROM_WORKER: dict[str, FromWorker] = {
     "initial-done": InitialDone(digest=digest(160), batches_per_epoch=45),
     "initial-done/no-length": InitialDone(digest=digest(160), batches_per_epoch=None),
     "fetch-weights": FetchWeights(mac=digest(128)),
-    "program-digests": ProgramDigests(files={"train.py": digest(160)}),
+    "program-digests": ProgramDigests(files={"train.py": digest(160), "config.json": None}),
     "ready": Ready(holds=-1),
     "ready/again": Ready(holds=7, batches_per_epoch=45),
     "ready/frozen": Ready(holds=-1, frozen=bytes(32)),

@@ -15,8 +15,10 @@ EDITS = [
     pytest.param("class Tiny", "class Small", "has no class", id="class"),
     pytest.param("import time", "open('absent.yaml')", "absent.yaml", id="file"),
     pytest.param("import time", "import json; json.loads('{')", "JSONDecodeError", id="json"),
-    pytest.param("Linear(4, 1)", "Linear(4, 2)", "model", id="model"),
-    pytest.param("x, y = batch", "x, y = bacth", "bacth", id="loss"),
+    pytest.param("Linear(4, 1)", "Linear(4, 2)", "differs from the job's: tensor 'weight'", id="model"),
+    pytest.param(
+        "x, y = batch", "x, y = bacth", "the job's program: it has a different version of tiny.py", id="loss"
+    ),
 ]
 TRAINS_WITH_DDP = """
 import time, torch
@@ -58,11 +60,23 @@ def test_a_replacement_that_cannot_load_the_program_joins_once_that_is_corrected
     job.kill(job.worker_pid(1))
     job.wait(lambda: job.status.ranks[1].start_failures >= 2)
     explanation = " ".join(job.call("explain", job.name, "--local").stdout.split())
-    assert mentions(explanation, "WorkerCannotStart", error, "may have changed"), explanation
+    if "job's" in error:
+        assert mentions(explanation, "turned away", error, "Undo the change"), explanation
+    else:
+        assert mentions(explanation, "WorkerCannotStart", error, "may have changed"), explanation
     program.write_text(TINY)
     job.wait(lambda: not job.status.remarks)
     assert (job.status.phase, job.status.ranks[0].attempts) == ("Running", 1)
     assert [member.rank for member in job.status.progress.members if member.state == "Live"] == [0, 1]
+
+
+def test_a_job_whose_runner_was_killed_resumes_with_an_edited_program(job):
+    job.write(aggregation={"workers": 1}, training={"iterations": 10**6}).start().wait_for_iteration(11)
+    job.clean()
+    job.wait_until_nothing_is_left()
+    assert job.status.active
+    (job.directory / "tiny.py").write_text(f"{TINY}\n")
+    job.start().wait(lambda: "ProgramChanged" in job.status.remarked)
 
 
 def publish(volume: Path, version: str, files: dict[str, str]) -> None:

@@ -68,6 +68,25 @@ def test_every_job_that_resumes_trains_in_the_first_ones_directory_under_its_uid
     run(body)
 
 
+def test_an_aggregator_learns_whether_it_follows_a_resume_or_only_a_lost_aggregator(run):
+    async def body(cluster: Cluster) -> None:
+        async def resumes_of(attempt: int):
+            pod = f"digits-aggregator-{attempt}"
+            await cluster.until(pod, lambda: pod in cluster.running_pods() and cluster.state() == "Running")
+            return launch_of(cluster, pod, AggregatorLaunch).resumes or 0
+
+        async with cluster.operator():
+            await train(cluster, storing(storage="1Gi"))
+            await cluster.api.gone("pods", "digits-aggregator-1")
+            assert await resumes_of(2) == 0
+            await cluster.api.change("backupsyncjobs", "digits", {"spec": {"runPolicy": {"suspend": True}}})
+            await cluster.until("no pods", lambda: cluster.state() == "Suspended" and not cluster.pods())
+            await cluster.api.change("backupsyncjobs", "digits", {"spec": {"runPolicy": {"suspend": False}}})
+            assert await resumes_of(3) == 1
+
+    run(body)
+
+
 def test_a_job_without_the_field_names_the_earlier_job_on_its_claim(run):
     async def body(cluster: Cluster) -> None:
         def notices():

@@ -290,6 +290,7 @@ class Membership:
 
     def send(self, message: FromWorker, payload: Buffer | None = None) -> None:
         """Send `message`. Raises ConnectionLost."""
+        self._report_files()  # the message may come from a module that the program has just imported
         self._connected().send(message, payload)
 
     def request_order(self, orders: Mapping[int, ParameterOrder]) -> None:
@@ -381,7 +382,6 @@ class Membership:
 
         `buffers` are the packed bytes of the model's buffers, which go with it. Raises ConnectionLost.
         """
-        self._report_files()  # the program may have imported more
         self._send_notices()  # one may fail the job, which this gradient could otherwise complete
         if buffers is not None and self._send_buffers_separately(commit, buffers):
             commit = structs.replace(commit, apart=True)
@@ -391,10 +391,10 @@ class Membership:
         self._last_ready = time.monotonic() if commit.ready else 0.0
 
     def _report_files(self) -> None:
-        new_digests = PROGRAM_FILES.digests[self._files_reported :]
-        if new_digests:
-            self.send(ProgramDigests(dict(new_digests)))
-            self._files_reported += len(new_digests)
+        reported = self._files_reported
+        if new_digests := PROGRAM_FILES.digests[reported:]:
+            self._connected().send(ProgramDigests(dict(new_digests)))
+            self._files_reported = reported + len(new_digests)
 
     def _send_buffers_separately(self, commit: Commit, buffers: Buffer) -> bool:
         """Send the model's buffers apart from the COMMIT message if that helps; return whether it did.
@@ -610,6 +610,6 @@ def exit_code(refused: RefusedError) -> Exit:
             return Exit.FENCED
         case RefusalCode.WRONG_KEY | RefusalCode.WRONG_JOB | RefusalCode.PROTOCOL:
             return Exit.CONFIGURATION
-        case RefusalCode.SCHEMA | RefusalCode.UNSUPPORTED:
+        case RefusalCode.SCHEMA | RefusalCode.PROGRAM | RefusalCode.UNSUPPORTED:
             return Exit.BAD_INPUT
     return Exit.CRASHED

@@ -32,6 +32,9 @@ _OURS: Final = tuple(
 )
 _STANDARD_LIBRARY: Final = Path(sysconfig.get_path("stdlib"))
 _MAX_NAME_LENGTH: Final = 512
+_SHARED_SLOTS: Final = MAX_PROGRAM_FILES // 2
+"""Once this many files are recorded, only those that are read from the program directory are added, so that a
+large library or many outputs cannot crowd them out."""
 
 
 def is_user_file(path: Path) -> bool:
@@ -68,14 +71,15 @@ class ProgramFiles:
     """
 
     def __init__(self) -> None:
-        self.digests: list[tuple[str, bytes]] = []
+        self.digests: list[tuple[str, bytes | None]] = []
         """The names and SHA-256 of the program's files (at most `MAX_PROGRAM_FILES`), in order of first use,
-        and of a few other things that must agree between workers, such as the examples' lengths. Entries are
-        only appended."""
+        and of a few other things that must agree between workers, such as the examples' lengths. A file that
+        the program writes has None. Entries are only appended, and a later one for a name applies."""
         self.records_configuration = True
         """Whether configuration files that the program opens are still hashed. It is turned off when training
         starts, because a file that the loop reads may be meant to change."""
-        self._seen: set[str] = set()
+        self._hashed: set[str] = set()
+        self._written: set[str] = set()
         self._directory = Path()
         self._packages: set[str] = set()
 
@@ -89,12 +93,15 @@ class ProgramFiles:
         self._packages = user_packages(entrypoint)
         on_exec = self._on_exec
         on_open = self._on_open
+        on_write = self._on_write
 
         def audit(event: str, arguments: tuple[Any, ...]) -> None:
             if event == "exec":
                 on_exec(*arguments)
             elif event == "open":
                 on_open(*arguments)
+            elif event == "os.rename":
+                on_write(arguments[1])
 
         Patch.PROGRAM_FILES.add_hook(sys.addaudithook, audit)
 
@@ -105,27 +112,41 @@ class ProgramFiles:
                 self._record(Path(file).absolute(), is_code=True)
 
     def _on_open(self, file: Any, _mode: Any, flags: int) -> None:
-        if not self.records_configuration or not isinstance(file, str | Path):
-            return
-        if _CONFIGURATION.search(str(file)):
+        if flags & (os.O_WRONLY | os.O_RDWR):
+            self._on_write(file)
+        elif self.records_configuration and _is_configuration(file):
             with suppress(OSError, ValueError):
-                written = bool(flags & (os.O_WRONLY | os.O_RDWR))
-                self._record(Path(file).absolute(), is_code=False, written=written)
+                self._record(Path(file).absolute(), is_code=False)
 
-    def _record(self, path: Path, *, is_code: bool, written: bool = False) -> None:
-        name = self._name_of(path, is_code=is_code)
-        if name is None or name in self._seen:
+    def _on_write(self, file: Any) -> None:
+        """Report a file as an output of the program, which may therefore differ between workers.
+
+        That holds for code only if it is generated before it is used. A later change of it is an edit.
+        """
+        if not _is_configuration(file):
             return
-        # A large library must not use up the slots for files in the program directory.
-        limit = MAX_PROGRAM_FILES if path.is_relative_to(self._directory) else MAX_PROGRAM_FILES // 2
+        is_code = str(file).endswith(".py")
+        with suppress(OSError, ValueError):
+            name = self._name_of(Path(file).absolute(), is_code=is_code)
+            if name is None or name in self._written or (is_code and name in self._hashed):
+                return
+            if name in self._hashed or len(self.digests) < _SHARED_SLOTS:
+                self._written.add(name)
+                self._append(name, None)
+
+    def _record(self, path: Path, *, is_code: bool) -> None:
+        name = self._name_of(path, is_code=is_code)
+        if name is None or name in self._hashed or name in self._written:
+            return
+        limit = MAX_PROGRAM_FILES if path.is_relative_to(self._directory) else _SHARED_SLOTS
         if len(self.digests) >= limit:
             return
-        if written:  # an output of the program, even if it reads it back
-            self._seen.add(name)
-        elif is_file(path) and (is_code or path.stat().st_size <= _LARGEST_BYTES):
-            self._seen.add(name)
-            printable = name.encode(errors="replace").decode()[-_MAX_NAME_LENGTH:]
-            self.digests.append((printable, hashlib.sha256(path.read_bytes()).digest()))
+        if is_file(path) and (is_code or path.stat().st_size <= _LARGEST_BYTES):
+            self._hashed.add(name)
+            self._append(name, hashlib.sha256(path.read_bytes()).digest())
+
+    def _append(self, name: str, digest: bytes | None) -> None:
+        self.digests.append((name.encode(errors="replace").decode()[-_MAX_NAME_LENGTH:], digest))
 
     def _name_of(self, path: Path, *, is_code: bool) -> str | None:
         """Return the name under which a file's digest is compared, which is the same in every worker.
@@ -143,6 +164,11 @@ class ProgramFiles:
         if path.is_relative_to(self._directory):
             return path.relative_to(self._directory).as_posix()
         return str(path) if is_code and "torchinductor" not in str(path) else None  # compiled kernels
+
+
+def _is_configuration(file: Any) -> bool:
+    """Whether the argument of a call that opens or renames a file names source code or configuration."""
+    return isinstance(file, str | Path) and _CONFIGURATION.search(str(file)) is not None
 
 
 def _installed_from_source() -> Iterator[str]:

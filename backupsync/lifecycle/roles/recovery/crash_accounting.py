@@ -36,6 +36,8 @@ def count_commits(draft: PlanBuilder) -> None:
             gradients = history.trained_gradients + report.commits - seen
             if history.pardoned:
                 history = structs.replace(history, crashes=0, pardoned=False)
+            if history.start_failures:
+                draft.update(refused_at=None)
             history = count_progress(history, draft.now, gradients)
             gradients = gradients if history.crashes else 0
             history = structs.replace(history, gpu_failures=0, start_failures=0, trained_gradients=gradients)

@@ -42,7 +42,7 @@ def is_start_failure(
     if replica.exit in (ExitKind.ASKED, ExitKind.DISRUPTED) or replica.exit_code == Exit.UNAVAILABLE:
         return False
     # After a crash in training, its successors usually fail on the same mini-batch.
-    continues_crash_loop = history.crashes > history.start_failures and not _others_can_train(draft, member)
+    continues_crash_loop = history.crashes > history.start_failures and not others_can_train(draft, member)
     return (replica.exit_code == Exit.BROKEN or not member.joined) and not continues_crash_loop
 
 
@@ -64,7 +64,7 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
     fact = f"{failure}: {truncate_middle(detail, _CAUSE_LENGTH)}"
     draft.set_remark(Remark(reasons.WORKER_CANNOT_START, fact, remedy))
     draft.update_history(rank, start_failures=draft.history(rank).start_failures + 1)
-    if _others_can_train(draft, member):
+    if others_can_train(draft, member):
         history = draft.history(rank)
         retry_at = draft.now + delay_after(history, pods=draft.observed.uses_pods)
         draft.update_history(
@@ -117,7 +117,7 @@ def describe_likely_cause(draft: PlanBuilder, facts: frozenset[Fact]) -> str:
     return f"{source} may have changed since the job started"
 
 
-def _others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
+def others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
     """Whether as many workers as an iteration needs, besides `member`, have joined and still run.
 
     They need not be connected at the moment, because workers keep running while their aggregator is replaced.

@@ -10,6 +10,7 @@ from backupsync.lifecycle.roles.pending_pods import below_quorum
 from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.recovery.crash_accounting import record_program_error
 from backupsync.lifecycle.roles.recovery.crash_nodes import record_crash
+from backupsync.lifecycle.roles.recovery.edited_program import retry_or_stop, was_turned_away
 from backupsync.lifecycle.roles.recovery.start_failures import (
     describe_likely_cause,
     is_start_failure,
@@ -173,6 +174,8 @@ def _wait_for_end_of_loop(draft: PlanBuilder, member: MemberIntent, replica: Rep
 def _handle_exit(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
     failed_to_start = is_start_failure(draft, member, replica, is_restarting=is_restarting(draft, member))
     match replica.exit:
+        case _ if was_turned_away(replica, failed_to_start=failed_to_start):
+            retry_or_stop(draft, member, replica)
         case _ if failed_to_start and replica.exit is not ExitKind.SUCCEEDED:
             retry_start(draft, member, replica)
         case ExitKind.PERMANENT:
@@ -324,7 +327,9 @@ def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Repl
 
 def _handle_surge_exit(draft: PlanBuilder, candidate: MemberIntent, replica: Replica) -> None:
     detail = describe_exit(replica)
-    if replica.exit is ExitKind.PERMANENT or replica.exit_code == Exit.BROKEN:
+    if was_turned_away(replica, failed_to_start=True):
+        draft.update(refused_at=draft.now)
+    elif replica.exit is ExitKind.PERMANENT or replica.exit_code == Exit.BROKEN:
         detail = f"{describe_likely_cause(draft, replica.facts)}: {detail}"
     has_crashed = replica.exit in (ExitKind.RETRYABLE, ExitKind.OUT_OF_MEMORY) and not replica.stopping
     if has_crashed and replica.exit_code != Exit.UNAVAILABLE:

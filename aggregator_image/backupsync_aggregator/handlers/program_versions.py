@@ -1,0 +1,126 @@
+"""Keeps a job on one version of its program, by comparing the digests that its workers report."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from backupsync import reasons
+from backupsync.reasons import Remark
+from backupsync.runtime.exit_codes import OTHER_PROGRAM
+from backupsync.wire import messages as wire
+from backupsync.wire.frames import Rejected
+
+_OUTPUT: Final = ""
+"""Takes the place of the digest of a file that the program writes itself, and that is therefore never
+compared."""
+_FROZEN: Final = frozenset({wire.LOCAL_PARAMETERS, wire.LOCAL_PARAMETER_SUMS})
+
+
+class ProgramVersions:
+    """Refuses workers whose files differ from the job's, and warns about changes at a resume.
+
+    The first worker that reports a file fixes its version until the job is next resumed. Checkpoints pass
+    those versions on to an aggregator that replaces this one, whose first worker may be a new one.
+    """
+
+    def __init__(self, progress: Mapping[str, Any], session: str) -> None:
+        """`progress` is the checkpoint's, or empty. `session` changes whenever the job is resumed."""
+        self._before: dict[str, str] = dict(progress.get("program", {}))
+        self._session = session
+        self._resumed_at: int = progress.get("iteration", 0)
+        """The iteration at which the job resumed. A warning about changed code or data names it, because the
+        warning stays in the status after later resumes."""
+        fixed_names = progress.get("program_fixed", {}).get(session, ())
+        self._fixed = {name: self._before[name] for name in fixed_names}
+        """The hex digest that every worker must have for each file, by name."""
+        self._outputs = {name for name, digest in self._before.items() if digest == _OUTPUT}
+        self._warned: set[str] = set()
+
+    @property
+    def is_fixed(self) -> bool:
+        """Whether the job has files that a joining worker may differ in."""
+        return bool(self._fixed)
+
+    def saved(self) -> dict[str, Any]:
+        """Return the checkpoint's entries about the program's files."""
+        return {
+            "program": self._before | self._fixed | dict.fromkeys(sorted(self._outputs), _OUTPUT),
+            "program_fixed": {self._session: list(self._fixed)},
+        }
+
+    def compare(self, worker: str, files: Mapping[str, bytes | None]) -> list[Remark]:
+        """Record the digests of a worker's files, and return each kind of warning about them once.
+
+        None stands for a file that the program has written. Raises Rejected, and records nothing, if the
+        worker must not train in this job.
+        """
+        digests = {
+            name: digest.hex()
+            for name, digest in files.items()
+            if digest is not None and name not in self._outputs
+        }
+        differing = [name for name, digest in digests.items() if self._fixed.get(name, digest) != digest]
+        _refuse_other_program(differing)
+        new = {name: digest for name, digest in digests.items() if name not in self._fixed}
+        self._fixed |= new
+        self._outputs.update(name for name, digest in files.items() if digest is None)
+        if wire.EXAMPLE_LENGTHS in differing:
+            return [_other_lengths(worker)]
+        remarks = [remark for remark in self._changes(worker, new) if remark.reason not in self._warned]
+        self._warned.update(remark.reason for remark in remarks)
+        return remarks
+
+    def _changes(self, worker: str, new: Mapping[str, str]) -> Iterator[Remark]:
+        """Yield warnings about `new` digests that differ from the checkpoint's."""
+        changed = [name for name, digest in new.items() if self._before.get(name, digest) != digest]
+        if _FROZEN.intersection(changed):
+            changed = [name for name in changed if name not in _FROZEN]
+            yield Remark(
+                reasons.FROZEN_PARAMETERS_DIFFER,
+                f"{worker} has loaded different frozen parameters than the job had before it resumed",
+                "make every process load the same base model, for example by pinning its revision, and "
+                "retrain; or set spec.training.frozenParameters to Synchronized",
+            )
+        if wire.EXAMPLE_LENGTHS in changed:
+            changed.remove(wire.EXAMPLE_LENGTHS)
+            yield Remark(
+                reasons.DATA_CHANGED,
+                f"lengths(dataset) returns other lengths than before the job resumed at iteration "
+                f"{self._resumed_at}, so this epoch may repeat some examples and leave out others",
+                "no action is needed if the data was changed on purpose",
+            )
+        if changed:
+            yield Remark(
+                reasons.PROGRAM_CHANGED,
+                f"the job resumed at iteration {self._resumed_at} with a different version of "
+                f"{_listed(changed)} than the one that wrote that checkpoint",
+                "no action is needed if the change was intended",
+            )
+
+
+def _refuse_other_program(differing: list[str]) -> None:
+    """Raise Rejected if a worker's files or frozen parameters are among the `differing` names."""
+    if files := [name for name in differing if name not in (*_FROZEN, wire.EXAMPLE_LENGTHS)]:
+        raise Rejected(
+            wire.RefusalCode.PROGRAM,
+            f"{OTHER_PROGRAM}: it has a different version of {_listed(files)}; a job takes up edited files "
+            "only when it is suspended and resumed",
+        )
+    if _FROZEN.intersection(differing):
+        raise Rejected(
+            wire.RefusalCode.PROGRAM,
+            f"{OTHER_PROGRAM}: it has loaded different frozen parameters; make every process load the same "
+            "base model, for example by pinning its revision",
+        )
+
+
+def _other_lengths(worker: str) -> Remark:
+    return Remark(
+        reasons.WRONG_DATA,
+        f"lengths(dataset) has returned other lengths in {worker} than in the workers before it, so an epoch "
+        "would have some examples twice, and others never",
+        "give every worker the same data in the same order, and let the lengths depend only on it",
+    )
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more files" if len(names) > 3 else "")
