@@ -150,8 +150,8 @@ DATA_PARALLEL_IGNORED = groups.PROGRAM_WARNINGS.declare(
 ASSIGNED_IN_THE_CALLER = groups.PROGRAM_WARNINGS.declare(
     "AssignedInTheCaller",
     "The caller of `backupsync.run` has given a class or module a value that is [not "
-    "sent](../advanced/track-experiments.md#from-python-and-notebooks), such as loaded data or another "
-    "class, or has edited the file since importing it. Workers use the value in the file.",
+    "sent](program.md#run), such as an open connection or more than 128 MiB of data, or has edited the file "
+    "since importing it. Workers use the value in the file.",
     remedy="Pass such values in `program.args`.",
 )
 SAME_MINI_BATCHES = groups.PROGRAM_WARNINGS.declare(

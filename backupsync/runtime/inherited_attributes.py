@@ -1,7 +1,7 @@
 """Reapplies in a worker the class and module attributes that the caller of `backupsync.run` has set.
 
 Workers import these modules afresh. The caller writes their attributes to a file, and a worker compares each
-module with that record after importing it. Simple values are set again, and other differences are reported.
+module with that record after importing it. Values that differ are set again, or else reported.
 """
 
 import os
@@ -14,11 +14,11 @@ from dataclasses import is_dataclass
 from enum import Enum
 from functools import partial, reduce
 from importlib.machinery import ModuleSpec, SourceFileLoader
-from inspect import isroutine
+from inspect import isfunction, isroutine
 from itertools import islice
 from numbers import Number
 from pathlib import Path, PurePath
-from types import ModuleType, SimpleNamespace
+from types import MappingProxyType, ModuleType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
@@ -28,6 +28,9 @@ from backupsync.runtime.patches import Patch
 VARIABLE: Final = "BACKUPSYNC_ASSIGNED"
 """The environment variable that names the file in which the caller of `backupsync.run` passes its module and
 class attributes to the workers. The file has a pickled dict of pickled `ModuleRecord`s by module name."""
+VALUES_SUFFIX: Final = ".values"
+"""The suffix of a second file, with the pickles of the values that are not simple. A worker reads one of them
+only if its own value differs."""
 
 _MOST_ITEMS: Final = 1000
 """The most items that a collection in a module or class attribute may have to be copied from the caller of
@@ -48,11 +51,13 @@ class AttributeRecord(NamedTuple):
     plain: dict[str, object]
     """The attribute values that are simple enough to be copied to the workers, by attribute name."""
     others: Collection[str]
-    """The attributes whose values cannot be sent to the workers: their names, or a mapping from each name to
-    a text that describes its value for comparison.
+    """The other attributes: their names, or a mapping from each name to a text that describes its value for
+    comparison.
 
-    A name without a description cannot be compared, so it is always reported as different.
+    A name without a description cannot be compared, so it always counts as different.
     """
+    offsets: Mapping[str, int] = MappingProxyType({})
+    """For those of `others` that can be sent, where their pickles begin in the file of values."""
 
 
 class ModuleRecord(NamedTuple):
@@ -104,13 +109,21 @@ def describe(value: Any, *, arrays: bool = False, depth: int = 3) -> str:
         if kind is partial:
             return inner([value.func, value.args, value.keywords])
         if issubclass(kind, type) or isroutine(value):
-            return f"{value.__module__}.{value.__qualname__}"
+            return f"{value.__module__}.{value.__qualname__}{inner(_default_settings(value))}"
         if kind.__name__ in ("Tensor", "ndarray"):
             return _describe_array(value, with_contents=arrays)
         if depth > 0 and _holds_settings(kind):
             public = {name: member for name, member in vars(value).items() if name[0] != "_"}
             return f"{kind.__name__} {inner(public)}"
     return kind.__name__
+
+
+def _default_settings(function: object) -> list[object]:
+    """Return the settings objects among a function's defaults, which an assignment does not replace."""
+    if not isfunction(function):
+        return []
+    defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    return [value for value in defaults if _holds_settings(type(value))]
 
 
 def _describe_array(array: Any, *, with_contents: bool) -> str:
@@ -141,32 +154,41 @@ def _holds_settings(kind: type) -> bool:
     return not is_installed(sys.modules.get(kind.__module__))
 
 
-def take_over(assigned: list[AttributeRecord], notice: Notice) -> None:
+def take_over(assigned: list[AttributeRecord], notice: Notice, values_file: Path | None = None) -> None:
     """In a worker, set the class and module attributes to the values they have in `backupsync.run`'s caller.
 
     Attributes that still differ, because they could not be sent or set, are reported through `notice`.
+    `values_file` has the pickles to which the records refer.
     """
-    for owner, plain, others in assigned:
+    for owner, plain, others, offsets in assigned:
         in_worker = vars(owner)
         # A module's arrays are data, often random, so only the arrays of a class are compared by content.
         text_of = partial(describe, arrays=isinstance(owner, type))
         in_caller = others if isinstance(others, Mapping) else dict.fromkeys(others)
-        changed = [
-            name
-            for name in plain
-            if name not in in_worker or text_of(in_worker[name]) != text_of(plain[name])
-        ]
+        changed = {
+            name: value
+            for name, value in plain.items()
+            if name not in in_worker or text_of(in_worker[name]) != text_of(value)
+        }
         lacking = [
             name for name in in_caller if name not in in_worker or text_of(in_worker[name]) != in_caller[name]
         ]
+        for name in lacking:
+            if values_file is not None and name in offsets:
+                with suppress(Exception), values_file.open("rb") as file:  # unpickling may run any code
+                    file.seek(offsets[name])
+                    value = pickle.load(file)  # noqa: S301 -- the caller's own
+                    if text_of(value) == in_caller[name]:  # a function, for one, is pickled only by its name
+                        changed[name] = value
+        lacking = [name for name in lacking if name not in changed]
         # An attribute that was not sent may still be a placeholder here, such as DATA = None. Setting a flag
         # such as LOADED = True without it would be inconsistent, so all of this owner's changes are withheld.
         if any(is_plain(in_worker.get(name)) for name in lacking):
             lacking = [*lacking, *changed]
-            changed = []
-        for name in changed:
+            changed = {}
+        for name, value in changed.items():
             try:
-                setattr(owner, name, plain[name])
+                setattr(owner, name, value)
             except (AttributeError, TypeError):
                 lacking.append(name)
         if lacking:
@@ -182,6 +204,7 @@ class AttributeImportHook:
 
     def __init__(self) -> None:
         self._records: dict[str, bytes] = {}
+        self._values_file: Path | None = None
         self._imported: list[str] = []  # These modules have run, but their records are not applied yet.
         self._depth = 0  # This counts the nested `deferred` blocks.
         self._facts: list[str] = []  # These differences were found before `report_to` was called.
@@ -195,6 +218,7 @@ class AttributeImportHook:
         if (file := os.environ.get(VARIABLE)) is None:
             return
         self._records = pickle.loads(Path(file).read_bytes())  # noqa: S301 -- the caller's own
+        self._values_file = Path(file).with_suffix(VALUES_SUFFIX)
         Patch.INHERITED_ATTRIBUTES.replace(sys, "meta_path", [self, *sys.meta_path])
         with self.deferred():
             self._imported += [name for name in self._records if name in sys.modules]
@@ -255,7 +279,7 @@ class AttributeImportHook:
         for assigned in record.owners:
             with suppress(AttributeError):  # the class was removed from the file
                 owner = reduce(getattr, assigned.owner, module)
-                take_over([assigned._replace(owner=owner)], self._notice or self._remember)
+                take_over([assigned._replace(owner=owner)], self._notice or self._remember, self._values_file)
 
     def _remember(self, _: str, fact: str, __: str) -> None:
         self._facts.append(fact)

@@ -66,11 +66,11 @@ def run(
     """Run a job on this machine, like the command `backupsync run`, and wait for it to finish.
 
     Workers import your files again, so prefer `settings={"program.args": ...}` to assignments such as
-    `nets.Net.width = 32`. With `program`, workers do receive numbers, strings, paths, enums, dtypes and short
-    lists, sets and dicts of them that you have assigned to your own modules and classes, or to a library's
-    model or dataset class. They do not receive other values, a module's private or `global` variables, or
-    assignments in a file that you have edited since importing it; the job then warns with
-    `AssignedInTheCaller`. An assignment to an installed library's module is lost without a warning.
+    `nets.Net.width = 32`. With `program`, workers do receive the values that you have assigned to your own
+    modules and classes, or to a library's model or dataset class. They do not receive one that cannot be
+    pickled in 128 MiB or is on a GPU, a module's private or `global` variables, or assignments in a file that
+    you have edited since importing it; the job then warns with `AssignedInTheCaller`. An assignment to an
+    installed library's module is lost without a warning, and so is a module's array that keeps its shape.
 
     Args:
         job: The path of a manifest, a manifest, or only its `spec`.
@@ -112,7 +112,7 @@ def run(
     with tempfile.TemporaryDirectory(prefix="backupsync-") as folder:
         if program is not None:
             serialization.write_program(program, Path(folder))
-        (Path(folder) / _ASSIGNED).write_bytes(serialization.record_attributes(program))
+        serialization.record_attributes(program, Path(folder) / _ASSIGNED)
         with closing(NullObserver() if quiet else default_progress(checked.spec)) as observer:
             return _report_of(_serve(request, folder, observer))
 

@@ -7,15 +7,17 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import cached_property
 from inspect import isfunction, isroutine
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 import cloudpickle
 
 from backupsync.errors import ProgramError
 from backupsync.runtime.inherited_attributes import (
+    VALUES_SUFFIX,
     AttributeRecord,
     ModuleRecord,
     describe,
@@ -31,12 +33,15 @@ from backupsync.runtime.inherited_attributes import ASSIGNMENTS
 with ASSIGNMENTS.deferred():
     {name} = pickle.loads(pathlib.Path(__file__).with_suffix(".pickle").read_bytes())
 """
-__all__ = ["AttributeRecord", "assigned_to", "record_attributes", "take_over"]
+__all__ = ["AttributeRecord", "record_attributes", "take_over"]
 _NON_USER_PACKAGES: Final = {
     *sys.stdlib_module_names,
     *("__main__", "__mp_main__", "backupsync", "backupsync_aggregator", "backupsync_client"),
     *("backupsync_operator", "backupsync_worker"),
 }
+_LARGEST_VALUE_BYTES: Final = 128 << 20
+"""The largest pickle of an attribute that is offered to the workers. The caller cannot know which values it
+has assigned, so every run writes them all, and that must not take long."""
 _imported: dict[str, tuple[object, int]] = {}
 """A cache for detecting edited source files: by module name, the module's `__spec__` and the mtime that its
 file had when it was imported."""
@@ -68,8 +73,44 @@ def write_program(program: type, folder: Path) -> None:
     (folder / _MODULE).with_suffix(".py").write_text(source, encoding="utf-8")
 
 
-def assigned_to(program: type) -> list[AttributeRecord]:
-    """Return the current attributes of a program's class, its base classes and their modules.
+class _ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Refuses a tensor on a GPU, and a large array before pickling has copied it."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if any(base.__name__ in ("Tensor", "ndarray") for base in type(value).__mro__):
+            is_tensor = hasattr(value, "untyped_storage")
+            size = value.untyped_storage().nbytes() if is_tensor else value.nbytes
+            if size > _LARGEST_VALUE_BYTES or (is_tensor and not value.is_cpu):
+                raise pickle.PicklingError
+        return super().reducer_override(value)
+
+
+class _ValueFile:
+    """A file with one pickle after another, each of a limited size."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._start = 0
+
+    def add(self, value: object) -> int | None:
+        """Pickle a value and return its offset, or None if it is too large or cannot be pickled."""
+        self._start = self._file.tell()
+        try:
+            _ValuePickler(self).dump(value)
+        except Exception:
+            self._file.seek(self._start)
+            self._file.truncate()
+            return None
+        return self._start
+
+    def write(self, data: bytes) -> None:
+        if self._file.tell() - self._start + memoryview(data).nbytes > _LARGEST_VALUE_BYTES:
+            raise pickle.PicklingError
+        self._file.write(data)
+
+
+def _classes_and_modules_of(program: type) -> list[object]:
+    """Return a program's class, its base classes and their modules.
 
     The classes of torch, BackupSync and the standard library are left out. So are those that are pickled by
     value, as from a notebook. Workers import the others again, and so would miss what the caller of
@@ -80,45 +121,49 @@ def assigned_to(program: type) -> list[AttributeRecord]:
     ]
     modules = {kind: sys.modules.get(kind.__module__) for kind in classes}
     named = {kind: module for kind, module in modules.items() if getattr(module, kind.__name__, None) is kind}
-    return [_attributes(owner, lambda _: True) for owner in (*named, *dict.fromkeys(named.values()))]
+    return [*named, *named.values()]
 
 
-def record_attributes(program: type | None) -> bytes:
-    """Pickle the caller's module and class attributes, so that workers see values assigned at run time.
+def record_attributes(program: type | None, path: Path) -> None:
+    """Write the caller's module and class attributes to `path`, so that workers see what it has assigned.
 
     This covers the user's own modules and classes, and the model and dataset classes of libraries. If
     `program` is None, workers keep the values that they import, and only warn if the caller's differ.
     """
-    own = {id(record.owner): record for record in assigned_to(program)} if program else {}
+    own = set(map(id, _classes_and_modules_of(program))) if program else set()
     records = {}
-    for name, module in list(sys.modules.items()):
-        file = vars(module).get("__file__") if isinstance(module, ModuleType) else None
-        if not isinstance(file, str) or _package(name) in _NON_USER_PACKAGES:
-            continue
-        with suppress(Exception):  # most of these modules have nothing to do with the job
-            if owners := list(_owners(module, own, sends=program is not None)):
-                records[name] = cloudpickle.dumps(ModuleRecord(os.path.realpath(file), owners))
-    return pickle.dumps(records)
+    with path.with_suffix(VALUES_SUFFIX).open("wb") as values_file:
+        values = _ValueFile(values_file)
+        for name, module in list(sys.modules.items()):
+            file = vars(module).get("__file__") if isinstance(module, ModuleType) else None
+            if not isinstance(file, str) or _package(name) in _NON_USER_PACKAGES:
+                continue
+            with suppress(Exception):  # most of these modules have nothing to do with the job
+                if owners := list(_owners(module, own, values, sends=program is not None)):
+                    records[name] = cloudpickle.dumps(ModuleRecord(os.path.realpath(file), owners))
+    path.write_bytes(pickle.dumps(records))
 
 
-def _owners(module: ModuleType, own: dict[int, AttributeRecord], *, sends: bool) -> Iterator[AttributeRecord]:
+def _owners(module: ModuleType, own: set[int], file: _ValueFile, *, sends: bool) -> Iterator[AttributeRecord]:
     installed = is_installed(module)
     sends = sends and (installed or not _was_edited(module))
     for path, owner in (((), module), *_classes(module, module.__name__)):
         if id(owner) in own:
-            assigned = own[id(owner)]
+            assigned = _attributes(owner, file, lambda _: True)
         elif installed and _is_model_or_data(owner):
-            assigned = _attributes(owner, lambda _: sends, settings_only=True)
+            assigned = _attributes(owner, file, lambda _: sends, settings_only=True)
         elif installed:
             continue
         else:
             state = set() if path else _state_of(module)
-            assigned = _attributes(owner, lambda name, state=state: sends and name not in state)  # type: ignore[misc]
+            assigned = _attributes(owner, file, lambda name, state=state: sends and name not in state)  # type: ignore[misc]
         if assigned.plain or assigned.others or not installed:
             yield assigned._replace(owner=path)
 
 
-def _attributes(owner: Any, sends: Callable[[str], bool], *, settings_only: bool = False) -> AttributeRecord:
+def _attributes(
+    owner: Any, file: _ValueFile, sends: Callable[[str], bool], *, settings_only: bool = False
+) -> AttributeRecord:
     values = {
         name: value
         for name, value in vars(owner).items()
@@ -128,8 +173,27 @@ def _attributes(owner: Any, sends: Callable[[str], bool], *, settings_only: bool
         values = {name: v for name, v in values.items() if not isroutine(v) and type(v) is not property}
     plain = {name: value for name, value in values.items() if sends(name) and is_plain(value)}
     arrays = isinstance(owner, type)  # at module level they are data, often random
-    return AttributeRecord(
-        owner, plain, {n: describe(v, arrays=arrays) for n, v in values.items() if n not in plain}
+    others = {name: describe(value, arrays=arrays) for name, value in values.items() if name not in plain}
+    # What a module has built for itself, such as a cached model, is built again from the job's seed.
+    state = _state_of(owner) if isinstance(owner, ModuleType) else set()
+    offsets = {}
+    for name in others:
+        if sends(name) and name not in state and not _is_defined_in(owner, values[name]):
+            offset = file.add(values[name])
+            if offset is not None:
+                offsets[name] = offset
+    return AttributeRecord(owner, plain, others, offsets)
+
+
+def _is_defined_in(owner: Any, value: Any) -> bool:
+    """Whether `value` is a property or a wrapped method from the body of the class `owner`.
+
+    Workers have it anyway, and its pickle would include all the variables that it uses.
+    """
+    holders = {property: "fget", cached_property: "func", classmethod: "__func__", staticmethod: "__func__"}
+    function = getattr(value, holders[type(value)]) if type(value) in holders else None
+    return isfunction(function) and function.__qualname__.rpartition(".")[0] == getattr(
+        owner, "__qualname__", None
     )
 
 

@@ -105,7 +105,8 @@ class Assigned(Tiny):
         import late
         block = nets.Net.Block
         widths = {"base": nets.Net.width, "nested": block.width, "late": late.WIDTH, "item": self.item}
-        return {"target": self.target, "ready": late.READY, **widths, **CONFIG}
+        objects = {"depth": nets.CONFIG.depth, "gelu": nets.Net.activation.__name__ == "GELU", "f": nets.f(3)}
+        return {"target": self.target, "ready": late.READY, **widths, **CONFIG, **objects}
 """,
     "nets": """
 import dataclasses, logging, torch
@@ -115,6 +116,9 @@ NOISE = torch.randn(3)
 class Config:
     depth: int = 1
 CONFIG = Config()
+GUARD = object()
+def f(x):
+    return x
 class Base(torch.nn.Module):
     width = 0
 class Net(Base):
@@ -128,7 +132,15 @@ class Data:
     def __getitem__(self, index):
         return torch.full([4], self.value)
 """,
-    "late": "WIDTH, READY = 0, False\ndef prepare():\n    global READY\n    READY = True\n",
+    "late": """
+import types
+WIDTH, READY, DATA = 0, False, None
+OPTIONS = types.SimpleNamespace(depth=1)
+def prepare():
+    global READY
+    READY = True
+def build(options=OPTIONS): ...
+""",
 }
 
 
@@ -148,15 +160,62 @@ def test_attributes_set_by_the_caller_are_sent_or_reported(job, modules):
     program.target, modules.assigned.CONFIG["decay"] = np.float64(3), 0.5
     nets.Base.width, nets.Net.Block.width, nets.Data.value, modules.late.WIDTH = 4, 5, 0.25, 7
     nets.Net.activation, nets.CONFIG.depth = torch.nn.GELU, 2
+    nets.f, nets.GUARD = lambda x: 2 * x, threading.Lock()
     job.write(aggregation={"workers": 1}, training={"iterations": 2, "loader": {"workers": 1}})
     report = backupsync.run(job.manifest, program, state_dir=job.state, quiet=True)
     sent = {"target": 3, "decay": 0.5, "base": 4, "nested": 5, "item": 0.25, "late": 7}
+    sent |= {"depth": 2, "gelu": 1, "f": 6}
     assert {name: report.final[name] for name in sent} == sent
     [remark] = report.remarks
-    assert re.findall(r"imports (\w+) afresh.*?: (\w+)(?:;|$)", remark.fact) == [
-        ("nets", "CONFIG"),
-        ("Net", "activation"),
-    ]
+    assert re.findall(r"imports (\w+) afresh.*?: (\w+)(?:;|$)", remark.fact) == [("nets", "GUARD")]
+
+
+def import_in_worker(name, program, tmp_path, monkeypatch):
+    """Import a module again as a worker does; return it and the attributes that are reported as lacking."""
+    serialization.record_attributes(program, tmp_path / "record")
+    monkeypatch.setenv(VARIABLE, str(tmp_path / "record"))
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    del sys.modules[name]
+    worker, reported = AttributeImportHook(), []
+    worker.install()
+    worker.report_to(lambda *args: reported.append(args[1].rpartition(" ")[2]))
+    return importlib.import_module(name), reported
+
+
+@pytest.mark.parametrize(
+    ("make", "is_sent"),
+    [
+        (lambda: torch.ones(2000), True),
+        (lambda: torch.ones(20_000)[:2], False),
+        (lambda: np.ones(20_000), False),
+        (lambda: [str(number) for number in range(20_000)], False),
+        (lambda: torch.ones(2, device="meta"), False),
+        (threading.Lock, False),
+    ],
+)
+def test_data_is_sent_with_its_flag_unless_it_is_too_large_or_cannot_be_pickled(
+    modules, make, is_sent, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(serialization, "_LARGEST_VALUE_BYTES", 50_000)
+    modules.late.DATA = make()
+    modules.late.WIDTH = 7
+    late, reported = import_in_worker("late", modules.assigned.Assigned, tmp_path, monkeypatch)
+    if is_sent:
+        assert (late.DATA.sum(), late.WIDTH, reported) == (2000, 7, [])
+    else:
+        assert (late.DATA, late.WIDTH, reported) == (None, 0, ["WIDTH"])
+
+
+def test_an_object_that_the_programs_module_has_cached_is_not_sent(modules, tmp_path, monkeypatch):
+    modules.assigned._model = torch.nn.Linear(1, 1)
+    assigned, reported = import_in_worker("assigned", modules.assigned.Assigned, tmp_path, monkeypatch)
+    assert (hasattr(assigned, "_model"), reported) == (False, ["_model"])
+
+
+def test_a_default_argument_that_keeps_the_old_settings_is_reported(modules, tmp_path, monkeypatch):
+    modules.late.OPTIONS.depth = 2
+    late, reported = import_in_worker("late", modules.assigned.Assigned, tmp_path, monkeypatch)
+    assert (late.OPTIONS.depth, reported) == (2, ["build"])
 
 
 @pytest.mark.parametrize("why", ["no program", "edited file", "state of the module"])
@@ -165,19 +224,12 @@ def test_attributes_that_are_unsafe_to_send_are_only_reported(modules, why, tmp_
     if why == "state of the module":
         late.prepare()
     elif why == "edited file":
-        serialization.record_attributes(program)
+        serialization.record_attributes(program, tmp_path / "record")
         Path(late.__file__).write_text(FILES["late"].replace("0", "10"))
         os.utime(late.__file__, (0, 0))
     else:
         late.WIDTH = 7
-    (tmp_path / "record").write_bytes(serialization.record_attributes(program))
-    monkeypatch.setenv(VARIABLE, str(tmp_path / "record"))
-    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
-    del sys.modules["late"]
-    worker, reported = AttributeImportHook(), []
-    worker.install()
-    worker.report_to(lambda *args: reported.append(args[1].rpartition(" ")[2]))
-    late = importlib.import_module("late")
+    late, reported = import_in_worker("late", program, tmp_path, monkeypatch)
     assert (10 if why == "edited file" else 0, False) == (late.WIDTH, late.READY)
     assert reported == ["READY" if why == "state of the module" else "WIDTH"]
 
