@@ -60,7 +60,9 @@ PROGRAM_BROKEN = groups.FAILED.declare(
 PROGRAM_REFUSED = groups.FAILED.declare(
     "ProgramRefused",
     "Your program is unusable, and retrying cannot help: it cannot be imported, rejects its command line, "
-    "never joins, has no trainable parameters, or an optimizer gets an invalid argument. In a job that "
+    "never joins, has no trainable parameters, has [code that the job would "
+    "ignore](../advanced/coming-from-ddp.md#leftover-training-code), or an optimizer gets an invalid "
+    "argument. In a job that "
     "already trains, a new worker is [tried again](failures.md#an-edited-program) instead. A `Program` that "
     "reaches a [breakpoint](../advanced/debug-a-program.md) always ends the job, and so does a script in "
     "DDP mode that [trains without a process group](ddp.md#a-script-without-a-process-group).",

@@ -96,6 +96,10 @@ def test_a_collator_object_a_sampler_and_a_datasets_collate_fn_are_refused():
     assert mentions(refusal(object(), inheriting("collate_fn")), "Mine.collate_fn()")
 
 
+def test_a_data_loader_is_left_to_its_own_check():
+    assert warnings(object(), data.DataLoader([1], collate_fn=never)) == []
+
+
 def draw(program):
     return program.sampler()
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
-from torch.utils.data import ChainDataset, Dataset, IterableDataset, Sampler, default_collate
+from torch.utils.data import ChainDataset, DataLoader, Dataset, IterableDataset, Sampler, default_collate
 
 from backupsync import reasons
 from backupsync.reasons import Notice
@@ -88,7 +88,8 @@ class _MethodCheck:
         """Yield the names of the `collate_fn` methods of a program without `collate`, and of its datasets."""
         if getattr(self._program, "collate", None) is None:
             for owner in (self._program, *self._datasets):
-                if _defines(owner, "collate_fn"):
+                # A DataLoader in place of a dataset has its own error.
+                if _defines(owner, "collate_fn") and not isinstance(owner, DataLoader):
                     yield f"{type(owner).__name__}.collate_fn()"
 
     def differences(self) -> Iterator[Difference]:
