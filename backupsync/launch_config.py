@@ -212,6 +212,8 @@ class AggregatorLaunch(_Launch, frozen=True, kw_only=True):
     resumed_by: str | UnsetType = UNSET
     """If the job continues an earlier one (`checkpoint.resumeFrom`), its own UID. The field `uid` then has
     the earlier job's."""
+    checkpoint_from: str | UnsetType = UNSET
+    """The job's `checkpoint.from` as the user wrote it, if `manifest` has the path of its mount instead."""
     debug: bool | UnsetType = UNSET
     """Whether the job runs for a debugger, which may pause a worker for any time. The aggregator then never
     times out a worker that sends nothing."""

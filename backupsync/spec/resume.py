@@ -20,17 +20,33 @@ class FixedSettings(Struct, frozen=True, kw_only=True):
     local_steps: int
     init_from: str | None
     group_by_length: bool = False
+    checkpoint_from: str | None = None
+    """The job's `checkpoint.from`, as `describe_source` gives it. None if that is unknown."""
 
     @classmethod
-    def of(cls, spec: JobSpec) -> Self:
-        """Return those settings of `spec` that must not change when the job resumes."""
+    def of(cls, spec: JobSpec, checkpoint_from: str | None = None) -> Self:
+        """Return those settings of `spec` that must not change when the job resumes.
+
+        The caller supplies `checkpoint_from`, because a backend replaces that field with a path of its own.
+        """
         training = spec.training
         return cls(
             seed=training.seed,
             local_steps=spec.aggregation.steps,
             init_from=training.init_from,
             group_by_length=bool(training.loader.group_by_length),
+            checkpoint_from=checkpoint_from,
         )
+
+
+def describe_source(spec: JobSpec) -> str:
+    """Return the value of `checkpoint.from` in one line, such as "{job: first}"; empty if it is not set."""
+    source = spec.checkpoint.from_
+    if source is None:
+        return ""
+    path = source.path and (source.path.rstrip("/") or "/")
+    fields = {"job": source.job, "claim": source.claim, "path": path}
+    return "{" + ", ".join(f"{name}: {value}" for name, value in fields.items() if value) + "}"
 
 
 def check_same_kind(name: str, spec: JobSpec, before: JobSpec) -> None:
@@ -59,6 +75,7 @@ def check_fixed_settings(
     _check_grouping(name, spec, before)
     _check_best(name, spec, best)
     _check_initial_weights(name, spec, before, start_over)
+    _check_source(name, spec, before, start_over)
 
 
 def _check_seed(name: str, spec: JobSpec, before: FixedSettings, start_over: str) -> None:
@@ -121,6 +138,20 @@ def _check_initial_weights(name: str, spec: JobSpec, before: FixedSettings, star
     weights = spec.training.init_from
     if weights is not None and before.init_from not in (weights, str(Path(weights).expanduser().absolute())):
         raise BackupSyncError(
-            f"spec.training.initFrom = {weights!r}: job {name} started from "
-            f"{before.init_from or 'its own initial weights'}; remove the field to resume, or {start_over}"
+            f"spec.training.initFrom = {weights!r}: job {name} started from {_origin(before)}; remove the "
+            f"field to resume, or {start_over}"
         )
+
+
+def _check_source(name: str, spec: JobSpec, before: FixedSettings, start_over: str) -> None:
+    """Raise BackupSyncError if a resumed job names another `checkpoint.from`, which would be ignored."""
+    source = describe_source(spec)
+    if source and before.checkpoint_from not in (None, source):
+        raise BackupSyncError(
+            f"spec.checkpoint.from = {source}: job {name} started from {_origin(before)}; remove the field "
+            f"to resume, or {start_over}"
+        )
+
+
+def _origin(before: FixedSettings) -> str:
+    return before.init_from or before.checkpoint_from or "its own initial weights"

@@ -11,6 +11,7 @@ from backupsync.trace import read_trace
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
 from backupsync_aggregator.checkpoints.ownership import epoch_to_claim
+from backupsync_aggregator.service.service import Service
 
 from .running_aggregator import UID
 
@@ -30,11 +31,14 @@ def volume(tmp_path):
 def in_pod(start, volume):
     """Start an aggregator with the paths that the operator gives it."""
 
-    def begin(training=None, *, epoch=1, uid=UID, **launch):
+    def begin(training=None, *, epoch=1, uid=UID, source=None, **launch):
         directory = volume / uid
         return start(
             # The last checkpoint then follows the final evaluation, which a resumed job would repeat.
-            {"training": {"iterations": 3} | (training or {}), "checkpoint": {"everyIterations": 100}},
+            {
+                "training": {"iterations": 3} | (training or {}),
+                "checkpoint": {"everyIterations": 100, "from": source},
+            },
             uid=uid,
             epoch=epoch,
             checkpoint_directory=str(directory),
@@ -91,6 +95,44 @@ def test_a_refused_change_keeps_the_checkpoint_for_the_next_job(in_pod, join, ca
     corrected = in_pod({"iterations": 5}, resumed_by="third")
     join(corrected, 0)
     assert corrected.status().iteration == 3
+
+
+@pytest.mark.usefixtures("earlier_job")
+def test_a_source_is_refused_if_the_job_has_started_without_one(in_pod, capfd):
+    assert in_pod(source={"job": "better"}, resumed_by="second").exit_code() == Exit.BAD_INPUT
+    facts = ("spec.checkpoint.from = {job: better}", "its own initial weights", "remove the field")
+    assert mentions(capfd.readouterr().err, *facts)
+
+
+@pytest.mark.usefixtures("earlier_job")
+def test_a_warm_started_job_resumes_with_its_own_source_or_none(in_pod, join, volume, capfd):
+    mounted = {"path": str(volume / UID)}
+    warm = in_pod(uid="warm", source=mounted, checkpoint_from="{job: first}")
+    join(warm, job="warm")
+    warm.until_status(lambda status: status.checkpoint_iteration == 0, "checkpoint 0")
+    warm.stop()
+    assert in_pod(uid="warm", source={"job": "better"}, resumed_by="second").exit_code() == Exit.BAD_INPUT
+    assert mentions(capfd.readouterr().err, "spec.checkpoint.from = {job: better}", "from {job: first}")
+    for later, source in (("third", None), ("fourth", {"job": "first"})):
+        resumed = in_pod(uid="warm", source=source, resumed_by=later)
+        train([join(resumed, rank, job="warm") for rank in range(2)], 1)
+        assert resumed.stop() == 0
+
+
+def test_a_checkpoint_that_has_not_recorded_its_source_resumes_with_any(in_pod, join, request):
+    progress_of = Service._progress
+
+    def older_progress(service):
+        progress = progress_of(service)
+        del progress["settings"]["checkpoint_from"]
+        return progress
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Service, "_progress", older_progress)
+        request.getfixturevalue("earlier_job")
+    resumed = in_pod({"iterations": 5}, source={"job": "first"}, resumed_by="second")
+    join(resumed, 0)
+    assert resumed.status().iteration == 3
 
 
 @pytest.mark.usefixtures("earlier_job")

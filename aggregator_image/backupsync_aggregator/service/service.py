@@ -32,7 +32,7 @@ from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.spec import JobSpec, Mode, features
 from backupsync.spec.job import AUTO_SHARDS_LABEL
 from backupsync.spec.pods import value_at
-from backupsync.spec.resume import FixedSettings, check_fixed_settings
+from backupsync.spec.resume import FixedSettings, check_fixed_settings, describe_source
 from backupsync.trace import Header, Noticed, Resumed, read_trace
 from backupsync.trace.migration import DATA_LOADING, DATA_LOADING_VERSION
 from backupsync.waiting.parameter_server import GradientWaits
@@ -107,6 +107,15 @@ class CannotWrite(BackupSyncError):  # noqa: N818 -- what happened
     """The checkpoint directory cannot be written."""
 
 
+def _fixed_settings(launch: AggregatorLaunch, spec: JobSpec, progress: Mapping[str, Any]) -> FixedSettings:
+    """Return the settings that the job has started with, from its checkpoint's `progress` if it has one."""
+    if settings := progress.get("settings"):
+        return msgspec.convert(settings, FixedSettings)
+    if "iteration" in progress:  # a checkpoint from before they were recorded
+        return FixedSettings.of(spec)
+    return FixedSettings.of(spec, launch.checkpoint_from or describe_source(spec))
+
+
 class Service:
     """Builds the components of one aggregator process, connects them, and runs its event loop.
 
@@ -161,8 +170,7 @@ class Service:
         self._launch = launch
         self._spec = spec
         self._memory = memory
-        settings = progress.get("settings")
-        self._settings = msgspec.convert(settings, FixedSettings) if settings else FixedSettings.of(spec)
+        self._settings = _fixed_settings(launch, spec, progress)
         if launch.resumed_by:
             self._check_resumable(directory)
         self._desired = desired_of(launch)

@@ -9,7 +9,8 @@ from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import checkpoint_location, resume_problem, resume_uid, run_uid
-from backupsync.spec.resume import FixedSettings, check_fixed_settings, check_same_kind
+from backupsync.spec import JobSpec
+from backupsync.spec.resume import FixedSettings, check_fixed_settings, check_same_kind, describe_source
 from backupsync_client.cluster.checkpoint_volume import parse_job, submitted_job
 from backupsync_client.cluster.connection import Object
 from backupsync_client.cluster.errors import Conflict, NotFound
@@ -75,8 +76,19 @@ def _after_existing_job(submission: Submission, earlier: Object) -> Submission:
             f"{place.message}; keep the earlier spec.checkpoint to resume, or start over with --replace"
         )
     if progress and has_trained:  # a job that was refused may itself have had the wrong settings
-        check_fixed_settings(submission.name, job.spec, FixedSettings.of(before.spec), progress.best)
+        check_fixed_settings(submission.name, job.spec, _settings_of(before.spec, job.spec), progress.best)
     return submission
+
+
+def _settings_of(before: JobSpec, wanted: JobSpec) -> FixedSettings:
+    """Return the settings of the earlier job `before` with which the `wanted` ones are compared.
+
+    If that job was itself resumed, its manifest need not name the starting weights. Only the checkpoint then
+    knows them, so the aggregator compares those.
+    """
+    if before.checkpoint.resume_from:
+        return structs.replace(FixedSettings.of(before), init_from=wanted.training.init_from)
+    return FixedSettings.of(before, describe_source(before))
 
 
 def _fields_of_deleted_job(submission: Submission, claim: Object | None) -> dict[str, str | None]:

@@ -39,7 +39,12 @@ from backupsync_client.local.validation import (
     torch_problems_in_fork,
 )
 from backupsync_client.local.virtual_time import processes_for, require_times
-from backupsync_client.local.warm_start import check_same_warm_start, resolve_warm_start, with_warm_start
+from backupsync_client.local.warm_start import (
+    check_same_warm_start,
+    resolve_warm_start,
+    source_job_of,
+    with_warm_start,
+)
 
 
 class RunOptions(Struct, frozen=True, kw_only=True):
@@ -211,6 +216,7 @@ def _create(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
         home=str(directory.path),
         working_directory=_working_directory(job),
         standalone=options.standalone,
+        source_job=source_job_of(job.spec),
     )
     # Check again, since the directory was not locked during the first check.
     checkpoint_ownership.check(checkpoints, name, replace=options.replace)

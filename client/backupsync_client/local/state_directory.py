@@ -77,6 +77,9 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     standalone: bool = False
     """Whether a DDP job runs with `--standalone`, so that its script sees all workers as one torchrun
     node."""
+    source_job: str | UnsetType = UNSET
+    """The job's `checkpoint.from.job`, which its stored manifest has as a path. Empty if it had none, and
+    unset in state from older versions."""
 
 
 def has_checkpoint(directory: str) -> bool:

@@ -3,6 +3,8 @@
 from pathlib import Path
 from typing import Final
 
+from msgspec import UNSET
+
 from backupsync.checkpoints.layout import MODEL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
@@ -63,22 +65,48 @@ def check_same_warm_start(
     """
     earlier_field, earlier = _source_of(stopped)
     field, value = _source_of(job.spec)
-    if has_checkpoints and value is None:
+    if has_checkpoints and (value is None or _names_same_source(job.spec, earlier, directory)):
         return
     try:
         _, wanted = _source_of(resolve_warm_start(job, directory).spec)
     except BackupSyncError:
-        if has_checkpoints and earlier is not None:
+        if not has_checkpoints or earlier is None:
+            raise
+    else:
+        if _canonical(wanted) == _canonical(earlier):
             return
-        raise
-    if _canonical(wanted) == _canonical(earlier):
-        return
     setting = f"{field} = {value!r}:" if value else f"{earlier_field}: is not set, but"
     remedy = "remove the field" if has_checkpoints or earlier is None else "restore that setting"
     raise BackupSyncError(
         f"{setting} job {directory.name} started from {earlier or 'its own initial weights'}; {remedy} to "
         f"resume, or {WITH_REPLACE}"
     )
+
+
+def source_job_of(spec: JobSpec) -> str:
+    """Return the value of `checkpoint.from.job`, or an empty string."""
+    source = spec.checkpoint.from_
+    return "" if source is None else source.job or ""
+
+
+def _names_same_source(spec: JobSpec, earlier: str | None, directory: JobDirectory) -> bool:
+    """Whether `spec` names the location `earlier` of the job's starting weights, which may be gone by now."""
+    source = spec.checkpoint.from_
+    if earlier is None or (source is not None and source.claim is not None):
+        return False
+    name = source_job_of(spec)
+    if not name:
+        _, value = _source_of(spec)
+        return _canonical(value) == _canonical(earlier)
+    recorded_name = directory.read_settings().source_job
+    if recorded_name is not UNSET:
+        return name == recorded_name
+    # Older versions kept only the location, which tells the job's name unless that had a `checkpoint.path`.
+    location = Path(earlier)
+    owner = JobDirectory(directory.root, location.parent.name)
+    if location == owner.checkpoints:
+        return name == owner.name
+    return not exists(JobDirectory(directory.root, name).path)
 
 
 def _source_of(spec: JobSpec) -> tuple[str, str | None]:
@@ -96,7 +124,7 @@ def _source_of(spec: JobSpec) -> tuple[str, str | None]:
 def _canonical(location: str | None) -> Path | str | None:
     if location is None:
         return None
-    return location.rstrip("/") if is_store_url(location) else Path(location).resolve()
+    return location.rstrip("/") if is_store_url(location) else Path(location).expanduser().resolve()
 
 
 def _existing(field: str, value: str) -> str:

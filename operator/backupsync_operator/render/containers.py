@@ -27,6 +27,7 @@ from backupsync.lifecycle.types import ReplicaId, Role
 from backupsync.runtime import clean_stop, termination_message
 from backupsync.spec.pods import GPU_RESOURCES, value_at
 from backupsync.spec.quantities import parse_quantity
+from backupsync.spec.resume import describe_source
 from backupsync.spec.training import OptimizerSpec, steps_elementwise
 from backupsync_operator.render import installer, project
 from backupsync_operator.render.context import JobContext
@@ -186,6 +187,7 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
         shard_endpoint=f"tcp://*:{names.SHARD_CONTROL_PORT}" if context.shards else None,
         project_archive=project.archive_file(context) or UNSET,
         resumed_by=context.uid if takes_over else UNSET,
+        checkpoint_from=describe_source(context.job.spec) or UNSET,
     )
 
 

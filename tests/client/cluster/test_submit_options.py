@@ -249,6 +249,26 @@ def test_a_job_is_resumed_again_and_again_in_its_first_directory(fake, options, 
         started(fake, TRAINED)
 
 
+@pytest.mark.parametrize("first", ["", "--set checkpoint.from.job=first"])
+def test_a_resume_with_another_source_is_refused_before_the_job_is_replaced(fake, first):
+    failed_job(fake, f"{ON_CLAIM} {first}", "job.yaml")
+    before = fake.objects
+    result = submit(f"--resume {ON_CLAIM} --set checkpoint.from.job=better", "job.yaml")
+    assert mentions(
+        " ".join(result.stderr.split()), "spec.checkpoint.from = {job: better}", "remove the field"
+    )
+    assert result.exit_code != 0 and fake.objects == before
+
+
+@pytest.mark.parametrize("source", ["checkpoint.from.job=first", "training.initFrom=s3://bucket/model"])
+def test_the_original_source_can_be_left_out_at_one_resume_and_named_at_the_next(fake, source):
+    failed_job(fake, f"{ON_CLAIM} --set {source}", "job.yaml")
+    for options in ("", f"--set {source}"):
+        result = submit(f"--resume {ON_CLAIM} {options}", "job.yaml")
+        assert result.exit_code == 0, result.stderr
+        started(fake, TRAINED)
+
+
 def held_back(fake, reason, **status):
     """Give the job the status of one that the operator does not start, which has no defaults."""
     accepted = {"type": "Accepted", "status": "False", "reason": reason, "message": ""}

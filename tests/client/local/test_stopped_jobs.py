@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from documents import job_document
 from message_facts import mentions
+from msgspec import UNSET, structs
 from typer.testing import CliRunner
 
 from backupsync.errors import BackupSyncError
@@ -59,6 +60,8 @@ def from_path(path):
         (from_path("a"), from_path("b"), "spec.checkpoint.from"),
         ({}, from_path("b"), "spec.checkpoint.from"),
         ({}, from_path("missing/b"), "spec.checkpoint.from"),
+        (from_path("a"), from_path("missing/b"), "spec.checkpoint.from"),
+        ({"init_from": "a"}, from_path("missing/b"), "spec.checkpoint.from"),
         ({"init_from": "a"}, from_path("b"), "spec.checkpoint.from"),
     ],
 )
@@ -105,6 +108,45 @@ def test_a_job_that_started_from_another_resumes_only_with_that_one():
         start_and_stop(manifest(**{"from": {"job": "other"}}))
     source.remove()
     assert start_and_stop(job).read_job() == stored
+
+
+def from_job(name):
+    return manifest(**{"from": {"job": name}})
+
+
+def forget_the_sources_name(directory):
+    """Leave the state as versions wrote it that did not record `checkpoint.from.job`."""
+    directory.write_settings(structs.replace(directory.read_settings(), source_job=UNSET))
+
+
+@pytest.mark.parametrize(
+    ("checkpoint", "is_recorded"), [({}, True), ({"path": "elsewhere"}, True), ({}, False)]
+)
+def test_another_source_is_refused_also_if_no_job_has_that_name(checkpoint, is_recorded):
+    source = start_and_stop(manifest("first", **checkpoint))
+    location = source.read_settings().checkpoint_directory
+    directory = start_and_stop(from_job("first"))
+    if not is_recorded:
+        forget_the_sources_name(directory)
+    stored = directory.read_job()
+    source.remove()
+    with pytest.raises(BackupSyncError) as refusal:
+        start_and_stop(from_job("better"))
+    assert mentions(str(refusal.value), "spec.checkpoint.from.job = 'better'", location, "remove the field")
+    assert start_and_stop(from_job("first")).read_job() == stored
+
+
+def test_a_job_of_an_older_version_resumes_although_its_source_had_a_path_and_is_gone():
+    source = start_and_stop(manifest("first", path="elsewhere"))
+    start_and_stop(manifest("other"))
+    directory = start_and_stop(from_job("first"))
+    forget_the_sources_name(directory)
+    stored = directory.read_job()
+    with pytest.raises(BackupSyncError, match=r"spec\.checkpoint\.from\.job = 'other'"):
+        start_and_stop(from_job("other"))
+    assert start_and_stop(from_job("first")).read_job() == stored
+    source.remove()
+    assert start_and_stop(from_job("first")).read_job() == stored
 
 
 def call(*arguments):

@@ -87,6 +87,23 @@ def test_an_aggregator_learns_whether_it_follows_a_resume_or_only_a_lost_aggrega
     run(body)
 
 
+def test_the_aggregator_gets_the_source_as_the_user_wrote_it_to_record_and_to_compare(run):
+    async def body(cluster: Cluster) -> None:
+        async with cluster.operator():
+            await train(cluster, storing("first", storage="1Gi"))
+            await fail(cluster, "first")
+            uid = await train(cluster, storing(storage="1Gi", **{"from": {"job": "first"}}))
+            launch = launch_of(cluster, "digits-aggregator-1", AggregatorLaunch)
+            assert launch.checkpoint_from == "{job: first}"
+            await cluster.api.gone("backupsyncjobs", "digits")
+            await cluster.until("no pods", lambda: "digits-aggregator-1" not in cluster.pods())
+            await train(cluster, storing(storage="1Gi", resumeFrom=uid, **{"from": {"job": "better"}}))
+            launch = launch_of(cluster, "digits-aggregator-1", AggregatorLaunch)
+            assert launch.resumed_by and launch.parsed_job.spec.checkpoint.from_.job == "better"
+
+    run(body)
+
+
 def test_a_job_without_the_field_names_the_earlier_job_on_its_claim(run):
     async def body(cluster: Cluster) -> None:
         def notices():
