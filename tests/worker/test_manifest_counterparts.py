@@ -1,5 +1,6 @@
 """A script's optimizer, schedule, clipping and scaler are accepted only if the job does the same."""
 
+import linecache
 import re
 import textwrap
 
@@ -69,8 +70,10 @@ class Script:
             "push": self.push,
             "loss": self.loss,
         }
+        source = SCRIPT.format(before=textwrap.dedent(before), loop=loop, epoch=epoch, after=after)
+        linecache.cache["script.py"] = (len(source), None, source.splitlines(keepends=True), "script.py")
         try:
-            exec(SCRIPT.format(before=textwrap.dedent(before), loop=loop, epoch=epoch, after=after), names)
+            exec(compile(source, "script.py", "exec"), names)
         finally:
             self.check.close()
             names.clear()
@@ -200,6 +203,16 @@ def test_a_scheduler_that_steps_after_each_epoch_is_refused_before_the_first_gra
     script = Script(training)
     assert mentions(script.refusal(f"scheduler = {code}", "push()", epoch="scheduler.step()"), fact)
     assert script.pushed == []
+
+
+def test_a_scheduler_behind_a_condition_is_refused_only_once_it_steps():
+    before = "scheduler = StepLR(optimizer, 1)"
+    unused = Script()
+    unused.run(before, "push()", epoch="if epoch > 5: scheduler.step()")
+    assert (len(unused.pushed), unused.warnings) == (6, set())
+    used = Script()
+    assert mentions(used.refusal(before, "push()", epoch="if epoch == 0: scheduler.step()"), "StepLR")
+    assert len(used.pushed) == 3
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,6 @@ from typing import Any, Final
 from backupsync_worker.runtime.program_digests import is_user_file
 
 _READS: Final = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
-_VARIABLE_LOADS: Final = ("LOAD_FAST", "LOAD_NAME", "LOAD_GLOBAL", "LOAD_DEREF")
 _FRAMEWORKS: Final = frozenset({"torch", "lightning", "pytorch_lightning", "backupsync_worker"})
 
 
@@ -105,32 +104,3 @@ def _references(function: FunctionType) -> tuple[set[str], list[object]]:
                     read.add(step.argval)
             referenced.append(latest)
     return read, referenced
-
-
-def receivers_in_running_loops(method: str) -> Iterator[object]:
-    """Yield the objects whose `method` is called in any `for` loop that this thread is now running."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        steps = list(dis.get_instructions(frame.f_code)) if method in frame.f_code.co_names else []
-        position = frame.f_lasti
-        loops = (
-            each for each in steps if each.opname == "FOR_ITER" and each.offset <= position < each.argval
-        )
-        if outermost := next(loops, None):
-            body = [each for each in steps if outermost.offset <= each.offset < outermost.argval]
-            yield from _receivers(body, method, {**frame.f_globals, **frame.f_locals})
-        frame = frame.f_back
-
-
-def _receivers(steps: list[dis.Instruction], method: str, variables: dict[str, object]) -> Iterator[object]:
-    latest: object = None
-    for step in steps:
-        if step.opname in _READS:
-            if step.argval == method:
-                yield latest
-            latest = inspect.getattr_static(latest, step.argval, None)
-        elif any(load in step.opname for load in _VARIABLE_LOADS):
-            # One instruction may name two variables, and leaves the second on top of the stack.
-            latest = variables.get(step.argval[-1] if isinstance(step.argval, tuple) else step.argval)
-        elif step.opname != "EXTENDED_ARG":
-            latest = None

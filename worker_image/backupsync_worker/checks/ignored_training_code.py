@@ -25,7 +25,6 @@ from backupsync.reasons import Notice
 from backupsync.runtime.patches import Function, Patch
 from backupsync.spec import JobSpec
 from backupsync.spec.suggestions import kept_by_ddp_mode
-from backupsync_worker.checks.bytecode_search import receivers_in_running_loops
 from backupsync_worker.checks.manifest_counterparts import (
     KEPT,
     Counterparts,
@@ -33,6 +32,7 @@ from backupsync_worker.checks.manifest_counterparts import (
     is_declarable,
     only_measures,
 )
+from backupsync_worker.checks.running_loops import receivers_in_running_loops
 from backupsync_worker.tensors.model_checks import graph_leaves, graph_nodes
 
 _PACKAGES: Final = ("lightning", "pytorch_lightning")
