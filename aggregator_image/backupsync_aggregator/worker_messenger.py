@@ -8,7 +8,7 @@ from msgspec import UNSET, UnsetType
 from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
-from backupsync.wire.schema import ITEM_BYTES, Schema, shared_buffers
+from backupsync.wire.schema import Schema, shared_buffers
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.network.peers import Lease, Peer, Peers
 from backupsync_aggregator.network.transport import Sender, delta_messages
@@ -161,7 +161,7 @@ class Messenger:
         if peer.layout == schema.hash:
             return False
         if peer.memory is not None:
-            peer.memory = SharedMemory(shared_buffers(schema, ITEM_BYTES[self._spec.gradient_dtype])[1])
+            peer.memory = SharedMemory(shared_buffers(schema, schema.gradient_item_bytes(self._spec))[1])
         self._sender.send(peer, wire.Layout(schema.entries, peer.memory.region if peer.memory else None))
         peer.layout = schema.hash
         peer.frozen_sent = False

@@ -306,11 +306,6 @@ TRACE_INCOMPLETE = groups.TRAINING_WARNINGS.declare(
     "The trace could no longer be written. Reports and plots end at that point, but training continues.",
     remedy="Free space for it.",
 )
-GRADIENTS_ROUNDED = groups.TRAINING_WARNINGS.declare(
-    "GradientsRounded",
-    "The model's parameters are in double precision, but their gradients are sent in single precision.",
-    remedy="Set `aggregation.wire.dtype: float64` if that matters.",
-)
 TRAINS_ON_CPU = groups.TRAINING_WARNINGS.declare(
     "TrainsOnCpu",
     "The template requests a GPU or the machine has one, but torch cannot use it. The message names the "

@@ -80,7 +80,8 @@ class WireSpec(SpecModel):
     """Settings of the connection between the workers and the aggregator."""
 
     dtype: WireDtype = WireDtype.FLOAT32
-    """Data type in which gradients are sent. Use `float64` for double-precision models."""
+    """Data type in which gradients are sent. Without compression, `float32` becomes `float64` if most of the
+    model's parameter values are float64."""
     compression: Literal["None", "BFloat16", "Int8"] | None = None
     """BFloat16 cuts traffic to a half in both directions, and Int8 to a quarter: gradients are rounded, and
     parameters are sent as deltas. Both require dtype float32 and disable shared memory. Defaults to None."""

@@ -14,6 +14,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from backupsync.spec.aggregation import WireDtype, WireSpec
 from backupsync.wire.messages import Role, TensorEntry
 
 ITEM_BYTES: Final = {
@@ -147,6 +148,26 @@ class Schema:
     def gradient_elements(self) -> int:
         """The number of elements in the flat gradient."""
         return sum(elements(entry) for entry in self.trainable)
+
+    @cached_property
+    def _is_double(self) -> bool:
+        """Whether most parameter values are float64. This ignores their roles, which may change."""
+        parameters = [entry for entry in self.entries if entry.role != "buffer"]
+        doubles = [entry for entry in parameters if entry.dtype == "float64"]
+        return 2 * sum(map(elements, doubles)) > sum(map(elements, parameters))
+
+    def wire_for(self, wire: WireSpec) -> WireSpec:
+        """Return the manifest's `wire` settings, with float64 in place of float32 for a float64 model.
+
+        A few float64 values, such as a temperature from NumPy, do not double the traffic of the others.
+        """
+        if self._is_double and wire.dtype is WireDtype.FLOAT32 and not wire.compresses:
+            return wire.model_copy(update={"dtype": WireDtype.FLOAT64})
+        return wire
+
+    def gradient_item_bytes(self, wire: WireSpec) -> int:
+        """Return the size of one element of this model's gradient, before any Int8 encoding."""
+        return ITEM_BYTES[self.wire_for(wire).gradient_dtype]
 
     def section_bytes(self, slots: tuple[Slot, ...]) -> int:
         """Return the size in bytes of a flat array that holds these tensors, padded to the alignment."""

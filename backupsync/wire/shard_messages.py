@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.msgpack import Decoder
 
+from backupsync.spec.aggregation import WireDtype
 from backupsync.wire.messages import (
     Challenge,
     Detail,
@@ -321,6 +322,8 @@ class Restore(Message, tag="restore", frozen=True):
     """
 
     document: dict[str, Any]
+    dtype: WireDtype
+    """The job's `wire.dtype`, which depends on the whole model."""
 
 
 class ChangeRoles(Message, tag="change-roles", frozen=True):

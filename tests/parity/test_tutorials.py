@@ -25,10 +25,9 @@ PROGRAMS = [
 def test_a_tutorial_program_trains_as_in_plain_pytorch(name: str, workers: int, job: ThreadedJob) -> None:
     if name == "CarriedState" and workers > 1:
         pytest.skip("each worker carries its own state")
-    dtype = "float64" if name == "PhysicsInformed" else "float32"
     job.write(
         program={"entrypoint": f"parity_tutorials:{name}"},
-        aggregation={"workers": workers, "backupWorkers": 0, "wire": {"dtype": dtype}},
+        aggregation={"workers": workers, "backupWorkers": 0},
         training={"iterations": 8, "batchSize": 8, "optimizer": ADAM},
         checkpoint={"path": str(job.directory / "out")},
         runPolicy={"backoffLimit": 0},

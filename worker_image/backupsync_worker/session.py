@@ -38,7 +38,6 @@ from backupsync_worker.tensors.device_selection import describe_devices, device,
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.local_parameters import local_parameter_names
-from backupsync_worker.tensors.model_layout import warn_of_rounding
 from backupsync_worker.tensors.random_tensors import RANDOM_TENSORS
 from backupsync_worker.tensors.seeding import seed_everything
 from backupsync_worker.tensors.starting_weights import load_starting_weights, warn_of_missing_weights
@@ -251,7 +250,7 @@ class Session:
             program=self.program,
         )
         flat.state.keeps_changes = self.custom_loop
-        warn_of_rounding(model, self._spec, self.notice)
+        flat.wire_dtype = flat.schema.wire_for(wire).gradient_dtype
         if flat.changes is not None:
             flat.changes.custom_loop = self.custom_loop
         self._member.set_device(describe_devices(model, self.processes))

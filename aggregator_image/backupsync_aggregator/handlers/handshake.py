@@ -10,7 +10,7 @@ from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
 from backupsync.wire.auth import Authenticator
 from backupsync.wire.frames import Buffer, Rejected
-from backupsync.wire.schema import ITEM_BYTES, Schema, shared_buffers
+from backupsync.wire.schema import Schema, shared_buffers
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.network import admission
@@ -296,7 +296,7 @@ class Handshake:
         if not self._identity.shares_memory:
             return None
         try:
-            return SharedMemory(shared_buffers(schema, ITEM_BYTES[self._identity.wire.gradient_dtype])[1])
+            return SharedMemory(shared_buffers(schema, schema.gradient_item_bytes(self._identity.wire))[1])
         except OSError as error:
             _log.warning(
                 "cannot allocate shared memory, so the worker will send its gradients over the socket: %s",

@@ -12,7 +12,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.spec import WireSpec
 from backupsync.wire.frames import Buffer, Rejected
 from backupsync.wire.messages import Initial, InitialDone, RefusalCode
-from backupsync.wire.schema import ITEM_BYTES, Schema, chunks, gradient_chunks, shared_buffers, shared_ranges
+from backupsync.wire.schema import Schema, chunks, gradient_chunks, shared_buffers, shared_ranges
 
 _SMALL: Final = 8192
 """The size in bytes up to which a received payload is copied before it is kept. This is the size of libzmq's
@@ -111,7 +111,7 @@ class GradientLayout:
 
     def __init__(self, schema: Schema, wire: WireSpec) -> None:
         self.schema = schema
-        item_bytes = ITEM_BYTES[wire.gradient_dtype]
+        item_bytes = schema.gradient_item_bytes(wire)
         sizes = [slot.size * item_bytes for slot in schema.gradient]
         self.gradient_bytes = sum(sizes)
         self.buffer_bytes = schema.section_bytes(schema.buffer_section)

@@ -30,7 +30,7 @@ def state_messages(state: ShardState, *, copy: bool) -> Iterator[Sequence[Part]]
             if changes:
                 piece = bytes(piece)
             yield encode(shard.Write(entry, offset), piece if size else None)
-    yield encode(shard.Restore(describe(state.model)))
+    yield encode(shard.Restore(describe(state.model), state.wire.dtype))
 
 
 def mean_message(number: int, piece: Buffer, *, last: bool) -> Sequence[Part]:

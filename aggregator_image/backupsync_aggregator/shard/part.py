@@ -276,7 +276,9 @@ class PartServer:
         trim_memory()
         context = self._shard
         if isinstance(message, shard.Serve):
-            self.workers = WorkerServer(context.listener, context.wire, context.key, message.nonce)
+            self.workers = WorkerServer(
+                context.listener, lambda: self._state.wire, context.key, message.nonce
+            )
         else:
             link = context.connect(message.endpoint)
             self._filling = not self._state.filled

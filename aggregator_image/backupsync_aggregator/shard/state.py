@@ -111,7 +111,8 @@ class ShardState:
         self._spec = spec
         self._threads = threads
         self._writer = writer or CheckpointWriter(None)
-        self.mean_dtype = sum_dtype(DTYPES[spec.aggregation.wire.gradient_dtype])
+        self.wire = spec.aggregation.wire
+        """The manifest's settings, with the dtype that the aggregator has chosen for the model."""
         self._pool = ThreadPoolExecutor(threads)
         self._model: ModelState | None = None
         self._written: dict[str, torch.Tensor] = {}
@@ -122,6 +123,11 @@ class ShardState:
         """A cache of the shard's parameters and optimizer state, under their keys in a checkpoint. It is
         reset to None whenever they change."""
         self._mean: GradientMean | None = None
+
+    @property
+    def mean_dtype(self) -> torch.dtype:
+        """The dtype of the mean gradient."""
+        return sum_dtype(DTYPES[self.wire.gradient_dtype])
 
     @property
     def filled(self) -> bool:
@@ -156,6 +162,7 @@ class ShardState:
             key: bytes_of(tensor) for key, tensor in tensors.items() if key.startswith("snapshot.")
         }
         self._model = restore(self._spec, message.document, tensors)
+        self.wire = self.wire.model_copy(update={"dtype": message.dtype})
 
     def change_roles(self, message: shard.ChangeRoles) -> None:
         """Convert the state after a change of which tensors are trained or frozen. Raises BackupSyncError."""
@@ -213,7 +220,7 @@ class ShardState:
         The mean is computed later, piece by piece, when it is used.
         """
         schema = self.model.schema
-        dtype = DTYPES[self._spec.aggregation.wire.gradient_dtype]
+        dtype = DTYPES[self.wire.gradient_dtype]
         gradients = [_gradient_of(schema, dtype, *term) for term in zip(terms, chunks, strict=True)]
         self._mean = GradientMean(schema, gradients)
 

@@ -1,7 +1,7 @@
 """A shard's side of its connections to workers: it collects their gradients and sends them parameters."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -64,12 +64,13 @@ class WorkerServer:
     It also sends messages to the mirror, the second shard that holds this part.
     """
 
-    def __init__(self, link: Link, wire: WireSpec, key: bytes, nonce: bytes) -> None:
+    def __init__(self, link: Link, wire: Callable[[], WireSpec], key: bytes, nonce: bytes) -> None:
         self.completed: list[tuple[int, bool]] = []
         """The gradients that have arrived in full and are not yet reported to the aggregator, each as its
         serial number and whether all its values are finite."""
         self._link = link
         self._wire = wire
+        """Returns the job's settings, whose dtype is known only once the shard holds its part."""
         self._key = key
         self._nonce = nonce
         self._connections: dict[int, Connection] = {}
@@ -177,11 +178,12 @@ class WorkerServer:
             return
         if chunk.serial <= self._attached[route].discarded:
             return
+        wire = self._wire()
         try:
-            data = decode_gradient(self._wire, payload, chunk.pieces)
+            data = decode_gradient(wire, payload, chunk.pieces)
         except ValueError as error:
             raise Rejected(RefusalCode.MALFORMED, str(error)) from error
-        values = torch.frombuffer(detached(data), dtype=DTYPES[self._wire.gradient_dtype])
+        values = torch.frombuffer(detached(data), dtype=DTYPES[wire.gradient_dtype])
         if chunk.serial not in self._gradients:
             self._gradients[chunk.serial] = _Gradient(chunk.total)
         gradient = self._gradients[chunk.serial]

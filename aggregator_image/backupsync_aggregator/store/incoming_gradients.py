@@ -80,10 +80,10 @@ class IncomingGradients:
         self.discarded = 0
         """The number of gradient chunks that were ignored, because they belonged to a mini-batch that was not
         expected from their worker."""
-        self._wire = wire
+        self._wire = schema.wire_for(wire)
         self._buffers_are_valid = buffers_are_valid
         self._own_buffers: Callable[[], torch.Tensor] | None = None
-        self._dtype: torch.dtype = getattr(torch, wire.gradient_dtype)
+        self._dtype: torch.dtype = getattr(torch, self._wire.gradient_dtype)
         self._chunk_bytes = wire.chunk_bytes
         self._layout = GradientLayout(schema, wire)
         self._receiving: dict[MemberId, IncomingGradient] = {}

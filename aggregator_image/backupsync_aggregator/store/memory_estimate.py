@@ -236,7 +236,7 @@ def _step_reserve(spec: JobSpec, parts: list[_Sizes]) -> int:
 def _sizes(spec: JobSpec, schema: Schema, workers: int, optimizer_bytes: Mapping[str, float]) -> _Sizes:
     wire = spec.aggregation.wire
     parameters = schema.section_bytes(schema.moving)
-    gradient = schema.gradient_elements * ITEM_BYTES[wire.gradient_dtype]
+    gradient = schema.gradient_elements * schema.gradient_item_bytes(wire)
     mean = max(gradient, schema.gradient_elements * ITEM_BYTES["float32"])
     delta = schema.gradient_elements if wire.packs else gradient
     stepped = schema.trainable

@@ -111,7 +111,8 @@ class ShardCheckpoints:
         scalars = self._scatter_optimizer(writer, saved)
         updates = saved.document["updates"]
         documents = map(partial(build_document, spec), self._partition.parts, repeat(updates), scalars)
-        require_success(self._parts.ask_all(map(shard.Restore, documents)))
+        dtype = self._schema.wire_for(spec.aggregation.wire).dtype
+        require_success(self._parts.ask_all(map(shard.Restore, documents, repeat(dtype))))
 
     def save(
         self, own: SavedState, buffer_section: bytes, folder: str, copied: CopiedParts | None = None

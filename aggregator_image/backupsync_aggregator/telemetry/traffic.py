@@ -4,7 +4,7 @@ from typing import Final
 
 from backupsync.spec import AggregationSpec
 from backupsync.trace import Traffic
-from backupsync.wire.schema import ITEM_BYTES, Schema
+from backupsync.wire.schema import Schema
 
 _ONE_HOST: Final = ("ipc://", "tcp://127.", "tcp://localhost:", "tcp://[::1]:")
 
@@ -18,7 +18,7 @@ def traffic_of(
     `iteration` and `at` are the line's iteration and timestamp.
     """
     wire = aggregation.wire
-    gradient = schema.gradient_elements * (1 if wire.packs else ITEM_BYTES[wire.gradient_dtype])
+    gradient = schema.gradient_elements * (1 if wire.packs else schema.gradient_item_bytes(wire))
     trainable = gradient if wire.compresses else schema.section_bytes(schema.moving[: len(schema.trainable)])
     return Traffic(
         at=at,

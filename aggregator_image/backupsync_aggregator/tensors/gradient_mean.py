@@ -135,8 +135,8 @@ class GradientMean:
         self._weights = [
             gradient.scale * weight / total for gradient, weight in zip(gradients, weights, strict=True)
         ]
-        self._dtype = sum_dtype(next((part.dtype for part in gradients[0].flat), torch.float32))
-        self._is_wide = all(part.dtype is self._dtype for part in gradients[0].flat)
+        self.dtype = sum_dtype(next((part.dtype for part in gradients[0].flat), torch.float32))
+        self._is_wide = all(part.dtype is self.dtype for part in gradients[0].flat)
         self._absent_in_all = _absent_in_all(gradients)
         whole = all(gradient.scale == 1 and not gradient.absent for gradient in gradients)
         self._is_pair = whole and len(gradients) == 2 and any(self._weights)
@@ -162,7 +162,7 @@ class GradientMean:
         if parts is None:
             parts = tuple(Part(position, 0, slot.size) for position, slot in enumerate(self._slots))
         if scratch is None:
-            scratch = ScratchBuffer(self._schema, self._schema.gradient_elements, self._dtype)
+            scratch = ScratchBuffer(self._schema, self._schema.gradient_elements, self.dtype)
         place = scratch.place(parts)
         # Storing the method in an attribute would create a reference cycle.
         write = self._lerp_pair if self._is_pair else self._weighted_sum

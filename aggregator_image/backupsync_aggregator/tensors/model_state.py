@@ -36,7 +36,6 @@ from backupsync_aggregator.tensors.gradient_mean import (
     GradientMean,
     ScratchBuffer,
     WeightedGradient,
-    sum_dtype,
 )
 from backupsync_aggregator.tensors.learning_rate import LearningRate
 from backupsync_aggregator.tensors.optimizer_step import OptimizerPiece, PiecewiseOptimizer, Scalar, Scalars
@@ -105,6 +104,7 @@ class ModelState:
         self._scratch: list[ScratchBuffer] = []
         """The reusable memory in which the mean gradient is computed piece by piece, one buffer for each
         update thread."""
+        self._scratch_dtype = torch.float32
         self._publish_next()
         self.quantized = self._quantize(None)
         """The aggregator's record of the quantized parameters that the workers hold; None unless parameters
@@ -219,6 +219,7 @@ class ModelState:
         def add_square(step: OptimizerPiece, scratch: ScratchBuffer) -> None:
             squares.append(mean.square(step.piece.parts, scratch))
 
+        self._use_dtype_of(mean)
         run_in_order(add_square, self._stepper.steps, self._pool, self._scratch_for(threads or self.threads))
         return math.fsum(squares)  # which is exact, and so the same in any order
 
@@ -256,6 +257,7 @@ class ModelState:
             if self.average is not None:
                 self.average.lerp_piece(self.masters, 1 - decay, step.piece, masks=masks)
 
+        self._use_dtype_of(mean)
         self._publish_next(change, threads or self.threads, rescaled, reads)
         self.updates += 1
         if self.quantized is not None:
@@ -362,15 +364,19 @@ class ModelState:
     def _step_offsets(self) -> list[int]:
         return [self.masters.offset_of(step.piece) for step in self._stepper.steps]
 
+    def _use_dtype_of(self, mean: GradientMean) -> None:
+        if mean.dtype is not self._scratch_dtype:
+            self._scratch_dtype = mean.dtype
+            self._scratch.clear()
+
     def _scratch_for(self, threads: int) -> list[ScratchBuffer]:
         """Return one scratch buffer for each thread that the optimizer step uses.
 
         That is at least one, and otherwise no more than `threads` or the number of parameter slices to step.
         """
         count = max(1, min(threads, len(self._stepper.steps)))
-        dtype = sum_dtype(getattr(torch, self.spec.aggregation.wire.gradient_dtype))
         while len(self._scratch) < count:
-            self._scratch.append(ScratchBuffer(self.schema, self._stepper.largest, dtype))
+            self._scratch.append(ScratchBuffer(self.schema, self._stepper.largest, self._scratch_dtype))
         return self._scratch[:count]
 
     def _append_buffers(self, page: Page) -> None:

@@ -1550,7 +1550,8 @@ spec:
                     properties:
                       dtype:
                         description: >-
-                          Data type in which gradients are sent. Use `float64` for double-precision models.
+                          Data type in which gradients are sent. Without compression, `float32` becomes
+                          `float64` if most of the model's parameter values are float64.
                         type: string
                         enum:
                         - float64

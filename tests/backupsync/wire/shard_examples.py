@@ -4,6 +4,7 @@ from typing import get_args
 
 from msgspec.msgpack import Decoder
 
+from backupsync.spec.aggregation import WireDtype
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.messages import TensorEntry
 
@@ -26,7 +27,7 @@ QUESTIONS = (
     shard.ListState(),
     shard.Read(TENSOR.name, offset=16, size=32),
     shard.Save("checkpoint/part.safetensors"),
-    shard.Restore({"updates": 7}),
+    shard.Restore({"updates": 7}, WireDtype.FLOAT64),
     shard.ChangeRoles((TENSOR,)),
     shard.AskCopy(shard.Read(TENSOR.name, offset=16, size=32)),
 )

@@ -281,6 +281,7 @@ class ShardedJob:
         with ExitStack() as stack:
             stack.callback(member.close, "the program ended")
             flat = FlatModel(model, wire.gradient_dtype, wire.chunk_bytes)
+            flat.wire_dtype = flat.schema.wire_for(wire).gradient_dtype
             flat.changes.custom_loop = True
 
             def evaluate(copy: nn.Module) -> dict[str, float]:

@@ -53,7 +53,7 @@ from backupsync.wire.messages import (
     Timing,
 )
 from backupsync.wire.quantization import encode_gradient, piece_sizes
-from backupsync.wire.schema import ITEM_BYTES, Schema, chunks, shared_buffers
+from backupsync.wire.schema import Schema, chunks, shared_buffers
 from backupsync.wire.shared_memory import ReadOnlyMapping
 from backupsync.zmq_client import ConnectionLost, Link
 from backupsync_worker.connection.inbox import Inbox
@@ -308,7 +308,7 @@ class Membership:
         `data` starts at byte `offset` of the flat gradient, whose tensors `schema` lists. Raises
         ConnectionLost.
         """
-        item_bytes = ITEM_BYTES[self._wire.gradient_dtype]
+        item_bytes = schema.gradient_item_bytes(self._wire)
         begin = offset // item_bytes
         for message in self.gradient_messages(assign, schema, begin, begin + len(data) // item_bytes):
             sizes = [stop - start for start, stop in message.ranges]
@@ -332,7 +332,7 @@ class Membership:
 
         Each has a `send` function, which takes the encoded values. Raises ConnectionLost.
         """
-        offset = begin * ITEM_BYTES[self._wire.gradient_dtype]
+        offset = begin * schema.gradient_item_bytes(self._wire)
         sizes = _piece_sizes(schema, begin, end) if self._wire.packs else ()
         chunk = Chunk(assign.iteration, assign.ticket, offset, sizes)
         ranges = list(pairwise(accumulate(sizes or [end - begin], initial=begin)))
@@ -473,7 +473,7 @@ class Membership:
             raise mapping_error
 
     def _map(self, gradient: Region | None, schema: Schema) -> SharedMemoryMappings:
-        buffers = shared_buffers(schema, ITEM_BYTES[self._wire.gradient_dtype])
+        buffers = shared_buffers(schema, schema.gradient_item_bytes(self._wire))
         return SharedMemoryMappings(gradient if self._can_map else None, buffers)
 
     def _mapped(self, region: Region) -> ReadOnlyMapping:

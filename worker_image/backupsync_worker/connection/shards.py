@@ -35,7 +35,7 @@ from backupsync.wire.messages import (
     ShardUnreachable,
 )
 from backupsync.wire.partition import GradientPart, Partition
-from backupsync.wire.schema import ITEM_BYTES, Schema
+from backupsync.wire.schema import Schema
 from backupsync.zmq_client import SLICE, ConnectionLost, Link
 from backupsync_worker.connection.inbox import Inbox, ShardedInbox
 from backupsync_worker.connection.membership import (
@@ -162,7 +162,7 @@ class ShardedMembership(Membership):
         """
         if self._shards is None or isinstance(assign.serial, UnsetType):
             raise ConnectionLost(_NO_SHARDS)
-        offset = begin * ITEM_BYTES[self._wire.gradient_dtype]
+        offset = begin * schema.gradient_item_bytes(self._wire)
         messages = []
         partition, parts = self._split(schema, begin, end)
         for index, part in parts.items():

@@ -62,7 +62,8 @@ class FlatModel(ModelLayout):
         self.device = next((p for p in model.parameters() if not p.is_cpu), self.trainable[0]).device
         """The device for the model's inputs: that of its first parameter on a GPU, if it has one."""
         self.loss_scaler = LossScaler()
-        self._wire_dtype = str(wire_dtype)
+        self.wire_dtype = wire_dtype
+        """The dtype in which gradients are sent. It may be changed until the first one is computed."""
         self._chunk_bytes = chunk_bytes
         self._mapped: MappedParameters | None = None
         self._outdated: MappedParameters | None = None
@@ -85,7 +86,7 @@ class FlatModel(ModelLayout):
         """
         if self._push is None:
             slots = self.schema.gradient
-            self._push = GradientPush(slots, self.trainable, self._wire_dtype, self._chunk_bytes)
+            self._push = GradientPush(slots, self.trainable, str(self.wire_dtype), self._chunk_bytes)
         return self._push
 
     def initial(self) -> tuple[memoryview, memoryview]:

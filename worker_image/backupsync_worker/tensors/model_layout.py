@@ -8,9 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from backupsync import reasons
 from backupsync.errors import ProgramError
-from backupsync.spec import JobSpec, suggestions
 from backupsync.wire.messages import Role, TensorEntry
 from backupsync.wire.schema import TRAINED, Schema, Slot
 from backupsync_worker.tensors.device import DTYPES
@@ -253,19 +251,6 @@ def _buffer_remedy(tensor: Tensor) -> str:
     """Return the advice to use `persistent=False` for an error about a buffer; "" for a parameter."""
     remedy = ", or register it with persistent=False so that each worker keeps its own"
     return "" if isinstance(tensor, nn.Parameter) else remedy
-
-
-def warn_of_rounding(model: nn.Module, spec: JobSpec, notice: reasons.Notice) -> None:
-    """Report a warning through `notice` if float64 gradients would be sent in a lower precision."""
-    wire_dtype = spec.aggregation.wire.dtype
-    if wire_dtype != "float64" and any(
-        p.requires_grad and p.dtype == torch.float64 for p in model.parameters()
-    ):
-        fact = f"the parameters are float64, but their gradients are sent as {wire_dtype}"
-        remedy = "set aggregation.wire.dtype to float64"
-        if not suggestions.if_accepted(spec, {"aggregation.wire.dtype": "float64"}):
-            remedy += " and remove aggregation.wire.compression"
-        notice(reasons.GRADIENTS_ROUNDED, fact, remedy)
 
 
 def _refuse_tensor(name: str, tensor: Tensor) -> None:
