@@ -72,8 +72,11 @@ PROGRAM_REFUSED = groups.FAILED.declare(
 PROGRAM_DIFFERS = groups.FAILED.declare(
     "ProgramDiffers",
     "The program [was edited](failures.md#an-edited-program) while the job ran, so its new workers were "
-    "turned away, and too few others were left to train. The job has written a checkpoint.",
-    remedy=f"The message names what differs. Undo the edit, unless the job should go on with it. {_RESUME}",
+    "turned away, and too few others were left to train. Workers with [other frozen "
+    "parameters](../advanced/gpus.md#large-frozen-models) are turned away too, even after a resume. The job "
+    "has written a checkpoint.",
+    remedy="The message names what differs. Restore the frozen parameters, and undo an edit unless the job "
+    f"should go on with it. {_RESUME}",
 )
 GPU_UNUSABLE = groups.FAILED.declare(
     "GpuUnusable",

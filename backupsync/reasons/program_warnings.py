@@ -15,13 +15,6 @@ COMPILED_KEYS = groups.PROGRAM_WARNINGS.declare(
     remedy="Remove that prefix before `load_state_dict` of an uncompiled model, or compile with "
     "`model.compile()`. `initFrom` and `checkpoint.from` accept both.",
 )
-FROZEN_PARAMETERS_DIFFER = groups.PROGRAM_WARNINGS.declare(
-    "FrozenParametersDiffer",
-    "With `training.frozenParameters: Local`, a worker has loaded other frozen weights "
-    "than the job had before it resumed.",
-    remedy="Make every process load the same base model, for example by pinning its revision, and train "
-    "again.",
-)
 PROGRAM_CHANGED = groups.PROGRAM_WARNINGS.declare(
     "ProgramChanged",
     "The job resumed with program files that differ from those its checkpoint was trained with.",

@@ -1,11 +1,17 @@
 """With `training.frozenParameters: Local`, frozen weights never reach the aggregator or the job's files."""
 
+import sys
+
 import pytest
 import torch
 from message_facts import mentions
 from real_jobs.local_job import TINY
 from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
+
+from backupsync import load_model
+from backupsync.errors import CheckpointError
+from backupsync.trace import Gradient
 
 PROGRAM = (
     TINY
@@ -70,10 +76,90 @@ def test_a_job_starts_from_the_checkpoint_of_either_kind(job, trained, source):
     torch.testing.assert_close(weights(job), weights(trained["Local"]))
 
 
-def test_resuming_with_another_base_model_is_reported(job):
-    assert write(job).run() == 0, job.explain()
-    assert write(job, args={"base": 2.0}, iterations=12).run(resume=True) == 0, job.explain()
-    assert mentions(str(job.report), "different frozen parameters", "resumed")
+WORDS = """
+import os, pathlib, torch
+from backupsync import Program
+
+
+class Words(Program):
+    def model(self):
+        order = pathlib.Path(__file__).with_name("words.txt").read_text().split()
+        if order == ["in-each-process"]:
+            order = [*range(7), os.getpid()]
+        table = (torch.tensor([float(word) for word in order])[:, None] * torch.arange(16) + 1).sin()
+        return torch.nn.Sequential(torch.nn.Embedding.from_pretrained(table), torch.nn.Linear(16, 8))
+
+    def dataset(self):
+        return [index % 8 for index in range(512)]
+
+    def loss(self, model, batch):
+        return torch.nn.functional.cross_entropy(model(batch), batch)
+"""
+IN_ORDER = "0 1 2 3 4 5 6 7"
+
+
+def write_words(job, words, iterations=30, **sections):
+    (job.directory / "words.py").write_text(WORDS)
+    (job.directory / "words.txt").write_text(words)
+    optimizer = {"name": "AdamW", "lr": 0.1}
+    return job.write(
+        program={"entrypoint": "words:Words"},
+        training={"frozenParameters": "Local", "iterations": iterations, "optimizer": optimizer},
+        checkpoint={"path": str(job.directory / "out")},
+        **{"aggregation": {"workers": 1}} | sections,
+    )
+
+
+@pytest.fixture
+def accuracy(monkeypatch):
+    def of(job):
+        model = load_model(job.manifest, job.directory / "out" / "model.safetensors")
+        return (model(torch.arange(8)).argmax(1) == torch.arange(8)).float().mean().item()
+
+    monkeypatch.setattr(sys, "path", sys.path[:])
+    yield of
+    sys.modules.pop("words", None)
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_table_in_another_order_is_refused_by_load_model_and_by_a_resume(job, accuracy, shards):
+    aggregation = {"workers": 1, "shards": shards}
+    assert write_words(job, IN_ORDER, aggregation=aggregation).run() == 0, job.explain()
+    assert accuracy(job) == 1
+    file = job.directory / "out" / "model.safetensors"
+    good = file.read_bytes()
+
+    write_words(job, IN_ORDER[::-1], 31, aggregation=aggregation)
+    with pytest.raises(CheckpointError, match="other frozen parameters"):
+        accuracy(job)
+    assert job.run(resume=True) == 1, job.explain()
+    assert mentions(failed_with(job)[1], "different frozen parameters", "same base model")
+    assert file.read_bytes() == good
+
+    assert write_words(job, IN_ORDER, 31, aggregation=aggregation).run(resume=True) == 0, job.explain()
+    assert [line.iteration for line in job.updates()] == list(range(31))
+    assert accuracy(job) == 1
+
+
+def test_a_new_worker_with_a_table_in_another_order_joins_only_once_that_is_undone(job):
+    write_words(job, IN_ORDER, 10**7, aggregation={"workers": 1, "backupWorkers": 1}).start()
+    job.wait_for_iteration(1)
+    job.wait_until_accepted(1, 1)
+    job.wait_until_accepted(0, 1)
+    (job.directory / "words.txt").write_text(IN_ORDER[::-1])
+    job.kill(job.worker_pid(1))
+    job.wait(lambda: job.status.refused_at is not None)
+    assert mentions(job.status.remarks[0].message, "worker 1", "different frozen parameters")
+    (job.directory / "words.txt").write_text(IN_ORDER)
+    job.wait(lambda: job.status.refused_at is None)
+    assert job.stop() == 130, job.explain()
+    assert not [line for line in job.lines(Gradient) if (line.rank, line.attempt) == (1, 2)]
+
+
+def test_the_processes_of_a_worker_must_load_the_same_table(job):
+    write_words(job, "in-each-process", worker={"processes": 2}, runPolicy={"backoffLimit": 0})
+    assert job.run() == 1
+    assert mentions(failed_with(job)[1], "spec.worker.processes", "different frozen parameters", "same base")
 
 
 def test_unfreezing_is_an_error_that_names_the_remedy(job):

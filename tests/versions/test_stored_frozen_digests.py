@@ -11,7 +11,7 @@ import pytest
 import torch
 from message_facts import mentions
 from real_jobs.local_job import jobs_of
-from real_jobs.threaded_job import ThreadedJob
+from real_jobs.threaded_job import ThreadedJob, failed_with
 from safetensors.torch import load_file
 
 from backupsync import load_model
@@ -68,3 +68,12 @@ def test_the_checkpoint_resumes_to_the_same_model_whose_file_then_knows_the_orde
     with pytest.raises(CheckpointError) as raised:
         load_model(job.manifest, file, settings={"program.args.reverse": True})
     assert mentions(str(raised.value), "other frozen parameters")
+
+
+@pytest.mark.integration
+def test_the_checkpoint_refuses_other_frozen_parameters(stopped):
+    job = stopped({"scale": 2})
+    assert job.run(resume=True) == 1, job.explain()
+    assert mentions(failed_with(job)[1], "different frozen parameters")
+    assert not job.updates()
+    assert not (job.home.checkpoints / MODEL).exists()

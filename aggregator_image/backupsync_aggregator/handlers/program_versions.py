@@ -19,7 +19,8 @@ class ProgramVersions:
     """Refuses workers whose files differ from the job's, and warns about changes at a resume.
 
     The first worker that reports a file fixes its version until the job is next resumed. Checkpoints pass
-    those versions on to an aggregator that replaces this one, whose first worker may be a new one.
+    those versions on to an aggregator that replaces this one, whose first worker may be a new one. The
+    frozen parameters are fixed for good, because the trained ones fit only those.
     """
 
     def __init__(self, progress: Mapping[str, Any], session: str) -> None:
@@ -29,7 +30,8 @@ class ProgramVersions:
         self._resumed_at: int = progress.get("iteration", 0)
         """The iteration at which the job resumed. A warning about changed code or data names it, because the
         warning stays in the status after later resumes."""
-        fixed_names = progress.get("program_fixed", {}).get(session, ())
+        frozen_names = sorted(_FROZEN.intersection(self._before))
+        fixed_names = [*progress.get("program_fixed", {}).get(session, ()), *frozen_names]
         self._fixed = {name: self._before[name] for name in fixed_names}
         """The hex digest that every worker must have for each file, by name."""
         self._outputs = {name for name, digest in self._before.items() if digest == _OUTPUT}
@@ -65,21 +67,13 @@ class ProgramVersions:
         self._outputs.update(name for name, digest in files.items() if digest is None)
         if wire.EXAMPLE_LENGTHS in differing:
             return [_other_lengths(worker)]
-        remarks = [remark for remark in self._changes(worker, new) if remark.reason not in self._warned]
+        remarks = [remark for remark in self._changes(new) if remark.reason not in self._warned]
         self._warned.update(remark.reason for remark in remarks)
         return remarks
 
-    def _changes(self, worker: str, new: Mapping[str, str]) -> Iterator[Remark]:
+    def _changes(self, new: Mapping[str, str]) -> Iterator[Remark]:
         """Yield warnings about `new` digests that differ from the checkpoint's."""
         changed = [name for name, digest in new.items() if self._before.get(name, digest) != digest]
-        if _FROZEN.intersection(changed):
-            changed = [name for name in changed if name not in _FROZEN]
-            yield Remark(
-                reasons.FROZEN_PARAMETERS_DIFFER,
-                f"{worker} has loaded different frozen parameters than the job had before it resumed",
-                "make every process load the same base model, for example by pinning its revision, and "
-                "retrain; or set spec.training.frozenParameters to Synchronized",
-            )
         if wire.EXAMPLE_LENGTHS in changed:
             changed.remove(wire.EXAMPLE_LENGTHS)
             yield Remark(
@@ -108,8 +102,8 @@ def _refuse_other_program(differing: list[str]) -> None:
     if _FROZEN.intersection(differing):
         raise Rejected(
             wire.RefusalCode.PROGRAM,
-            f"{OTHER_PROGRAM}: it has loaded different frozen parameters; make every process load the same "
-            "base model, for example by pinning its revision",
+            f"{OTHER_PROGRAM}: it has loaded different frozen parameters than the job trains with; load the "
+            "same base model in the same dtype, for example by pinning its revision, or start a new job",
         )
 
 

@@ -15,6 +15,7 @@ from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.reasons import Notice
 from backupsync.wire.buffer_rules import is_averaged
+from backupsync.wire.messages import LOCAL_PARAMETERS
 from backupsync.wire.schema import NUMBER_PREFIX, Schema, union
 from backupsync_worker.multiprocess.coordination import WorkerGroup, delay_connection_errors, mismatch_error
 from backupsync_worker.telemetry.logged_values import ProcessLog
@@ -170,6 +171,11 @@ class GradientCombiner:
             if schema.hash != flat.schema.hash:
                 fact = f"have different models: {flat.schema.difference(schema)}"
                 raise mismatch_error(group.local_rank, fact, "build the same model in each process")
+        if flat.local and flat.changes is not None:
+            digest = flat.changes.local.digests()[LOCAL_PARAMETERS]
+            if len(set(group.all_gather("attach", digest))) > 1:
+                fact = "have loaded different frozen parameters"
+                raise mismatch_error(group.local_rank, fact, "load the same base model in each process")
         self._reducer = AllReducer(group, flat.device)
         self._equal_losses = 0
 
