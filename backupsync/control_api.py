@@ -375,6 +375,8 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     """The message or traceback that explains why the latest evaluation has no result; else empty."""
     suspension_problem: str = ""
     """Why the checkpoint of a suspension has failed. Training continues until a checkpoint succeeds."""
+    is_saving: bool = False
+    """Whether the aggregator was asked to suspend or stop, and is still working on its last checkpoint."""
     members: tuple[MemberStatus, ...] = ()
     supervisors: tuple[SupervisorStatus, ...] = ()
     """In a DDP job with `program.resumes`, the reports of the processes that start and stop the ranks in each

@@ -16,7 +16,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 import msgspec
 
-from backupsync.control_api import AggregatorStatus, Desired, LiveSettings
+from backupsync.control_api import SHARD_LOST, AggregatorStatus, Desired, LiveSettings
 from backupsync.file_status import is_file
 from backupsync.launch_config import AggregatorLaunch
 from backupsync.upload import archive
@@ -101,7 +101,18 @@ class Mailbox:
         status = self._status
         self._read_at = time.monotonic()
         self.end_seen = self.end_seen or (status is not None and status.phase in _ENDS)
+        if status is not None and self._is_saving(status):
+            return msgspec.structs.replace(status, is_saving=True)
         return status
+
+    def _is_saving(self, status: AggregatorStatus) -> bool:
+        """Whether the event loop writes the checkpoint of a stop, or completes the iteration before it.
+
+        The loop cannot say so in `status`, because it publishes none while it writes.
+        """
+        if not (self._latest.suspend or self._latest.stop) or status.phase in _ENDS:
+            return False
+        return self._writing or (self.alive and status.phase == "Training" and status.reason != SHARD_LOST)
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:

@@ -216,7 +216,7 @@ SUSPENDED = groups.SUSPENDED.declare(
 SUSPENDING = groups.SUSPENDED.declare(
     "Suspending",
     "The job is being suspended, or its queue is evicting it. The aggregator completes the current "
-    "iteration and writes a checkpoint. The operator waits up to `spec.runPolicy.suspendGraceSeconds` for "
+    "iteration and writes a checkpoint. The operator waits for "
     "that checkpoint, then deletes the pods.",
     also=[groups.AGGREGATOR_STATES, groups.EVENTS],
 )

@@ -201,7 +201,7 @@ NO_SIGTERM_HANDLER = groups.PROGRAM_WARNINGS.declare(
 )
 GRACE_PERIOD_TOO_SHORT = groups.PROGRAM_WARNINGS.declare(
     "GracePeriodTooShort",
-    "A checkpoint takes longer than [a suspension or an eviction leaves for "
+    "A checkpoint takes longer than [an eviction leaves for "
     "it](../advanced/checkpoint-interval.md#the-grace-period). Or, in a DDP job, "
     "`program.savesOnSigterm` is set, but an iteration takes longer than [a stop waits for "
     "it](../advanced/save-on-sigterm.md#when-no-step-ends-in-time). A stop may then lose the steps since the "

@@ -65,8 +65,9 @@ class RunPolicy(SpecModel):
     suspend: bool = False
     """Stops all workers while true. When set back to false, training resumes from the checkpoint."""
     suspend_grace_seconds: float = Field(default=60.0, gt=0)
-    """Seconds to wait for the checkpoint when the job is suspended. The workers of a DDP job also have
-    this long to exit before a restart, unless a rank has crashed or hangs."""
+    """Seconds that a suspension waits for the current iteration, or for an aggregator that does not answer.
+    A checkpoint that is being written gets up to an hour more. The workers of a DDP job have this long to
+    exit in a suspension, and before a restart unless a rank has crashed or hangs."""
     backoff_limit: int = Field(default=6, ge=0)
     """Number of crashes of one rank, or of the aggregator, that the job tolerates before it fails. The count
     resets after 10 minutes and 10 gradients of training. In a DDP job, it limits the number of restarts, and

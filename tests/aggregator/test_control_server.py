@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 import msgspec
 import pytest
 
-from backupsync.control_api import CheckpointIntervals, Desired
+from backupsync.control_api import AggregatorStatus, CheckpointIntervals, Desired
 from backupsync.launch_config import control_token
 from backupsync.wire import messages as wire
 from backupsync_aggregator.control_server import Mailbox
@@ -140,6 +140,27 @@ def test_the_aggregator_stays_healthy_during_a_long_checkpoint_write(monkeypatch
     assert mailbox.alive
     now[0] += 3600
     assert not mailbox.alive, "the server did not stop"
+
+
+@pytest.mark.parametrize(
+    ("phase", "reason", "idle_seconds", "is_saving"),
+    [
+        ("Training", "", 0, True),
+        ("Training", "", 3600, False),
+        ("Training", "ShardLost", 0, False),
+        ("Evaluating", "", 0, False),
+    ],
+)
+def test_before_its_write_a_suspension_waits_only_for_an_iteration_that_can_end(
+    monkeypatch, phase, reason, idle_seconds, is_saving
+):
+    now = [0.0]
+    monkeypatch.setattr("time.monotonic", lambda: now[0])
+    desired = Desired(term=0, generation=1, members=(), workers=1, backup_workers=0, suspend=True)
+    mailbox = Mailbox(desired, lambda: None)
+    mailbox.publish(AggregatorStatus(job="job", uid="uid", epoch=1, phase=phase, reason=reason))
+    now[0] += idle_seconds
+    assert mailbox.read().is_saving == is_saving
 
 
 def test_the_status_lists_the_workers_and_their_counts(aggregator, join):

@@ -1,4 +1,4 @@
-"""Compares the time that a checkpoint takes with the time that a suspension or an eviction leaves for it."""
+"""Compares the time that a checkpoint takes with the time that an eviction leaves for it."""
 
 import math
 from typing import Final, NamedTuple
@@ -28,17 +28,17 @@ class CheckpointTime(NamedTuple):
     """Whether the time is extrapolated from checkpoint 0, which lacks most of the optimizer's state."""
 
 
-def _seconds_by_stop(suspend_seconds: float, pods: PodGracePeriods | None) -> dict[str, float]:
-    """Return the seconds that a suspension and each kind of eviction leave for a checkpoint.
+def _seconds_by_eviction(suspend_seconds: float, pods: PodGracePeriods | None) -> dict[str, float]:
+    """Return the seconds that each kind of eviction leaves for a checkpoint, by its phrase for a warning.
 
-    The keys are phrases for a warning, such as "a suspension". `pods` is None for a local job.
+    `pods` is None for a local job, which has no evictions.
     """
-    available = {"a suspension": suspend_seconds}
-    if pods is not None:
-        available["an eviction of the aggregator"] = pods.aggregator
-        if pods.shard is not None:
-            move_seconds = SHARD_MOVE_SHARE * suspend_seconds
-            available["an eviction of a shard that cannot move"] = max(0.0, pods.shard - move_seconds)
+    if pods is None:
+        return {}
+    available = {"an eviction of the aggregator": float(pods.aggregator)}
+    if pods.shard is not None:
+        move_seconds = SHARD_MOVE_SHARE * suspend_seconds
+        available["an eviction of a shard that cannot move"] = max(0.0, pods.shard - move_seconds)
     return available
 
 
@@ -47,23 +47,22 @@ def eviction_seconds(suspend_seconds: float, pods: PodGracePeriods | None) -> fl
 
     For a local job, whose `pods` is None, that is `suspend_seconds`, the job's `suspendGraceSeconds`.
     """
-    _, *evictions = _seconds_by_stop(suspend_seconds, pods).values()
-    return min(evictions, default=suspend_seconds)
+    return min(_seconds_by_eviction(suspend_seconds, pods).values(), default=suspend_seconds)
 
 
 def grace_warning(
     checkpoint: CheckpointTime, suspend_seconds: float, pods: PodGracePeriods | None
 ) -> Remark | None:
-    """Return a warning if a suspension or an eviction leaves too little time for a checkpoint, or None.
+    """Return a warning if an eviction leaves too little time for a checkpoint, or None.
 
     `suspend_seconds` is the job's `suspendGraceSeconds`. `pods` is None for a local job.
     """
     too_short = [
         f"{round(seconds, 1):g} s for {stop}"
-        for stop, seconds in _seconds_by_stop(suspend_seconds, pods).items()
+        for stop, seconds in _seconds_by_eviction(suspend_seconds, pods).items()
         if seconds < checkpoint.seconds
     ]
-    if not too_short:
+    if pods is None or not too_short:
         return None
     takes = "will take about" if checkpoint.is_estimate else "takes"
     fact = (
@@ -73,7 +72,7 @@ def grace_warning(
     return Remark(reasons.GRACE_PERIOD_TOO_SHORT, fact, _remedy(checkpoint.seconds, suspend_seconds, pods))
 
 
-def _remedy(checkpoint_seconds: float, suspend_seconds: float, pods: PodGracePeriods | None) -> str:
+def _remedy(checkpoint_seconds: float, suspend_seconds: float, pods: PodGracePeriods) -> str:
     """Return advice on which grace periods in the manifest to raise, so that a checkpoint fits.
 
     It gives one value for all fields, because raising only `suspendGraceSeconds` leaves an evicted shard less
@@ -83,15 +82,16 @@ def _remedy(checkpoint_seconds: float, suspend_seconds: float, pods: PodGracePer
         _ADVISED_CHECKPOINTS * checkpoint_seconds / _ROUNDING_SECONDS
     )
     advised_seconds = max(needed_seconds, suspend_seconds)
-    current = {"spec.runPolicy.suspendGraceSeconds": suspend_seconds}
-    if pods is not None:
-        current[_POD_FIELD.format("aggregator")] = pods.aggregator
-        if pods.shard is not None and pods.shard_from_template:
-            current[_POD_FIELD.format("shard")] = pods.shard
+    current = {
+        "spec.runPolicy.suspendGraceSeconds": suspend_seconds,
+        _POD_FIELD.format("aggregator"): pods.aggregator,
+    }
+    if pods.shard is not None and pods.shard_from_template:
+        current[_POD_FIELD.format("shard")] = pods.shard
     fields = [field for field, seconds in current.items() if seconds < advised_seconds]
     if not fields:
         return "suspend and resume the job, so that its shards get the new spec.runPolicy.suspendGraceSeconds"
-    remedy = f"set {' and '.join(fields)} to {math.ceil(advised_seconds)}, or use faster storage"
-    if pods is not None:
-        remedy += "; in a running job, edit runPolicy, suspend the job, edit any template, and resume it"
-    return remedy
+    return (
+        f"set {' and '.join(fields)} to {math.ceil(advised_seconds)}, or use faster storage; in a running "
+        "job, suspend it for the edit"
+    )

@@ -1,11 +1,14 @@
 """Job completion: detecting success, failure and deadlines, stopping replicas, and deletion after the TTL."""
 
+from typing import Final
+
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, JobOutcome
 from backupsync.formatting import join_clauses
 from backupsync.lifecycle.roles.aggregator_desired_state import request_shutdown, send_desired
 from backupsync.lifecycle.roles.gpus import describe_missing_gpus
 from backupsync.lifecycle.roles.pending_pods import describe_pending, list_pending
+from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.recovery.start_failures import describe_start_failure
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Delete, Replica
@@ -14,6 +17,11 @@ from backupsync.lifecycle.types.actions import DRAIN_SECONDS
 POD_DRAIN_SECONDS = 60.0
 """How long the pods of a finished job have to exit on their own before they are deleted. They get longer than
 local processes, because deleting a pod deletes its log."""
+LONGEST_SAVE_SECONDS: Final = 3600.0
+"""How long a stop waits beyond `suspendGraceSeconds` for a checkpoint that is still being written. Storage
+that needs longer has probably hung, and the job must not hold its machines for ever."""
+_SAVE_CHECK_SECONDS: Final = 5.0
+"""The time between two looks at such a checkpoint, since an aggregator that hangs triggers no reconcile."""
 
 
 def check_completion(draft: PlanBuilder) -> None:
@@ -113,15 +121,33 @@ def drain(
         draft.requeue_at(since + timeout)
         draft.note(f"waiting for {len(leaving)} workers to exit on their own")
         return
-    until = since + draft.spec.run_policy.suspend_grace_seconds
     for replica in aggregators:
         # After its final status an aggregator stops responding, but still needs time to exit.
         notified = draft.aggregator is not None or draft.dismissed
         is_current = replica.id == draft.aggregator_id and notified
-        if is_current and draft.finished and draft.wait_until(until):
+        if is_current and draft.finished and awaits_checkpoint(draft, since):
             draft.note("waiting for the aggregator to write its final output and exit")
         else:
             draft.stop(replica, reason)
+
+
+def awaits_checkpoint(draft: PlanBuilder, since: float) -> bool:
+    """Whether to keep waiting for an aggregator that was asked to stop at the Unix time `since`.
+
+    It has `suspendGraceSeconds`, and more for as long as it reports that it is saving.
+    """
+    until = since + draft.spec.run_policy.suspend_grace_seconds
+    if draft.wait_until(until):
+        return True
+    last = draft.aggregator or draft.status.progress
+    if last is None or not last.is_saving or last.epoch != draft.aggregator_id.attempt:
+        return False
+    limit = until + LONGEST_SAVE_SECONDS
+    # A poll may fail while it writes.
+    silent_since = failures.track_silence(draft, draft.aggregator_id, silent=draft.aggregator is None)
+    if silent_since is not None:
+        limit = min(limit, silent_since + failures.lost_timeout(draft))
+    return draft.wait_until(min(limit, draft.now + _SAVE_CHECK_SECONDS))
 
 
 def _drain_shards(draft: PlanBuilder, reason: str, until: float) -> None:

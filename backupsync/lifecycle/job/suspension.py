@@ -9,7 +9,7 @@ from typing import Final
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.job.completion import drain, remove_exited
+from backupsync.lifecycle.job.completion import awaits_checkpoint, drain, remove_exited
 from backupsync.lifecycle.roles.aggregator import allocate_epoch, can_restart, check_resumable
 from backupsync.lifecycle.roles.aggregator_desired_state import request_shutdown, send_desired
 from backupsync.lifecycle.state.backoff import map_histories, reset_backoff
@@ -209,7 +209,6 @@ def request_suspension(draft: PlanBuilder) -> None:
 def _wait_for_aggregator(draft: PlanBuilder, since: float) -> None:
     request_suspension(draft)
     agg = draft.last_aggregator_status
-    until = since + draft.spec.run_policy.suspend_grace_seconds
     runs = draft.aggregator_id in {replica.id for replica in draft.running_replicas("aggregator")}
     # Only an eviction by a queue gets here after its checkpoint has failed.
     if agg is not None and (agg.phase == "Suspended" or _checkpoint_problem(draft)):
@@ -219,10 +218,10 @@ def _wait_for_aggregator(draft: PlanBuilder, since: float) -> None:
         finish_suspending(draft, "the aggregator had not started")
     elif not runs:
         finish_suspending(draft, "the aggregator had already exited; its latest checkpoint remains valid")
-    elif not draft.wait_until(until):
+    elif not awaits_checkpoint(draft, since):
         message = (
-            "no checkpoint was written within spec.runPolicy.suspendGraceSeconds; the previous checkpoint "
-            "remains valid"
+            f"the aggregator has written no checkpoint in {draft.now - since:.0f} s, and seems to hang; the "
+            "previous checkpoint remains valid"
         )
         finish_suspending(draft, message)
     else:

@@ -2514,8 +2514,10 @@ spec:
                     default: false
                   suspendGraceSeconds:
                     description: >-
-                      Seconds to wait for the checkpoint when the job is suspended. The workers of a DDP
-                      job also have this long to exit before a restart, unless a rank has crashed or hangs.
+                      Seconds that a suspension waits for the current iteration, or for an aggregator
+                      that does not answer. A checkpoint that is being written gets up to an hour more.
+                      The workers of a DDP job have this long to exit in a suspension, and before a restart
+                      unless a rank has crashed or hangs.
                     type: number
                     minimum: 0
                     exclusiveMinimum: true

@@ -79,6 +79,17 @@ def test_an_aggregator_that_does_not_exit_is_stopped_after_its_grace_period(make
     assert actions_of(world.reconcile()) == ["Stop aggregator-1"]
 
 
+def test_a_job_that_has_failed_waits_for_a_checkpoint_that_outlasts_the_grace_period(make_world, actions_of):
+    world = make_world(backoffLimit=0, suspendGraceSeconds=20).up()
+    world.exit(world.worker(0), 1)
+    world.reconcile()
+    world.aggregator.is_saving = True
+    world.now += 600
+    assert "Stop aggregator-1" not in actions_of(world.reconcile())
+    world.aggregator.is_saving = False
+    assert "Stop aggregator-1" in actions_of(world.reconcile())
+
+
 def test_a_job_that_the_planner_fails_lets_its_aggregator_write_a_checkpoint(make_world, actions_of):
     world = make_world(backoffLimit=0).up()
     world.exit(world.worker(0), 1)

@@ -89,6 +89,42 @@ def test_a_job_whose_checkpoint_fails_trains_on_until_one_succeeds(make_world, c
     assert world.status.phase == "Suspended"
 
 
+def saving(make_world):
+    """A job that is being suspended, and whose checkpoint is still being written after the grace period."""
+    world = make_world(suspendGraceSeconds=20).up()
+    suspend(world)
+    world.reconcile()
+    world.aggregator.is_saving = True
+    world.now += 20
+    assert world.reconcile().requeue_after == 5.0
+    return world
+
+
+def test_suspension_waits_for_a_checkpoint_that_outlasts_its_grace(make_world):
+    world = saving(make_world)
+    running = world.alive()
+    world.now += 3000
+    assert (world.reconcile().status.phase, world.alive()) == ("Running", running)
+    world.settle()
+    assert "it has a checkpoint" in world.events("Suspended")[-1].message
+
+
+def test_suspension_gives_up_on_a_write_after_an_hour(make_world):
+    world = saving(make_world)
+    world.now += 3599
+    assert world.reconcile().status.phase == "Running"
+    world.now += 1
+    assert world.reconcile().status.phase == "Suspended"
+
+
+def test_suspension_outlasts_a_failed_poll_during_the_write_but_not_a_silence(make_world):
+    world = saving(make_world)
+    world.silent = True
+    assert world.reconcile().status.phase == "Running"
+    world.now += 600
+    assert world.reconcile().status.phase == "Suspended"
+
+
 def test_suspension_waits_no_longer_than_its_grace(make_world, actions_of):
     world = make_world(suspendGraceSeconds=20).up()
     suspend(world)

@@ -39,6 +39,7 @@ class Aggregator:
         self.remarks: tuple[Remark, ...] = ()
         self.reason = self.message = self.evaluation_problem = ""
         self.suspension_problem = ""
+        self.is_saving = False
         self.members: dict[tuple[int, int], MemberStatus] = {}
         self.floor: dict[int, int] = {}
         """The lowest admitted attempt of each rank; earlier ones are fenced for good."""
@@ -201,6 +202,7 @@ class Aggregator:
             iterations_total=self.total,
             evaluation_problem=self.evaluation_problem,
             suspension_problem=self.suspension_problem,
+            is_saving=self.is_saving,
             remarks=self.remarks,
             left_out=self.left_out,
             timing=self.timing,
